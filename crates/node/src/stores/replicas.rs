@@ -53,7 +53,7 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 pub(super) struct Hosted {
     pub(super) group: Group,
     open: OpenStore,
-    /// Whether the replica has ended because it failed or was removed from its group.
+    /// Whether the replica has failed, was removed from its group, or is stopping.
     has_ended: AtomicBool,
     service: Mutex<Option<Service>>,
 }
@@ -85,8 +85,10 @@ impl Hosted {
         !self.has_ended.load(Ordering::Acquire)
     }
 
-    /// Stops serving clients.
+    /// Records that the replica has ended, and stops serving clients. The replica never serves
+    /// again.
     pub(super) fn close(&self) {
+        self.has_ended.store(true, Ordering::Release);
         self.service.lock().take();
     }
 }
@@ -135,7 +137,7 @@ async fn watch(
         }
     }
     if let Some(hosted) = hosted.upgrade() {
-        hosted.has_ended.store(true, Ordering::Release);
+        hosted.close();
     }
     changes.add(&[group]);
 }
@@ -193,10 +195,11 @@ impl NodeStores {
     pub(super) fn update_service(&self, group: GroupId) {
         let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
-        let serves = entry.filter(|entry| {
-            entry.state() == State::Active && !hosted.group.reader.is_sealed() && hosted.runs()
-        });
+        let is_sealed = hosted.group.reader.is_sealed();
+        // Take the lock before the call of `runs`, so that a concurrent `close` is never undone.
         let mut service = hosted.service.lock();
+        let serves =
+            entry.filter(|entry| entry.state() == State::Active && !is_sealed && hosted.runs());
         let is_changed = match (&mut *service, serves) {
             (None, Some(entry)) => {
                 *service = Some(self.serve(&hosted, entry.quota_bytes));
