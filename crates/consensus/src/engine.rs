@@ -553,6 +553,8 @@ pub struct Boot {
 
 /// The timeouts of a replica. Every engine uses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct Timing {
     /// The interval between a leader's heartbeats, which the code calls *beats*. Default 100 ms.
     pub heartbeat: Duration,

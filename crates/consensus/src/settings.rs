@@ -11,6 +11,8 @@ use crate::{Proposal, Slot, StepError, Timing};
 /// Raft's pre-vote and check-quorum cannot be turned off, because a group with only one of them can
 /// lose its leader forever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct Settings {
     /// Heartbeat interval and election timeout. The election timeout must be at least five
     /// heartbeat intervals.
@@ -310,6 +312,18 @@ mod tests {
             |needed: &[u64]| settings.log_start(Slot(100), needed.iter().map(|slot| Slot(*slot))).0;
         assert_eq!([start(&[]), start(&[95]), start(&[95, 70]), start(&[3])], [91, 91, 70, 51]);
         assert_eq!(settings.log_start(Slot(5), std::iter::empty()), Slot(1));
+    }
+
+    #[cfg(feature = "serde")]
+    #[test]
+    fn serde_gives_missing_settings_their_defaults_and_refuses_unknown_ones() {
+        let text = r#"{"priority": 3, "timing": {"election": {"secs": 2, "nanos": 0}}}"#;
+        let timing = Timing { election: Duration::from_secs(2), ..Timing::default() };
+        let expected = Settings { priority: 3, timing, ..Settings::default() };
+        assert_eq!(serde_json::from_str::<Settings>(text).unwrap(), expected);
+        let whole = serde_json::to_string(&expected).unwrap();
+        assert_eq!(serde_json::from_str::<Settings>(&whole).unwrap(), expected);
+        assert!(serde_json::from_str::<Settings>(r#"{"priorty": 3}"#).is_err());
     }
 
     #[test]

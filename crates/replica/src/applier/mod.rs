@@ -13,6 +13,8 @@ use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateError, S
 
 /// Decides when a checkpoint is taken.
 #[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct CheckpointPolicy {
     /// A checkpoint is due when this many bytes exist only in memory. If these bytes reach four
     /// times this limit, no entry is applied until the running checkpoint has ended. A state
