@@ -87,7 +87,7 @@ impl fmt::Display for TableError {
             Self::Shape(slot) => {
                 write!(f, "slot {slot} has a different number of replicas than the table")
             }
-            Self::Twice { slot, node } => write!(f, "slot {slot} has node {node} twice"),
+            Self::Twice { slot, .. } => write!(f, "slot {slot} has the same node twice"),
             Self::Version { table, step } => {
                 write!(f, "the step applies to version {step}, but the table has version {table}")
             }

@@ -9,14 +9,15 @@ use crate::{
     table::TableError,
 };
 
-/// Why there is no plan. [`Cluster::explain`] describes an error with the names of the nodes.
+/// Why there is no plan. The text of an error contains no ids, because an id is usually the hash of
+/// a name. [`Cluster::explain`] describes an error with the names of the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanError {
     /// Every node is draining, or there is no node.
     NoNodes,
     /// There are too many nodes, counting the members and the nodes that are only in the table.
     TooManyNodes(usize),
-    /// Two members have the same id.
+    /// Two members have different names, but the same id.
     IdTwice(NodeId),
     /// Two members have the same name.
     NameTwice(String),
@@ -63,7 +64,9 @@ impl fmt::Display for PlanError {
             Self::TooManyNodes(nodes) => {
                 write!(f, "{nodes} nodes: at most {NODES_MAX} are possible")
             }
-            Self::IdTwice(id) => write!(f, "two nodes have the id {id}"),
+            Self::IdTwice(_) => {
+                f.write_str("two nodes have the same id; `Cluster::explain` names them")
+            }
             Self::NameTwice(name) => write!(f, "two nodes have the name {name:?}"),
             Self::TooFewNodes { replicas, nodes } => {
                 write!(f, "{replicas} replicas need more than {nodes} nodes")
@@ -72,10 +75,10 @@ impl fmt::Display for PlanError {
                 f,
                 "{replicas} replicas need more than {zones} zones, because they must not share one"
             ),
-            Self::Pin { slot, node } => write!(
+            Self::Pin { slot, .. } => write!(
                 f,
-                "slot {slot} cannot be pinned to node {node}: one does not exist, or the node is \
-                 draining"
+                "slot {slot} cannot be pinned: the slot or the node does not exist, or the node is \
+                 draining; `Cluster::explain` says which"
             ),
             Self::PinsCollide(slot) => write!(
                 f,
@@ -100,8 +103,8 @@ impl From<TableError> for PlanError {
 }
 
 impl Cluster {
-    /// Describes an error of a plan for this cluster. The text is the text of the error, but with
-    /// the names of the nodes instead of their ids.
+    /// Describes an error of a plan for this cluster. Unlike the text of the error, this text has
+    /// the names of the nodes.
     #[must_use]
     pub fn explain(&self, error: &PlanError) -> String {
         let members = |id: NodeId| self.members.iter().filter(move |member| member.id == id);
@@ -123,6 +126,10 @@ impl Cluster {
                 Some(member) => {
                     format!("slot {slot} does not exist, so it is not pinned to {}", member.name)
                 }
+            },
+            PlanError::Table(TableError::Twice { slot, node }) => match members(*node).next() {
+                None => error.to_string(),
+                Some(member) => format!("slot {slot} has {} twice", member.name),
             },
             _ => error.to_string(),
         }

@@ -171,3 +171,24 @@ fn errors_name_the_nodes() {
     assert_eq!(pinned(1, "z"), "slot 1 cannot be pinned to a node that is not a member");
     assert_eq!(refused(&cluster(Vec::new())), "there is no node to place slots on");
 }
+
+#[test]
+fn the_text_of_an_error_has_no_hash_of_a_name() {
+    let table = Table::vacant(8, 1).unwrap();
+    let refused = |cluster: &Cluster| {
+        Plan::new(&table, cluster, &[], &Throttle::NONE).unwrap_err().to_string()
+    };
+    let (a, id) = (Member::new("a"), NodeId::named("a"));
+    assert_eq!(refused(&cluster(vec![a.clone(), a.clone()])), "two nodes have the name \"a\"");
+
+    let twice = Table::from_rows(&[vec![id, id]]).unwrap_err();
+    let only_a = cluster(vec![a.clone()]);
+    for text in [
+        refused(&cluster(vec![a, Member { id, ..Member::new("b") }])),
+        refused(&Cluster { pins: vec![(Slot(8), id)], ..only_a.clone() }),
+        twice.to_string(),
+    ] {
+        assert!(!text.contains(&id.to_string()), "{text}");
+    }
+    assert_eq!(only_a.explain(&twice.into()), "slot 0 has a twice");
+}
