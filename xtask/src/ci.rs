@@ -93,8 +93,12 @@ fn programs(xtask: &Path) -> Vec<Stage> {
     vec![
         Stage::new("example cache_ring", 1, built("examples/cache_ring")),
         Stage::new("example counter", 1, built("examples/counter")),
+        Stage::new("example embed", 1, built("examples/embed")),
+        Stage::new("example paxos_counter", 1, built("examples/paxos_counter")),
+        Stage::new("example plan", 1, built("examples/plan")),
         Stage::new("example queue", 1, built("examples/queue")),
         Stage::new("example register", 1, built("examples/register")),
+        Stage::new("example synod", 1, built("examples/synod")),
         Stage::new("example transfer", 1, built("examples/transfer")),
         Stage::new("example two_resources", 1, built("examples/two_resources")),
         Stage::task("static binary", xtask, "static"),
