@@ -23,7 +23,7 @@ use conclave_api::{
     etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
 use conclave_client::{Client, Error, KeyValue, Keys, Revision, Watch, WatchError};
-use conclave_tests::trial::{Setup, Trial, program};
+use conclave_tests::trial::{Setup, Trial, engine, program};
 use futures::future::try_join_all;
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::Code;
@@ -328,5 +328,35 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
         "all replicas and watchers have the same {written} keys after {:.1?}",
         began.elapsed()
     );
+    trial.cluster.check_alive()
+}
+
+/// A paused process keeps its connections open, like a machine that has lost power.
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
+    let mut trial = Trial::start(&Setup { nodes: Some(4), ..Setup::default() }).await?;
+    create(&trial, "one", engine()?.name())?;
+    let endpoints = trial.endpoints();
+    let replicas = replicas(&Client::connect(endpoints.clone())?, &trial).await?;
+    let replicas = replicas.get("one").context("the store is not listed")?;
+    let is_without = |endpoint: &&String| replicas.iter().all(|of| of.endpoint != **endpoint);
+    let forwarding = endpoints.iter().find(is_without).context("each node has a replica")?;
+    let client = Client::connect([forwarding.clone()])?.with_timeout(PATIENCE);
+    let store = Store::start(&client, "one", "value")?;
+    all_write(std::slice::from_ref(&store)).await?;
+
+    let read = |channel, request| async move { KvClient::new(channel).range(request).await };
+    let request = RangeRequest { key: END.into(), ..RangeRequest::default() };
+    let header = store.client.ask(request, read).await?.header.context("no header")?;
+    let serving = replicas.iter().find(|of| of.member == header.member_id);
+    let serving = &serving.context("a node without a replica has answered")?.endpoint;
+    let node = endpoints.iter().position(|endpoint| endpoint == serving).context("no node")?;
+    trial.cluster.servers()[node].pause()?;
+    all_write(std::slice::from_ref(&store)).await?;
+    // The watch must also continue while the member is still paused.
+    let others: Vec<Replica> =
+        replicas.iter().filter(|of| of.endpoint != *serving).cloned().collect();
+    store.check(&others).await?;
+    trial.cluster.servers()[node].resume()?;
     trial.cluster.check_alive()
 }

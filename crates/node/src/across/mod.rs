@@ -82,6 +82,14 @@ pub(crate) trait Route: Send + Sync {
         command: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Status>>;
 
+    /// Applies a member's command that always has the same answer, even if it is applied several
+    /// times. If there is no answer soon, this call asks all members with a replica at the same
+    /// time. So a silent member causes only a short delay.
+    ///
+    /// # Errors
+    /// See [`apply`](Self::apply).
+    fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
+
     /// Lists the parts of transactions that are prepared in the stores that another member leads.
     ///
     /// # Errors

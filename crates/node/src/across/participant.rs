@@ -269,7 +269,8 @@ impl DecisionLog for Store {
 
     fn resolve(&self, txn: TxnId) -> BoxFuture<'_, Result<Decision, LogError>> {
         Box::pin(async move {
-            match self.apply_as_member(across::resolve(txn)).await {
+            let reply = self.route.ask(self.id, across::resolve(txn)).await;
+            match read(reply, &Credentials::Member) {
                 Ok(across::Answer::Decided(decision)) => Ok(decision),
                 // The data of a deleted store is removed only after all its commits are finished.
                 // So this transaction was not committed.

@@ -48,9 +48,6 @@ use crate::backend::{BoxFuture, Replica, Replicas};
 
 /// Maximum number of transactions that one batch finishes at the same time.
 const AT_ONCE: usize = 32;
-/// Maximum time for an attempt to finish one transaction. After that, the attempt fails, and the
-/// node repeats it later.
-const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
 /// The id of a store, and a transaction in which the store takes part.
 type Work = (u64, TxnId);
@@ -287,9 +284,10 @@ impl Across {
     }
 }
 
-/// Tries to finish a transaction. If this fails, `recover` tries again later.
+/// Tries to finish a transaction. Each call to a store has the time limit of a request. If the
+/// attempt fails, `recover` tries again later.
 async fn attempt(finishing: impl Future<Output = Result<(), AnyError>>) {
-    if let Ok(Err(error)) = timeout(ATTEMPT_MAX, finishing).await {
+    if let Err(error) = finishing.await {
         tracing::debug!(%error, "a transaction across stores is still unfinished");
     }
 }

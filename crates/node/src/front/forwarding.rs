@@ -7,6 +7,9 @@
 //! member trusts the name of the client's certificate, which the forwarding member has verified.
 //! The forwarding member has also checked that the client can use the store (`store_access`). The
 //! receiving member never forwards a call again.
+//!
+//! A member that hangs or has lost power does not close its connections. So this member sends pings
+//! over a silent connection, and closes the connection if the other member does not answer them.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -22,7 +25,7 @@ use http::uri::{Authority, Scheme, Uri};
 use http::{Request, Response};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -32,6 +35,7 @@ use super::servers::CallBody;
 use super::stores::authority;
 use crate::auth::Secured;
 use crate::backend::Stores;
+use crate::config::Config;
 
 /// The metadata with the name of the client's certificate. Clients could forge this metadata, so a
 /// member removes it from their calls.
@@ -74,6 +78,7 @@ struct State {
 /// The connections for forwarded calls.
 pub(super) struct Forwarding {
     stores: Arc<dyn Stores>,
+    http: Builder<TokioExecutor>,
     connections: Mutex<HashMap<u64, Connection>>,
     /// For each store, the last member that was unable to answer. The next call begins with the
     /// member that follows this one in the list of members. If each call began with the same
@@ -82,8 +87,15 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    pub(super) fn new(stores: Arc<dyn Stores>) -> Self {
-        Self { stores, connections: Mutex::default(), failed: Mutex::default() }
+    pub(super) fn new(stores: Arc<dyn Stores>, config: &Config) -> Self {
+        let mut http = Builder::new(TokioExecutor::new());
+        http.initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(UNREAD_BYTES_MAX)
+            .max_header_list_size(HEADERS_BYTES_MAX)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(config.election_timeout)
+            .keep_alive_timeout(config.request_timeout() / 2);
+        Self { stores, http, connections: Mutex::default(), failed: Mutex::default() }
     }
 
     /// Forwards a call to the first reachable member of the list. Returns `None` if no member is
@@ -104,15 +116,25 @@ impl Forwarding {
             // The open connection may have just ended. In this case, the first attempt fails
             // without sending the request, and the second attempt opens a new connection.
             for _ in 0..2 {
-                let Some(mut sender) = self.connect(member, &connection).await else { break };
+                let Some(mut sender) = self.connect(member, &connection).await else {
+                    self.remember_failure(store, member);
+                    break;
+                };
                 match sender.try_send_request(request).await {
                     Ok(response) => {
-                        self.remember_failure(store, member, response.headers());
+                        // The headers contain a status if the member did not serve the call.
+                        let status = Status::from_header_map(response.headers());
+                        if status.is_some_and(|status| status.code() == Code::Unavailable) {
+                            self.remember_failure(store, member);
+                        }
                         return Some(response.map(|body| Body::new(Answer::of(body))));
                     }
                     Err(mut failure) => match failure.take_message() {
                         Some(unsent) => request = unsent,
-                        None => return Some(Status::unavailable(LOST).into_http()),
+                        None => {
+                            self.remember_failure(store, member);
+                            return Some(Status::unavailable(LOST).into_http());
+                        }
                     },
                 }
             }
@@ -120,19 +142,14 @@ impl Forwarding {
         None
     }
 
-    /// Remembers the member if `headers` show that it was unable to serve the call. The headers of
-    /// such a response contain the gRPC status.
-    fn remember_failure(&self, store: &str, member: u64, headers: &HeaderMap) {
-        let status = Status::from_header_map(headers);
-        if status.is_some_and(|status| status.code() == Code::Unavailable) {
-            let mut failed = self.failed.lock();
-            // The map reaches `STORES_MAX` entries only if some of them belong to deleted stores.
-            // In this case, remove all entries.
-            if failed.len() >= STORES_MAX {
-                failed.clear();
-            }
-            failed.insert(store.to_owned(), member);
+    fn remember_failure(&self, store: &str, member: u64) {
+        let mut failed = self.failed.lock();
+        // The map reaches `STORES_MAX` entries only if some of them belong to deleted stores. In
+        // this case, remove all entries.
+        if failed.len() >= STORES_MAX {
+            failed.clear();
         }
+        failed.insert(store.to_owned(), member);
     }
 
     /// Returns the open connection to a member, or opens one.
@@ -148,11 +165,7 @@ impl Forwarding {
         let began = Instant::now();
         let connecting = async {
             let stream = self.stores.tunnel(member).await?;
-            let mut http = Builder::new(TokioExecutor::new());
-            http.initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(UNREAD_BYTES_MAX)
-                .max_header_list_size(HEADERS_BYTES_MAX);
-            let opened = http.handshake(TokioIo::new(stream)).await;
+            let opened = self.http.handshake(TokioIo::new(stream)).await;
             opened.map_err(std::io::Error::other)
         };
         match connecting.await {

@@ -10,6 +10,8 @@ use conclave_api::conclave::v1::{ListTransactionsRequest, ListTransactionsRespon
 use conclave_api::errors::EtcdError;
 use conclave_catalog::DEFAULT;
 use conclave_commit::twopc::{Epoch, TxnId};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
@@ -148,6 +150,20 @@ impl Route for Orders {
         Box::pin(async move { self.stores()?.apply(store, user, command, true).await })
     }
 
+    fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
+        Box::pin(async move {
+            let all = self.stores()?;
+            let again = async {
+                sleep(all.config.election_timeout / 2).await;
+                all.ask_all(store, &command).await
+            };
+            tokio::select! {
+                outcome = all.apply(store, &Credentials::Member, command.clone(), true) => outcome,
+                Some(reply) = again => Ok(reply),
+            }
+        })
+    }
+
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>> {
         Box::pin(async move {
             let (all, request) = (self.stores()?, Request::new(ListTransactionsRequest {}));
@@ -195,9 +211,7 @@ impl OtherStores {
             if !members.is_empty() {
                 let first = attempts % members.len();
                 members.rotate_left(first);
-                let order = Order { store, command: command.clone(), of_member };
-                let request = order.into_request(user);
-                let called = member_calls::call(self, store.to_string(), members, ORDER, request);
+                let called = self.order(members, store, user, command.clone());
                 let called = if is_step {
                     // If the member does not answer in time, send the step to the next member. The
                     // leader of the store may have changed.
@@ -209,7 +223,7 @@ impl OtherStores {
                 match called {
                     Err(status) if [NOT_HERE, UNREACHABLE].contains(&status.message()) => {}
                     Err(status) if is_step && status.message() == LOST => {}
-                    outcome => return outcome.map(|Done { reply }| reply),
+                    outcome => return outcome,
                 }
             }
             if !of_member && replicas.is_deleted(store).await {
@@ -222,6 +236,34 @@ impl OtherStores {
             sleep(PAUSE).await;
             attempts += 1;
         }
+    }
+
+    /// Sends a member's command to all other members with a replica of the store. Returns the first
+    /// reply, or `None` if all calls fail.
+    async fn ask_all(self: &Arc<Self>, store: u64, command: &Bytes) -> Option<Bytes> {
+        let ask = |member| self.order(vec![member], store, &Credentials::Member, command.clone());
+        let members = self.stores.replicas()?.elsewhere(store);
+        let mut calls: FuturesUnordered<_> = members.into_iter().map(ask).collect();
+        loop {
+            if let Ok(reply) = calls.next().await? {
+                return Some(reply);
+            }
+        }
+    }
+
+    /// Sends a command to the first reachable member of the list.
+    async fn order(
+        self: &Arc<Self>,
+        members: Vec<u64>,
+        store: u64,
+        user: &Credentials,
+        command: Bytes,
+    ) -> Result<Bytes, Status> {
+        let of_member = matches!(user, Credentials::Member);
+        let request = Order { store, command, of_member }.into_request(user);
+        let Done { reply } =
+            member_calls::call(self, store.to_string(), members, ORDER, request).await?;
+        Ok(reply)
     }
 
     /// If a member has not answered a step of a transaction after this time, this member sends the

@@ -83,7 +83,7 @@ impl OtherStores {
         stopping: watch::Receiver<bool>,
     ) -> Arc<Self> {
         let (config, started) = (config.clone(), StartedServers::default());
-        let forwarding = Forwarding::new(Arc::clone(&stores));
+        let forwarding = Forwarding::new(Arc::clone(&stores), &config);
         Arc::new(Self { stores, config, default, node, forwarding, stopping, started })
     }
 

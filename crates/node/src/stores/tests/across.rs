@@ -75,6 +75,11 @@ impl Cluster {
         self.create_on("b", Engine::Paxos, 0).await;
     }
 
+    /// The ids of the members that the member `at` asks if it has no replica of the store.
+    fn elsewhere(&self, at: usize, name: &str) -> Vec<u64> {
+        crate::backend::Stores::elsewhere(&**self.stores(at), name)
+    }
+
     async fn replica(&self, at: usize, name: &str) -> Arc<dyn Replica> {
         let store = self.open(at, name).await.store_id();
         self.stores(at).replica(store).unwrap()
@@ -121,17 +126,27 @@ impl Lost {
         let parts = BOTH.map(|store| write(store, "first", "1"));
         run(cluster.transactions(at), parts).await.unwrap();
         let (a, b) = (cluster.replica(at, "a").await, cluster.replica(at, "b").await);
-        let log = u32::try_from(b.store_id()).unwrap();
-        let across::Answer::Epoch(epoch) = step(&b, across::open_epoch(log, b"lost")).await else {
-            panic!("no epoch");
-        };
-        let txn = TxnId { epoch, sequence: 1 };
+        let txn = Self::begin(&b).await;
+        let vote = Self::vote(&a, txn).await;
+        Self { a, b, txn, vote }
+    }
+
+    /// Returns the id of a new transaction that `anchor` decides.
+    async fn begin(anchor: &Arc<dyn Replica>) -> TxnId {
+        let log = u32::try_from(anchor.store_id()).unwrap();
+        match step(anchor, across::open_epoch(log, b"lost")).await {
+            across::Answer::Epoch(epoch) => TxnId { epoch, sequence: 1 },
+            answer => panic!("{answer:?}"),
+        }
+    }
+
+    /// Prepares the part of the store `a`.
+    async fn vote(a: &Arc<dyn Replica>, txn: TxnId) -> Vote {
         let part = part_of(write("a", "k", "committed"));
-        let vote = match step(&a, across::prepare(txn, &part, Patience::None)).await {
+        match step(a, across::prepare(txn, &part, Patience::None)).await {
             across::Answer::Prepared(vote) => vote,
             answer => panic!("{answer:?}"),
-        };
-        Self { a, b, txn, vote }
+        }
     }
 
     /// Aborts the transaction in the store `a`.
@@ -236,6 +251,40 @@ async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_h
         let value = cluster.value(other, store, "k").await;
         assert_eq!(value.as_deref(), Some("committed"), "{store}");
     }
+}
+
+/// The leader of `a` has no replica of the anchor, so it must ask another member for the outcome.
+/// The first member that it asks accepts connections, but never answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
+    let mut cluster = Cluster::start(4).await;
+    let ids: Vec<u64> = (0..4).map(|at| cluster.stores(at).place.node).collect();
+    let index = |node| ids.iter().position(|id| *id == node).unwrap();
+    cluster.create_on("a", Engine::Raft, 1).await;
+    let at = cluster.elsewhere(0, "a").first().copied().map_or(0, index);
+    let mut names = (0..8).map(|number| format!("b{number}"));
+    let (anchor, [silent, other]) = loop {
+        let name = names.next().expect("each store has a replica on the node of `a`");
+        cluster.create(at, &name).await;
+        if let [silent, other, _] = *cluster.elsewhere(at, &name) {
+            break (name, [silent, other].map(index));
+        }
+    };
+    let parts = ["a", &anchor].map(|store| write(store, "first", "1"));
+    within("the first transaction", run(cluster.transactions(other), parts)).await.unwrap();
+    let (a, b) = (cluster.replica(at, "a").await, cluster.replica(other, &anchor).await);
+    let txn = Lost::begin(&b).await;
+
+    cluster.stop(silent).await;
+    let address = cluster.configs[silent].listen_peer_urls[0].bind_address().unwrap();
+    let _silent = TcpListener::bind(address).unwrap();
+    Lost::vote(&a, txn).await;
+    let unlocked = async {
+        while !a.reader().prepared().is_empty() {
+            sleep(PAUSE).await;
+        }
+    };
+    within("another member tells the outcome", unlocked).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -96,15 +96,18 @@ impl Node {
     ) -> Result<(), Violation> {
         let runs_here = self.runs(group);
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
+        let election = context.options.timing.election.as_nanos() as SimTime;
         // If a node does not answer a step of a transaction, another node gets the step after two
         // election timeouts.
         let longest = match purpose {
             Purpose::Command(_) | Purpose::Read(_) | Purpose::Renewal(_) | Purpose::Decide(_) => {
                 4 * SECOND
             }
-            _ => 2 * context.options.timing.election.as_nanos() as SimTime,
+            // A real node asks the other replicas after this time (`Route::ask`).
+            Purpose::Resolve(..) => election / 2,
+            _ => 2 * election,
         };
-        let until = context.now + self.rng.between(300 * MS, longest);
+        let until = context.now + self.rng.between(300 * MS, longest.max(300 * MS));
         let Some(asker) = self.begin_call(context, purpose, until) else { return Ok(()) };
         if runs_here {
             return self.serve_call(context, group, &call, asker);
