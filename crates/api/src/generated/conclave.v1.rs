@@ -246,10 +246,10 @@ pub struct BusyResponse {
     /// The busiest prefixes of the store that the caller can read.
     #[prost(message, repeated, tag = "1")]
     pub prefixes: ::prost::alloc::vec::Vec<BusyPrefix>,
-    /// The busiest clients of the store. Only a user with the role `root` sees them.
+    /// The busiest clients of the store. Only a user who can read all keys sees them.
     #[prost(message, repeated, tag = "2")]
     pub clients: ::prost::alloc::vec::Vec<BusyClient>,
-    /// The busiest stores. Only a user of `default` with the role `root` sees them.
+    /// The busiest stores. Only a user who can read all keys of `default` sees them.
     #[prost(message, repeated, tag = "3")]
     pub stores: ::prost::alloc::vec::Vec<BusyStore>,
     /// The names of the members that did not answer. Their requests do not count.
@@ -329,6 +329,30 @@ pub struct Lease {
     pub key_count: u64,
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Missing if no member that answers has served a grant or a renewal of the lease since its start.
+    #[prost(message, optional, tag = "6")]
+    pub client: ::core::option::Option<LeaseClient>,
+}
+/// What the members have seen of the client of a lease. A lease has no owner: each client that knows
+/// its id can renew it. So this is the client of the last grant or renewal.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseClient {
+    /// The client's IP address and port. Empty if the client uses a Unix socket, if another member
+    /// forwards its calls, or if the caller cannot read all keys of the store.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// The client's user. Empty if it has none, or if the caller cannot read all keys of the store.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// When a member first saw a grant or renewal of the lease, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub first_seen_ms: u64,
+    /// Whether a member has seen the grant. If not, the lease is older than `first_seen_ms`.
+    #[prost(bool, tag = "4")]
+    pub grant_seen: bool,
+    /// When a member last saw a grant or renewal of the lease.
+    #[prost(uint64, tag = "5")]
+    pub last_seen_ms: u64,
 }
 /// Requests locks and elections.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -345,7 +369,8 @@ pub struct LocksRequest {
     #[prost(string, tag = "4")]
     pub page: ::prost::alloc::string::String,
 }
-/// Locks and elections, ordered by name.
+/// Locks and elections, ordered by name. In a store with many thousands of leases, a new name can
+/// be missing for some seconds, at most for a minute. Owners and waiting clients are always current.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LocksResponse {
     #[prost(message, repeated, tag = "1")]
@@ -365,6 +390,16 @@ pub struct Lock {
     pub waiting_count: u32,
     #[prost(message, repeated, tag = "4")]
     pub waiting: ::prost::alloc::vec::Vec<Holder>,
+    /// The revision at which the owner became the first of the queue.
+    #[prost(int64, tag = "5")]
+    pub held_since_revision: i64,
+    /// The time of this revision, in milliseconds since 1970. 0 if the member does not know it.
+    #[prost(uint64, tag = "6")]
+    pub held_since_ms: u64,
+    /// Whether the owner can have held the lock for longer. A compaction has removed the revisions
+    /// that would tell.
+    #[prost(bool, tag = "7")]
+    pub held_longer: bool,
 }
 /// A client in the queue of a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -384,6 +419,9 @@ pub struct Holder {
     /// What a candidate of an election has proclaimed: the first 256 bytes.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
+    /// The client of the lease. See Lease. An answer has this field for at most 5000 clients.
+    #[prost(message, optional, tag = "6")]
+    pub client: ::core::option::Option<LeaseClient>,
 }
 /// Requests watches.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -434,6 +472,9 @@ pub struct OpenWatch {
     /// When the client's connection was opened, in milliseconds since 1970.
     #[prost(uint64, tag = "8")]
     pub since_ms: u64,
+    /// When the member confirmed the watch to the client. 0 if it has not done so yet.
+    #[prost(uint64, tag = "9")]
+    pub created_ms: u64,
 }
 /// Requests the stores of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -506,7 +547,8 @@ pub struct KeysResponse {
     pub rows: ::prost::alloc::vec::Vec<KeyRow>,
     #[prost(string, tag = "2")]
     pub next_page: ::prost::alloc::string::String,
-    /// The revision that was read. All pages show this revision.
+    /// The revision that was read. All pages show this revision. But if the request names no revision,
+    /// and a compaction removes this one, the next page continues at the newest revision.
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
@@ -551,6 +593,9 @@ pub struct HistoryRequest {
     pub value_limit: u32,
     #[prost(string, tag = "4")]
     pub page: ::prost::alloc::string::String,
+    /// Return only changes before this revision. 0 for all changes.
+    #[prost(int64, tag = "5")]
+    pub before_revision: i64,
 }
 /// The changes of a key, the newest first.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1606,6 +1651,10 @@ pub struct SetNodeRequest {
     /// See Node.
     #[prost(bool, optional, tag = "4")]
     pub draining: ::core::option::Option<bool>,
+    /// Only for Preview: whether the node is not a member yet. The answer then lists it with the id 0,
+    /// and with `node` as its name. The numbers are estimates, because the plan also depends on the id.
+    #[prost(bool, tag = "5")]
+    pub is_new: bool,
 }
 /// Stops or resumes the moves of replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1747,7 +1796,7 @@ pub mod nodes_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Nodes", "Set"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists all nodes as if a node had been changed. Nothing changes.
+        /// Lists all nodes as if a node had been changed or added. Nothing changes.
         pub async fn preview(
             &mut self,
             request: impl tonic::IntoRequest<super::SetNodeRequest>,
@@ -1830,7 +1879,7 @@ pub mod nodes_server {
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lists all nodes as if a node had been changed. Nothing changes.
+        /// Lists all nodes as if a node had been changed or added. Nothing changes.
         async fn preview(
             &self,
             request: tonic::Request<super::SetNodeRequest>,
@@ -3163,7 +3212,7 @@ pub struct PreparedPart {
     /// The number of locks.
     #[prost(uint64, tag = "5")]
     pub locks: u64,
-    /// The first locked key.
+    /// The first locked key. Empty if the caller lacks the role `root`.
     #[prost(bytes = "bytes", tag = "6")]
     pub first_key: ::prost::bytes::Bytes,
 }

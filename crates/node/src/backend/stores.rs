@@ -255,6 +255,10 @@ pub struct NodeChange {
 }
 
 impl NodeChange {
+    /// In a [preview](Stores::nodes), this id stands for a node that would join the cluster. No
+    /// member has this id.
+    pub const NEW_NODE: u64 = 0;
+
     /// Applies this change to the node's entry in the catalog. Returns the new entry.
     #[must_use]
     pub fn apply(self, node: Node) -> Node {

@@ -37,6 +37,8 @@ pub(crate) enum Topic {
     Watches = 3,
     /// Which stores the member leads.
     Leads = 4,
+    /// What the member has seen of the clients of some leases.
+    LeaseClients = 5,
 }
 
 /// A question of another member.
@@ -123,7 +125,9 @@ impl Console {
 
     /// Answers the question of another member.
     pub(crate) async fn answer(&self, question: Question) -> Result<Reply, Status> {
-        let (topic, Question { store, request, .. }) = (question.topic(), question);
+        let Question { topic, store, request } = question;
+        let unknown = |_| Status::unimplemented("this member does not know the question");
+        let topic = Topic::try_from(topic).map_err(unknown)?;
         let answer = match topic {
             Topic::State => self.own_state().await.encode_to_vec(),
             Topic::Series => {
@@ -135,6 +139,10 @@ impl Console {
             }
             Topic::Leads => {
                 self.own_leaderships(Message::decode(request).map_err(invalid)?).encode_to_vec()
+            }
+            Topic::LeaseClients => {
+                let asked = Message::decode(request).map_err(invalid)?;
+                self.own_lease_clients(store, &asked).encode_to_vec()
             }
         };
         Ok(Reply { answer: answer.into() })

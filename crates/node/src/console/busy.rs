@@ -94,7 +94,7 @@ impl ConsoleService {
                 if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()
         };
-        let is_root = reader.authorize(caller, Access::Root).is_ok();
+        let sees_all = self.serving.may_read_all(caller);
         let is_default = id == DEFAULT.0;
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);
@@ -102,7 +102,7 @@ impl ConsoleService {
             prefixes
                 .map(|of| (of.prefix.clone(), rates(of.reads_per_second, of.writes_per_second))),
         );
-        let clients = answers.iter().flat_map(|answer| &answer.clients).filter(|_| is_root);
+        let clients = answers.iter().flat_map(|answer| &answer.clients).filter(|_| sees_all);
         let clients = busiest(
             clients
                 .map(|of| (of.address.clone(), rates(of.reads_per_second, of.writes_per_second))),
@@ -110,7 +110,7 @@ impl ConsoleService {
         let stores = answers.iter().flat_map(|answer| &answer.stores);
         let stores = busiest(
             stores
-                .filter(|_| is_root && is_default)
+                .filter(|_| sees_all && is_default)
                 .map(|of| (of.store.clone(), rates(of.reads_per_second, of.writes_per_second))),
         );
         let readable = prefixes.into_iter().filter(|(prefix, _)| is_readable(prefix));

@@ -26,12 +26,14 @@ fn check_length(name: &str, bytes: &Bytes) -> Result<(), Status> {
     Ok(())
 }
 
-/// Lists keys at a revision. 0 selects the newest revision. Also returns the revision that was
-/// used.
+/// Lists keys at a revision. 0 selects the newest revision. If a compaction has removed the
+/// revision, and the client has not chosen it (`is_chosen`), lists the newest revision instead.
+/// Also returns the revision that was used.
 fn list(
     reader: &Reader,
     listing: &Listing,
-    revision: i64,
+    mut revision: i64,
+    is_chosen: bool,
 ) -> Result<(conclave_kv::browse::Rows, i64), KvError> {
     for _ in 1..ATTEMPTS_MAX {
         let newest = reader.revision();
@@ -40,7 +42,7 @@ fn list(
         }
         let chosen = if revision > 0 { revision } else { newest };
         match reader.list(listing, reader.view_at(chosen)) {
-            Err(KvError::Etcd(EtcdError::Compacted)) if revision <= 0 => {}
+            Err(KvError::Etcd(EtcdError::Compacted)) if !is_chosen => revision = 0,
             outcome => return Ok((outcome?, chosen)),
         }
     }
@@ -56,6 +58,7 @@ impl ConsoleService {
         let pb::KeysRequest { prefix, separator, revision, limit, value_limit, page } = request;
         check_length("prefix", &prefix)?;
         check_length("separator", &separator)?;
+        let is_chosen = revision > 0;
         let (revision, from) = revision_and_key(&page)?.unwrap_or((revision, Bytes::new()));
         let listing = Listing {
             separator,
@@ -73,7 +76,8 @@ impl ConsoleService {
         };
         let access = Access::Read { key: &first, range_end: &end_of_prefix(&listing.prefix) };
         let permit = self.serving.permit_after_barrier(credentials, access).await?;
-        let reading = self.serving.blocking(move |reader| list(reader, &listing, revision));
+        let reading =
+            self.serving.blocking(move |reader| list(reader, &listing, revision, is_chosen));
         let (found, revision) = reading.await?;
         self.serving.confirm(permit)?;
         let next = found.next.map(|next| format!("{revision}.{}", page_of_key(&next)));
@@ -105,12 +109,13 @@ impl ConsoleService {
         credentials: &Credentials,
         request: pb::HistoryRequest,
     ) -> Result<pb::HistoryResponse, Status> {
-        let pb::HistoryRequest { key, limit, value_limit, page } = request;
+        let pb::HistoryRequest { key, limit, value_limit, page, before_revision } = request;
         if key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
         }
         check_length("key", &key)?;
-        let before = numbers::<1>(&page)?.map_or(i64::MAX, |[before]| before);
+        let first = if before_revision > 0 { before_revision } else { i64::MAX };
+        let before = numbers::<1>(&page)?.map_or(first, |[before]| before);
         let (changes_max, excerpt) = (rows_max(limit)?, excerpt_bytes_max(value_limit)?);
         let reader = self.serving.backend.reader();
         let access = Access::Read { key: &key, range_end: &Bytes::new() };

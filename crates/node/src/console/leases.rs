@@ -32,7 +32,9 @@ impl ConsoleService {
         let next = last.and_then(|(last, _)| last.granted.id.checked_add(1));
         found.retain(|(lease, _)| reader.may_read_lease(caller, lease.granted.id));
         let ids: Vec<i64> = found.iter().map(|(lease, _)| lease.granted.id).collect();
-        let left = timeout(WAIT_MAX, backend.leases_left(&ids)).await.unwrap_or_default();
+        let left = timeout(WAIT_MAX, backend.leases_left(&ids));
+        let (left, mut clients) = futures::join!(left, self.find_lease_clients(caller, &ids));
+        let left = left.unwrap_or_default();
         let describe = |(at, (lease, key_count)): (usize, (conclave_kv::LeaseInfo, usize))| {
             let keys = reader.first_lease_keys(lease.granted, keys_max);
             pb::Lease {
@@ -41,6 +43,7 @@ impl ConsoleService {
                 ttl: left.get(at).copied().flatten(),
                 key_count: key_count as u64,
                 keys: keys.unwrap_or_default(),
+                client: clients.remove(&lease.granted.id),
             }
         };
         Ok(pb::LeasesResponse {

@@ -1,8 +1,6 @@
-//! Lists locks and elections. The store has no list of them: a lock is a queue of keys
-//! `NAME/LEASE`, and each key is attached to the lease in its name. So this module finds the queues
-//! through the keys of all leases.
+//! Lists locks and elections, with their owners and the clients that wait.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
@@ -16,6 +14,8 @@ use tonic::Status;
 
 use super::ConsoleService;
 use super::paging::{details_max, key, page_of_key, rows_max};
+use crate::load::HeldSince;
+use crate::utc::now_ms;
 
 /// Maximum number of bytes that the list shows of a candidate's value.
 const VALUE_BYTES_MAX: usize = 256;
@@ -24,36 +24,6 @@ const VALUE_BYTES_MAX: usize = 256;
 fn may_read(reader: &Reader, caller: Option<&Caller>, folder: &Bytes) -> bool {
     let RangeRequest { key, range_end, .. } = &keys_of(folder);
     reader.authorize(caller, Access::Read { key, range_end }).is_ok()
-}
-
-/// Returns the folders of the first queues that the caller is allowed to read. A folder is the name
-/// of a lock with a slash at the end. Each folder begins with `prefix`, and is not smaller than
-/// `from`.
-fn folders(
-    reader: &Reader,
-    caller: Option<&Caller>,
-    prefix: &[u8],
-    from: &[u8],
-    folders_max: usize,
-) -> BTreeSet<Bytes> {
-    let mut found = BTreeSet::new();
-    for lease in reader.leases() {
-        let own_name = format!("/{:x}", lease.granted.id);
-        for key in reader.lease_keys(lease.granted).unwrap_or_default() {
-            if !key.ends_with(own_name.as_bytes()) || !key.starts_with(prefix) {
-                continue;
-            }
-            let folder = key.slice(..=key.len() - own_name.len());
-            if *folder < *from || found.contains(&folder) || !may_read(reader, caller, &folder) {
-                continue;
-            }
-            found.insert(folder);
-            if found.len() > folders_max {
-                found.pop_last();
-            }
-        }
-    }
-    found
 }
 
 /// Reads a queue in the order in which its keys were created. Shortens each value to
@@ -82,41 +52,56 @@ impl ConsoleService {
         let waiting_max = details_max("waiting_limit", request.waiting_limit)?;
         let from = key(&request.page)?.unwrap_or_default();
         let prefix = request.prefix;
-        // This search reads the keys of all leases, so it can take long.
+        let (serving, reading) = (Arc::clone(&self.serving), caller.clone());
+        // This search can read the keys of all leases, so it can take long.
         let search = move |reader: &Reader| {
-            let mut folders = folders(reader, caller.as_ref(), &prefix, &from, locks_max + 1);
-            let next = if folders.len() > locks_max { folders.pop_last() } else { None };
+            let all = serving.known_locks.folders(reader);
+            let first = all.partition_point(|folder| *folder < from || *folder < prefix);
+            let folders = all[first..].iter().take_while(|folder| folder.starts_with(&prefix));
+            let mut folders = folders.filter(|folder| may_read(reader, reading.as_ref(), folder));
             let mut queues = Vec::new();
-            for folder in folders {
-                let found = queue(reader, &folder, 1 + waiting_max)?;
-                queues.push((folder, found));
+            for folder in folders.by_ref().take(locks_max) {
+                let found = queue(reader, folder, 1 + waiting_max)?;
+                // A queue can have become empty since the search for the folders.
+                let Some(owner) = found.kvs.first() else { continue };
+                let held = serving.known_locks.held_since(reader, folder, owner.create_revision)?;
+                queues.push((folder.clone(), found, held));
             }
-            Ok((queues, next))
+            Ok((queues, folders.next().cloned()))
         };
         let (queues, next) = self.serving.blocking(search).await?;
-        let describe = |(folder, queue): (Bytes, RangeResponse)| {
-            let mut holders = queue.kvs.into_iter().map(|kv| self.holder(kv));
-            Some(pb::Lock {
+        // Without this record, the newest changes would have no time for up to a second.
+        self.serving.timeline.record(now_ms(), self.serving.backend.reader().revision());
+        let entries = queues.iter().flat_map(|(_, queue, _)| &queue.kvs);
+        let leases: Vec<i64> = entries.map(|kv| kv.lease).collect();
+        let clients = self.find_lease_clients(caller.as_ref(), &leases).await;
+        let describe = |(folder, queue, held): (Bytes, RangeResponse, HeldSince)| {
+            let holder = |kv: KeyValue| self.holder(clients.get(&kv.lease).cloned(), kv);
+            let mut holders = queue.kvs.into_iter().map(holder);
+            pb::Lock {
                 name: folder.slice(..folder.len() - 1),
-                owner: Some(holders.next()?),
+                owner: holders.next(),
                 waiting_count: super::count(queue.count - 1),
                 waiting: holders.collect(),
-            })
+                held_since_revision: held.revision,
+                held_since_ms: self.serving.timeline.time_ms(held.revision),
+                held_longer: held.may_be_earlier,
+            }
         };
         Ok(pb::LocksResponse {
-            // A queue can have become empty during the search.
-            locks: queues.into_iter().filter_map(describe).collect(),
+            locks: queues.into_iter().map(describe).collect(),
             next_page: next.map(|next| page_of_key(&next)).unwrap_or_default(),
         })
     }
 
-    fn holder(&self, kv: KeyValue) -> pb::Holder {
+    fn holder(&self, client: Option<pb::LeaseClient>, kv: KeyValue) -> pb::Holder {
         pb::Holder {
             lease: kv.lease,
             create_revision: kv.create_revision,
             since_ms: self.serving.timeline.time_ms(kv.create_revision),
             value: kv.value,
             key: kv.key,
+            client,
         }
     }
 }

@@ -19,6 +19,7 @@ mod asking;
 mod busy;
 mod certificates;
 mod keys;
+mod lease_clients;
 mod leases;
 mod locks;
 mod now;

@@ -101,6 +101,7 @@ impl Console {
         for serving in others.iter().chain([&self.default]) {
             all_events += serving.watches.stats().events;
             record_revision(serving, time_ms);
+            serving.known_locks.expire();
         }
         // The total number of events can decrease, because the node drops the servers of unused
         // stores.

@@ -23,13 +23,14 @@ impl Console {
         let (member_id, newest) =
             (self.default.backend.identity().member_id, serving.backend.reader().revision());
         let watches = serving.watches.list(after, request.limit as usize).into_iter();
-        let watches = watches.map(|(watch, connected)| pb::OpenWatch {
+        let watches = watches.map(|(watch, connected, created_ms)| pb::OpenWatch {
             member_id,
             stream: watch.stream.number() as u64,
             watch_id: watch.id,
             client: connected.as_deref().map(Connected::address).unwrap_or_default(),
             lag: u64::try_from(newest - watch.reached).unwrap_or_default(),
             since_ms: connected.map_or(0, |connected| connected.since_ms),
+            created_ms,
             key: watch.key,
             range_end: watch.range_end,
         });

@@ -241,7 +241,10 @@ impl Dispatch {
     /// client's address.
     fn mark(&self, method: usize, request: &mut Request<CallBody>) {
         let Some(connected) = &self.connected else { return };
-        if METHODS[method].server == Server::Watch {
+        if matches!(
+            METHODS[method].server,
+            Server::Watch | Server::Lease | Server::Lock | Server::Election
+        ) {
             request.extensions_mut().insert(Arc::clone(connected));
         } else if METHODS[method].kind().is_some()
             && let Some(sample) = connected.sample()

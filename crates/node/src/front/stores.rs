@@ -170,7 +170,7 @@ impl OtherStores {
         mut request: Request<CallBody>,
         client: Option<Arc<Client>>,
     ) -> ResponseFuture {
-        if METHODS[method].need == Need::Admin {
+        if matches!(METHODS[method].need, Need::Admin | Need::Overview) {
             return refused(Status::failed_precondition(
                 "etcdserver: this call affects the whole cluster: send it to the store \"default\"",
             ));

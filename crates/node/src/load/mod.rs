@@ -1,11 +1,14 @@
 //! Measures the load that clients cause, for the console: how many requests a node serves and how
-//! fast, and which keys and clients cause them.
+//! fast, and which keys and clients cause them. Also keeps what the console knows about leases
+//! and locks.
 //!
 //! A request costs a few atomic additions. The node records keys and clients only for a sample of
 //! about [`SAMPLES_PER_SECOND`] requests. Without the console, the node measures nothing.
 
 mod busy;
+mod known_locks;
 mod latencies;
+mod lease_clients;
 mod timeline;
 
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +17,9 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 pub(crate) use self::busy::{Busy, Rates};
+pub(crate) use self::known_locks::{HeldSince, KnownLocks};
 use self::latencies::Latencies;
+pub(crate) use self::lease_clients::{LeaseClient, LeaseClients, LeaseUse};
 pub(crate) use self::timeline::Timeline;
 use crate::utc;
 

@@ -4,8 +4,9 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_kv::auth::Access;
+use conclave_kv::auth::{Access, Caller};
 use http::Request;
 use tonic::Status;
 
@@ -13,7 +14,20 @@ use super::Serving;
 use super::methods::Need;
 use crate::auth::Credentials;
 
+/// As the first key, a zero byte is the smallest key. As the end of a range, it means "no end".
+static ZERO: Bytes = Bytes::from_static(&[0]);
+
+fn all_keys() -> Access<'static> {
+    Access::Read { key: &ZERO, range_end: &ZERO }
+}
+
 impl Serving {
+    /// Whether the caller is allowed to read all keys of the store.
+    pub(crate) fn may_read_all(&self, caller: Option<&Caller>) -> bool {
+        let permits = |access| self.backend.reader().authorize(caller, access).is_ok();
+        permits(Access::Root) || permits(all_keys())
+    }
+
     /// Returns the check that must succeed before a call, or `None` if the call needs no check.
     pub(crate) fn admission<B>(
         self: &Arc<Self>,
@@ -35,6 +49,12 @@ impl Serving {
                 Need::Nothing | Need::Request | Need::Parts => return Ok(()),
                 Need::User => Access::Identified,
                 Need::Root | Need::Admin => Access::Root,
+                // Unlike a check of keys, this check accepts a token from before the last change
+                // of permissions.
+                Need::Overview if serving.permit(&credentials, Access::Root).is_ok() => {
+                    return Ok(());
+                }
+                Need::Overview => all_keys(),
             };
             let _ = serving.permit_after_barrier(&credentials, access).await?;
             Ok(())

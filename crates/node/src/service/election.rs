@@ -17,6 +17,7 @@ use super::Serving;
 use super::queue::{Queue, with_fencing_token};
 use super::serving::Origin;
 use crate::awaited::{Awaited, Waiting};
+use crate::load::LeaseUse;
 
 /// The error text if the key of a waiting candidate was deleted. This text is not from etcd,
 /// because etcd does not check for the deletion.
@@ -69,9 +70,13 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
+        // Without a lease in the request, this call grants one.
+        let client =
+            if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let CampaignRequest { name, lease, value } = request.into_inner();
         let queue = Queue::new(&self.0, &origin, &name);
         let place = queue.enter(lease, value).await?;
+        self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
         let leader =
             LeaderKey { name, key: place.key.clone(), rev: place.created, lease: place.lease };
         let header = queue.wait(&place, LOST).await?;

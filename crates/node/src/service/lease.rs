@@ -13,13 +13,15 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_kv::auth::Access;
 use conclave_kv::command::{self, Revision};
-use conclave_kv::{LEASE_TTL_MAX_SECONDS, Reply};
+use conclave_kv::{Granted, LEASE_TTL_MAX_SECONDS, Reply};
 use futures::stream::{BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::Serving;
 use super::serving::{Origin, mismatched};
 use crate::auth::Credentials;
+use crate::load::{Connected, LeaseClient, LeaseUse};
+use crate::utc::now_ms;
 
 /// Maximum number of renewals in progress on one stream. The server answers the renewals in the
 /// order of their requests.
@@ -30,6 +32,27 @@ type Renewals = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 pub(crate) struct LeaseService(pub(crate) Arc<Serving>);
 
 impl Serving {
+    /// The sender of a request, as the console shows it. `None` without the console.
+    pub(super) fn lease_client<T>(&self, request: &Request<T>) -> Option<Arc<LeaseClient>> {
+        self.lease_clients.as_ref()?;
+        let connected = request.extensions().get::<Arc<Connected>>();
+        let caller = self.auth.caller(&Credentials::of(request)).ok().flatten();
+        Some(Arc::new(LeaseClient {
+            address: connected.map(|connected| connected.address()).unwrap_or_default(),
+            user: caller.map(|caller| caller.user).unwrap_or_default(),
+        }))
+    }
+
+    /// Records for the console that a client has granted or renewed a lease.
+    pub(super) fn record_lease(&self, id: i64, client: Option<&Arc<LeaseClient>>, used: LeaseUse) {
+        let (Some(clients), Some(client)) = (&self.lease_clients, client) else { return };
+        let grant = |id| self.backend.reader().lease(id).map(|lease| lease.granted);
+        if let Some(lease) = grant(id) {
+            let exists = |other: Granted| grant(other.id) == Some(other);
+            clients.record(lease, (client, used), now_ms(), exists);
+        }
+    }
+
     /// Grants a lease. The store recognizes a retry of the request by the id in `origin`. If the
     /// request has no lease id, the lease gets an unused random id.
     pub(super) async fn grant_lease(
@@ -72,6 +95,7 @@ fn random_lease_id() -> i64 {
 async fn renew(
     serving: Arc<Serving>,
     credentials: Credentials,
+    client: Option<Arc<LeaseClient>>,
     request: Result<LeaseKeepAliveRequest, Status>,
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let id = request?.id;
@@ -81,6 +105,7 @@ async fn renew(
     let header = serving.header();
     serving.confirm(permit)?;
     let ttl = serving.backend.renew_lease(id).await?.unwrap_or(0);
+    serving.record_lease(id, client.as_ref(), LeaseUse::Renewal);
     Ok(LeaseKeepAliveResponse { header: Some(header), id, ttl })
 }
 
@@ -92,7 +117,10 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        self.0.grant_lease(&origin, request.into_inner()).await.map(Response::new)
+        let client = self.0.lease_client(&request);
+        let granted = self.0.grant_lease(&origin, request.into_inner()).await?;
+        self.0.record_lease(granted.id, client.as_ref(), LeaseUse::Grant);
+        Ok(Response::new(granted))
     }
 
     async fn lease_revoke(
@@ -120,12 +148,15 @@ impl Lease for LeaseService {
     ) -> Result<Response<Renewals>, Status> {
         self.0.admit(request.metadata(), false)?;
         let credentials = Credentials::of(&request);
+        let client = self.0.lease_client(&request);
         let serving = self.0.clone();
         let stopping = self.0.clone();
         let renewals = request
             .into_inner()
             .take_until(async move { stopping.stopped().await })
-            .map(move |request| renew(serving.clone(), credentials.clone(), request))
+            .map(move |request| {
+                renew(serving.clone(), credentials.clone(), client.clone(), request)
+            })
             .buffered(RENEWALS_MAX)
             .scan(false, |failed, renewal| {
                 let continues = !std::mem::replace(failed, renewal.is_err());

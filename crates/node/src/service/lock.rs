@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status, async_trait};
 use super::Serving;
 use super::queue::{Queue, with_fencing_token, with_unknown_code};
 use super::serving::{Origin, mismatched, refusal};
+use crate::load::LeaseUse;
 
 /// The error text of etcd for a key that was deleted while its owner waited.
 const LOST: &str = "mutex: session is expired";
@@ -25,9 +26,13 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
+        // Without a lease in the request, this call grants one.
+        let client =
+            if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let LockRequest { name, lease } = request.into_inner();
         let queue = Queue::new(&self.0, &origin, &name);
         let place = queue.enter(lease, Bytes::new()).await?;
+        self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
         let header = queue.wait(&place, LOST).await?;
         let response = with_fencing_token(
             LockResponse { header: Some(header), key: place.key.clone() },

@@ -19,6 +19,9 @@ pub(crate) enum Need {
     /// The call affects the whole cluster. The caller must have the role `root` in the store
     /// `default`, and the other stores refuse the call.
     Admin,
+    /// The call shows the whole cluster, and changes nothing. The caller must be allowed to read
+    /// all keys of the store `default`, and the other stores refuse the call.
+    Overview,
     /// The permission depends on the request. The service checks reads, and the store checks
     /// commands when it applies them.
     Request,
@@ -90,7 +93,7 @@ const fn method(path: &'static str, server: Server, need: Need, form: &'static s
     Method { path, server, need, form }
 }
 
-use Need::{Admin, Nothing, Parts, Request, Root, User};
+use Need::{Admin, Nothing, Overview, Parts, Request, Root, User};
 use Server::{
     Auth, Cluster, Console, Election, Health, Kv, Lease, Lock, Maintenance, Nodes, Stores,
     Transactions, Unimplemented, Watch,
@@ -157,12 +160,12 @@ pub(crate) static METHODS: [Method; 76] = [
     method("/conclave.v1.Stores/Delete", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/Undelete", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/SetDomain", Stores, Admin, UNARY),
-    method("/conclave.v1.Nodes/List", Nodes, Admin, UNARY),
+    method("/conclave.v1.Nodes/List", Nodes, Overview, UNARY),
     method("/conclave.v1.Nodes/Set", Nodes, Admin, UNARY),
     method("/conclave.v1.Nodes/Preview", Nodes, Admin, UNARY),
     method("/conclave.v1.Nodes/SetMoves", Nodes, Admin, UNARY),
     method("/conclave.v1.Transactions/Txn", Transactions, Parts, UNARY),
-    method("/conclave.v1.Transactions/List", Transactions, Admin, UNARY),
+    method("/conclave.v1.Transactions/List", Transactions, Overview, UNARY),
     method("/conclave.v1.Console/Caller", Console, Nothing, UNARY),
     method("/conclave.v1.Console/Now", Console, User, UNARY),
     method("/conclave.v1.Console/Series", Console, User, UNARY),
@@ -170,7 +173,7 @@ pub(crate) static METHODS: [Method; 76] = [
     method("/conclave.v1.Console/Leases", Console, User, UNARY),
     method("/conclave.v1.Console/Locks", Console, User, UNARY),
     method("/conclave.v1.Console/Watches", Console, User, UNARY),
-    method("/conclave.v1.Console/Placement", Console, Admin, UNARY),
+    method("/conclave.v1.Console/Placement", Console, Overview, UNARY),
     method("/conclave.v1.Console/Keys", Console, Request, UNARY),
     method("/conclave.v1.Console/History", Console, Request, UNARY),
     method("/grpc.health.v1.Health/List", Unimplemented, Nothing, UNARY),

@@ -49,9 +49,13 @@ impl NodesService {
 
     /// The member and the new settings that a request contains.
     fn read(&self, request: pb::SetNodeRequest) -> Result<(Member, NodeChange), Status> {
-        let pb::SetNodeRequest { node, zone, weight, draining } = request;
+        let pb::SetNodeRequest { node, zone, weight, draining, is_new } = request;
         let zone = zone.map(|zone| clean(&zone).to_owned());
-        let (member, change) = (self.member(&node)?, NodeChange { zone, weight, draining });
+        let member = match is_new {
+            true => Member { id: NodeChange::NEW_NODE, name: node, ..Member::default() },
+            false => self.member(&node)?,
+        };
+        let change = NodeChange { zone, weight, draining };
         check(&member, &change)?;
         Ok((member, change))
     }
@@ -112,6 +116,11 @@ impl nodes_server::Nodes for NodesService {
         &self,
         request: Request<pb::SetNodeRequest>,
     ) -> Result<Response<pb::Node>, Status> {
+        if request.get_ref().is_new {
+            return Err(Status::invalid_argument(
+                "is_new is only for a preview: use MemberAdd to add a node",
+            ));
+        }
         let (member, change) = self.read(request.into_inner())?;
         // Read this list before the change. If the read failed after the change, the client would
         // think that the change had failed.
@@ -127,7 +136,12 @@ impl nodes_server::Nodes for NodesService {
         request: Request<pb::SetNodeRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
         let (member, change) = self.read(request.into_inner())?;
-        Ok(Response::new(self.show(&self.stores.nodes(Some((member.id, change))).await?)))
+        let list = self.stores.nodes(Some((member.id, change))).await?;
+        let mut preview = self.show(&list);
+        if member.id == NodeChange::NEW_NODE {
+            preview.nodes.push(shown(member, &list));
+        }
+        Ok(Response::new(preview))
     }
 
     async fn set_moves(

@@ -19,7 +19,7 @@ use tonic::{Request, Status};
 use crate::auth::{Authenticator, Credentials};
 use crate::backend::{Backend, BarrierError, ProposeError};
 use crate::config::{Config, Quota};
-use crate::load::{Busy, Timeline};
+use crate::load::{Busy, KnownLocks, LeaseClients, Timeline};
 use crate::metrics::Metrics;
 use crate::service::Watches;
 use crate::service::reading::Advances;
@@ -105,6 +105,10 @@ pub(crate) struct Serving {
     pub(crate) busy: Busy,
     /// The times of past revisions. Empty without the console.
     pub(crate) timeline: Timeline,
+    /// The clients that grant and renew leases through this member. `None` without the console.
+    pub(crate) lease_clients: Option<LeaseClients>,
+    /// What the console has found out about locks.
+    pub(crate) known_locks: KnownLocks,
 }
 
 impl Serving {
@@ -133,6 +137,8 @@ impl Serving {
             snapshots: Snapshots::new(config.data_dir.clone()),
             busy: Busy::default(),
             timeline: Timeline::default(),
+            lease_clients: config.console.then(LeaseClients::default),
+            known_locks: KnownLocks::default(),
         }
     }
 
@@ -159,6 +165,8 @@ impl Serving {
             snapshots: self.snapshots.clone(),
             busy: Busy::default(),
             timeline: Timeline::default(),
+            lease_clients: config.console.then(LeaseClients::default),
+            known_locks: KnownLocks::default(),
         }
     }
 

@@ -12,6 +12,7 @@ use conclave_api::etcdserverpb::{TxnRequest, TxnResponse};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, check_name};
 use conclave_commit::twopc::TxnId;
 use conclave_kv::across::validate_part;
+use conclave_kv::auth::Access;
 use conclave_kv::validate::validate_txn;
 use futures::future::join_all;
 use http::HeaderValue;
@@ -216,7 +217,7 @@ impl transactions_server::Transactions for TransactionsService {
 
     async fn list(
         &self,
-        _: Request<pb::ListTransactionsRequest>,
+        request: Request<pb::ListTransactionsRequest>,
     ) -> Result<Response<pb::ListTransactionsResponse>, Status> {
         let own = self.serving.backend.identity().member_id;
         let mut all = self.own_parts();
@@ -232,6 +233,10 @@ impl transactions_server::Transactions for TransactionsService {
                 }
                 Err(_) => all.silent_members.push(member.name),
             }
+        }
+        // The keys belong to other stores. A reader of `default` has no permission for them.
+        if self.serving.permit(&Credentials::of(&request), Access::Root).is_err() {
+            all.parts.iter_mut().for_each(|part| part.first_key.clear());
         }
         all.parts.sort_by_key(|part| Reverse(part.prepared_ms));
         Ok(Response::new(all))

@@ -107,6 +107,8 @@ pub(crate) struct NodeStores {
     upkeep: Upkeep,
     /// The groups of new stores whose snapshot this node is still importing.
     importing: Mutex<BTreeSet<GroupId>>,
+    /// The shares in the last list of nodes, and the version of the catalog that they belong to.
+    shares: Mutex<Option<(u64, nodes::Shares)>>,
 }
 
 /// Why a replica could not be started or destroyed.
@@ -172,6 +174,7 @@ impl NodeStores {
             readiness: Mutex::new(Readiness::new(Instant::now())),
             upkeep: Upkeep::default(),
             importing: Mutex::default(),
+            shares: Mutex::default(),
         });
         let departures = Arc::downgrade(&stores);
         stores.node.members.set_departures(departures);

@@ -1,8 +1,10 @@
 //! Lists the nodes with their replicas, and changes the settings of nodes in the catalog. The
 //! catalog's leader then moves the replicas.
 
+use std::collections::BTreeMap;
+
 use conclave_api::errors::EtcdError;
-use conclave_catalog::{Command, Node, Refusal, shares};
+use conclave_catalog::{Command, Node, Reader, Refusal, Share, shares};
 use conclave_kv::feature::Feature;
 use tokio::time::timeout;
 
@@ -13,7 +15,29 @@ use crate::backend::{NodeChange, NodeList, NodeState, StoreError};
 /// the client gets an error, and must repeat the request.
 const ATTEMPTS_MAX: usize = 10;
 
+/// The replicas of each node, by the node's id.
+pub(super) type Shares = BTreeMap<u64, Share>;
+
+async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
+    let stores = catalog.stores();
+    let moves = plan_moves(stores.clone(), nodes.to_vec()).await;
+    shares(&stores, nodes, &moves)
+}
+
 impl NodeStores {
+    /// The shares of the nodes. An open console asks every few seconds, so this function plans the
+    /// moves only once for each version of the catalog. The caller has read `version` before
+    /// `nodes`.
+    async fn current_shares(&self, catalog: &Reader, version: u64, nodes: &[Node]) -> Shares {
+        let known = self.shares.lock().clone().filter(|(of, _)| *of == version);
+        if let Some((_, shares)) = known {
+            return shares;
+        }
+        let shares = planned_shares(catalog, nodes).await;
+        *self.shares.lock() = Some((version, shares.clone()));
+        shares
+    }
+
     /// Lists the nodes with their replicas, and the moves that are still necessary. If `preview`
     /// contains a change, the result shows the state after this change.
     pub(super) async fn list_nodes(
@@ -21,16 +45,24 @@ impl NodeStores {
         preview: Option<(u64, NodeChange)>,
     ) -> Result<NodeList, StoreError> {
         let Some(catalog) = self.current_catalog().await? else { return Ok(NodeList::default()) };
-        let (stores, mut nodes) = (catalog.reader.stores(), catalog.reader.nodes());
-        if let Some((id, change)) = preview
-            && let Some(node) = nodes.iter_mut().find(|node| node.id == id)
-        {
-            *node = change.apply(node.clone());
-        }
+        let (version, mut nodes) = (catalog.reader.version(), catalog.reader.nodes());
         let ids = nodes.iter().map(|node| node.id).collect();
-        let planning = plan_moves(stores.clone(), nodes.clone());
-        let (moves, reports) = futures::join!(planning, self.ask_nodes(ids));
-        let shares = shares(&stores, &nodes, &moves);
+        let is_preview = preview.is_some();
+        if let Some((id, change)) = preview {
+            if id == NodeChange::NEW_NODE {
+                nodes.insert(0, Node { id, ..Node::default() });
+            }
+            if let Some(node) = nodes.iter_mut().find(|node| node.id == id) {
+                *node = change.apply(node.clone());
+            }
+        }
+        let planning = async {
+            match is_preview {
+                true => planned_shares(&catalog.reader, &nodes).await,
+                false => self.current_shares(&catalog.reader, version, &nodes).await,
+            }
+        };
+        let (shares, reports) = futures::join!(planning, self.ask_nodes(ids));
         let state = |node: Node| NodeState {
             share: shares.get(&node.id).copied().unwrap_or_default(),
             leads: reports.get(&node.id).map(|report| report.leads),

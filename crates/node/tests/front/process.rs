@@ -42,11 +42,6 @@ impl Program {
         Self { child, log }
     }
 
-    /// The id of the process.
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
     /// Reads the log up to the next line with this message.
     pub(crate) fn logged(&mut self, message: &str) -> Value {
         let mut read = String::new();

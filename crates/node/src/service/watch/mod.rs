@@ -23,6 +23,7 @@
 //! change of a watch, the watch gets an error.
 
 mod codec;
+mod details;
 mod pump;
 mod responses;
 

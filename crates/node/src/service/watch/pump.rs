@@ -15,6 +15,7 @@ use conclave_kv::watch::{
 use conclave_kv::{Reader, RevisionObserver};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::details::Details;
 use crate::config::Config;
 use crate::load::Connected;
 
@@ -37,6 +38,7 @@ pub(crate) struct Watches {
     /// The state of the thread that reads the store. `None` after the thread has started. The
     /// thread starts when the first stream opens, because many stores have no watches.
     waiting: Mutex<Option<Pump>>,
+    has_console: bool,
 }
 
 /// The state that the thread shares with the streams.
@@ -68,8 +70,8 @@ struct StreamState {
     waker: Option<Waker>,
     /// Whether the stream must end, because the store cannot be read.
     has_failed: bool,
-    /// The client's connection. `None` if the console is turned off, and for forwarded calls.
-    connected: Option<Arc<Connected>>,
+    /// `None` if the console is turned off.
+    details: Option<Box<Details>>,
 }
 
 impl RevisionObserver for Shared {
@@ -114,7 +116,7 @@ impl Watches {
             part: 0,
             history_at: Instant::now(),
         };
-        Self { shared, waiting: Mutex::new(Some(pump)) }
+        Self { shared, waiting: Mutex::new(Some(pump)), has_console: config.console }
     }
 
     /// Starts the thread that reads the store for the watches.
@@ -134,20 +136,22 @@ impl Watches {
         self.shared.inner.lock().hub.stats()
     }
 
-    /// Returns at most `watches_max` watches, each with its client. See [`Hub::list`].
+    /// Returns at most `watches_max` watches, each with its client and the time of its creation.
+    /// See [`Hub::list`].
     pub(crate) fn list(
         &self,
         after: Option<(usize, i64)>,
         watches_max: usize,
-    ) -> Vec<(OpenWatch, Option<Arc<Connected>>)> {
+    ) -> Vec<(OpenWatch, Option<Arc<Connected>>, u64)> {
         let inner = self.shared.inner.lock();
         let found = inner.hub.list(after, watches_max).into_iter();
-        let client =
-            |stream: StreamId| inner.streams.get(stream.number())?.as_ref()?.connected.clone();
+        let details =
+            |stream: StreamId| inner.streams.get(stream.number())?.as_ref()?.details.as_ref();
         found
             .map(|watch| {
-                let connected = client(watch.stream);
-                (watch, connected)
+                let details = details(watch.stream);
+                let created_ms = details.map_or(0, |of| of.created_ms(watch.id));
+                (watch, details.and_then(|of| of.connected.clone()), created_ms)
             })
             .collect()
     }
@@ -167,8 +171,8 @@ impl Watches {
         if inner.streams.len() <= id.number() {
             inner.streams.resize_with(id.number() + 1, || None);
         }
-        inner.streams[id.number()] =
-            Some(StreamState { waker: None, has_failed: false, connected });
+        let details = self.has_console.then(|| Box::new(Details::new(connected)));
+        inner.streams[id.number()] = Some(StreamState { waker: None, has_failed: false, details });
         // Wake the thread now, because it sleeps without a timer while no stream is open.
         self.shared.signal();
         Some(OpenStream { shared: self.shared.clone(), id })
@@ -256,6 +260,9 @@ impl OpenStream {
             state.waker = Some(cx.waker().clone());
             return Next::Nothing;
         };
+        if let Some(details) = &mut state.details {
+            details.observe(&frame);
+        }
         let has_history = hub.has_history_to_read();
         drop(inner);
         if has_history && !had_history {

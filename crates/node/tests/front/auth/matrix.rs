@@ -1,6 +1,7 @@
 //! Calls every method of the API as every kind of user. The expected verdicts come from a
 //! deliberately simple table.
 
+use conclave_api::authpb::permission::Type;
 use conclave_api::conclave::v1::{HistoryRequest, KeysRequest};
 use conclave_api::etcdserverpb::{
     AlarmRequest, AuthRoleGetRequest, AuthUserAddRequest, AuthUserGetRequest, CompactionRequest,
@@ -19,7 +20,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use super::{USERS, start_guarded};
+use super::{USERS, start_with_users};
 use crate::backend::Running;
 
 /// Passes messages through unchanged, because they are already encoded.
@@ -119,6 +120,8 @@ fn needed(path: &str) -> &'static str {
         // `console::users::a_reader_sees_only_its_keys_and_root_sees_everything` checks this.
         "Now" | "Series" | "Busy" | "Leases" | "Locks" | "Watches" => "any",
         "Keys" | "History" => "read",
+        "Placement" => "read all",
+        "List" if service.ends_with(".Nodes") || service.ends_with(".Transactions") => "read all",
         // A lease with keys needs more permissions than a lease without keys. The leases in this
         // test have no keys.
         "LeaseGrant" | "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseLeases" => {
@@ -138,7 +141,8 @@ fn may(user: &str, needed: &str) -> bool {
         "without-role" => matches!(needed, "nothing" | "any"),
         "reader" => matches!(needed, "nothing" | "any" | "read"),
         "writer" => matches!(needed, "nothing" | "any" | "write"),
-        "both" => !matches!(needed, "root"),
+        "both" => !matches!(needed, "root" | "read all"),
+        "all-reader" => matches!(needed, "nothing" | "any" | "read" | "read all"),
         _ => unreachable!("{user}"),
     }
 }
@@ -173,8 +177,8 @@ async fn refusal(running: &Running, path: &'static str, user: &str) -> Option<St
 
 #[tokio::test]
 async fn every_method_accepts_exactly_the_users_with_its_permission() {
-    let users = ["nobody"].into_iter().chain(USERS.map(|(user, _)| user)).chain(["root"]);
-    let users: Vec<_> = users.collect();
+    let users = ["nobody"].into_iter().chain(USERS.map(|(user, _)| user));
+    let users: Vec<_> = users.chain(["all-reader", "root"]).collect();
     assert!(conclave_api::METHODS.len() > 50);
     // A transaction over several stores needs the permissions of each of these stores. The test
     // `stores::transactions::each_store_checks_the_user_of_its_part` checks them.
@@ -183,7 +187,9 @@ async fn every_method_accepts_exactly_the_users_with_its_permission() {
     for path in conclave_api::METHODS.iter().filter(|path| **path != over_stores) {
         // Each method gets a new server, because a call by root can change the users or disable
         // authentication. For the same reason, root calls the method last.
-        let running = start_guarded().await;
+        let running = start_with_users().await;
+        running.add_user_with("all-reader", Type::Read, "\0", "\0").await;
+        running.enable().await;
         let put = PutRequest { key: "k/leader".into(), ..PutRequest::default() };
         running.kv().put(super::by(&running.token("root").await, put)).await.unwrap();
         for user in &users {

@@ -97,6 +97,13 @@ fn start_with(change: impl FnOnce(&mut Config)) -> Running {
 
 /// Starts a server for clients with authentication and all [`USERS`].
 pub(crate) async fn start_guarded() -> Running {
+    let running = start_with_users().await;
+    running.enable().await;
+    running
+}
+
+/// Starts a server for clients with all [`USERS`], but still without authentication.
+async fn start_with_users() -> Running {
     let running = start_with(|_| {});
     for (name, allowed) in USERS {
         match allowed {
@@ -104,7 +111,6 @@ pub(crate) async fn start_guarded() -> Running {
             None => running.add_user(name).await,
         }
     }
-    running.enable().await;
     running
 }
 

@@ -75,3 +75,34 @@ async fn the_history_of_a_key_includes_its_earlier_lives_until_a_compaction() {
     assert!(status >= 400 && answer["message"].as_str().unwrap().contains("compacted"), "{answer}");
     running.front.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_list_continues_after_a_compaction_unless_the_client_chose_the_revision() {
+    let running = start(|_| {});
+    for key in ["a", "b", "c"] {
+        put(&running, key, "old").await;
+    }
+    let first = ask(&running, "keys", json!({"limit": 1})).await;
+    put(&running, "b", "new").await;
+    running.kv().compact(CompactionRequest { revision: 5, physical: false }).await.unwrap();
+    let mut request = json!({"limit": 1, "value_limit": 9, "page": first["next_page"]});
+    let rest = pages(&running, "keys", "rows", request.clone()).await;
+    assert_eq!(column(&rest, "key"), ["b", "c"].map(base64));
+    assert_eq!(rest[0]["value"], base64("new"));
+    request["revision"] = first["revision"].clone();
+    let (status, answer) = call(&running, "keys", &request).await;
+    assert!(status >= 400 && answer["message"].as_str().unwrap().contains("compacted"), "{answer}");
+    running.front.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_history_can_begin_before_a_revision() {
+    let running = start(|_| {});
+    for value in ["2", "3", "4", "5"] {
+        put(&running, "k", value).await;
+    }
+    let request = json!({"key": base64("k"), "limit": 1, "before_revision": "4"});
+    let all = pages(&running, "history", "changes", request).await;
+    assert_eq!(column(&all, "revision"), ["3", "2"]);
+    running.front.shutdown().await;
+}

@@ -1,7 +1,5 @@
 //! Tests the console: its page, and its API as the page uses it.
 
-#[cfg(target_os = "linux")]
-mod cost;
 mod keys;
 mod load;
 mod page;

@@ -1,8 +1,13 @@
 //! Tests the lists of leases, locks, elections and watches.
 
+use std::time::UNIX_EPOCH;
+
 use conclave_api::etcdserverpb::watch_client::WatchClient;
 use conclave_api::etcdserverpb::watch_request::RequestUnion;
-use conclave_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
+use conclave_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    WatchCreateRequest, WatchRequest,
+};
 use conclave_api::v3electionpb::CampaignRequest;
 use conclave_api::v3electionpb::election_client::ElectionClient;
 use conclave_api::v3lockpb::LockRequest;
@@ -12,7 +17,7 @@ use serde_json::json;
 
 use super::{ask, column, pages};
 use crate::backend::{eventually, start};
-use crate::gateway::base64;
+use crate::gateway::{Http, base64};
 
 #[tokio::test]
 async fn a_lease_shows_its_times_and_the_keys_that_its_end_deletes() {
@@ -25,7 +30,8 @@ async fn a_lease_shows_its_times_and_the_keys_that_its_end_deletes() {
         running.kv().put(put).await.unwrap();
     }
     running.fake.pass(20);
-    let found = ask(&running, "leases", json!({"id": "7", "keys_limit": 2})).await;
+    let mut found = ask(&running, "leases", json!({"id": "7", "keys_limit": 2})).await;
+    found["leases"][0].as_object_mut().unwrap().remove("client");
     let keys = [base64("a"), base64("b")];
     let lease =
         json!({"id": "7", "granted_ttl": "60", "ttl": "40", "key_count": "3", "keys": keys});
@@ -101,8 +107,75 @@ async fn open_watches_show_their_clients_and_keys() {
     assert_eq!(fields("watch_id"), ["", "1", "2"]);
     assert!(fields("client").iter().all(|client| client.starts_with("127.0.0.1:")), "{all:?}");
     assert!(fields("since_ms").iter().all(|since| since.len() == 13), "{all:?}");
+    assert!(fields("created_ms").iter().all(|since| since.len() == 13), "{all:?}");
     assert!(fields("lag").iter().all(|lag| lag.is_empty()), "{all:?}");
+    // A later watch on the same connection has its own age.
+    let first: u128 = fields("created_ms")[0].parse().unwrap();
+    eventually(async || UNIX_EPOCH.elapsed().unwrap().as_millis() > first).await;
+    sender.unbounded_send(create("d", "")).unwrap();
+    assert!(watches.message().await.unwrap().unwrap().created);
+    let later = pages(&running, "watches", "watches", json!({})).await;
+    let created = column(&later, "created_ms");
+    assert!(created[0] == fields("created_ms")[0] && created[3] > created[0], "{later:?}");
     drop((sender, watches));
     eventually(async || ask(&running, "watches", json!({})).await == json!({})).await;
+    running.front.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_lease_shows_the_client_of_its_last_grant_or_renewal() {
+    let running = start(|_| {});
+    let client = async || ask(&running, "leases", json!({})).await["leases"][0]["client"].clone();
+    running.leases().lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    let granted = client().await;
+    assert!(granted["address"].as_str().unwrap().starts_with("127.0.0.1:"), "{granted}");
+    assert_eq!(granted["grant_seen"], true);
+
+    let mut other = Http::connect(running.front.client_addr()).await;
+    other.request("POST", "/v3/lease/keepalive", "", r#"{"ID": "7"}"#).await;
+    eventually(async || client().await["address"] != granted["address"]).await;
+    assert_eq!(client().await["first_seen_ms"], granted["first_seen_ms"]);
+
+    // A call that locks without a lease grants one.
+    running.leases().lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    let lock = LockRequest { name: "jobs".into(), lease: 0 };
+    LockClient::new(running.channel()).lock(lock).await.unwrap();
+    let locks = ask(&running, "locks", json!({})).await;
+    assert_eq!(locks["locks"][0]["owner"]["client"]["grant_seen"], true, "{locks}");
+    drop(other);
+    running.front.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_lock_is_held_since_the_client_before_the_owner_left() {
+    let running = start(|_| {});
+    let put = async |key: &str, lease| {
+        let put = PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() };
+        running.kv().put(put).await.unwrap().into_inner().header.unwrap().revision
+    };
+    let held = async |name: &str| {
+        let found = ask(&running, "locks", json!({"prefix": base64(name)})).await;
+        let lock = &found["locks"][0];
+        let revision: i64 = lock["held_since_revision"].as_str().unwrap().parse().unwrap();
+        (revision, lock["held_longer"] == true)
+    };
+    for lease in [1, 2] {
+        running.grant(lease).await;
+    }
+    let joined = put("a/1", 1).await;
+    put("a/2", 2).await;
+    put("b/1", 1).await;
+    assert_eq!(held("a").await, (joined, false));
+    for _ in 0..5 {
+        put("other", 0).await;
+    }
+    let unlock = DeleteRangeRequest { key: "a/1".into(), ..DeleteRangeRequest::default() };
+    let left = running.kv().delete_range(unlock).await.unwrap().into_inner().header.unwrap();
+    put("other", 0).await;
+    let newest = put("other", 0).await;
+    assert_eq!(held("a").await, (left.revision, false));
+    running.kv().compact(CompactionRequest { revision: newest, physical: false }).await.unwrap();
+    assert_eq!(held("a").await, (left.revision, false), "the member remembers the answer");
+    assert_eq!(held("b").await, (newest, true));
     running.front.shutdown().await;
 }

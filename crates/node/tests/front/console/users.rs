@@ -38,7 +38,11 @@ async fn a_reader_sees_only_its_keys_and_root_sees_everything() {
 
     let (_, leases) = ask(&reader, "leases", json!({})).await;
     assert_eq!(rows(&leases, "leases", "id"), ["5"], "{leases}");
+    let client = &leases["leases"][0]["client"];
+    assert_eq!((client.get("user"), client.get("address")), (None, None));
+    assert_eq!(client["grant_seen"], true);
     let (_, leases) = ask(&root, "leases", json!({})).await;
+    assert_eq!(leases["leases"][0]["client"]["user"], "root");
     assert_eq!(rows(&leases, "leases", "id"), ["5", "6"], "{leases}");
 
     let prefix = |prefix: &str| json!({"prefix": base64(prefix)});

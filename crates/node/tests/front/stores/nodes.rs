@@ -49,6 +49,10 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
           200 {"moves_stopped":true,"nodes":[{"arriving":1,"id":"10","leaders":1,"name":"m1","replicas":2,"weight":500}]}
     "#]]
     .assert_eq(&lines(told_of));
+    let preview = ask(&running, "nodes", r#"preview {"node": "m2", "is_new": true}"#).await;
+    assert!(preview.ends_with(r#"{"name":"m2","weight":1000}]}"#), "{preview}");
+    let refused = ask(&running, "nodes", r#"set {"node": "m2", "is_new": true}"#).await;
+    assert!(refused.contains(r#"400 "is_new is only for a preview"#), "{refused}");
     let refused = ask(&running, "nodes", &long).await;
     assert!(refused.ends_with(r#"400 "a zone has at most 255 bytes and no control characters""#));
     running.front.shutdown().await;

@@ -1,0 +1,101 @@
+//! Finds the clients of leases. A client can grant a lease through one member, and renew it through
+//! another. So this module combines what all members have seen.
+
+use std::collections::HashMap;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::etcdserverpb::Member;
+use conclave_kv::auth::Caller;
+
+use super::asking::Topic;
+use super::{Console, ConsoleService};
+
+/// Maximum number of leases in a question. Further leases get no client. The question must stay
+/// below the maximum size that members accept.
+const LEASES_MAX: usize = 5_000;
+
+/// A question about the clients of these leases.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct LeaseIds {
+    #[prost(sfixed64, repeated, tag = "1")]
+    ids: Vec<i64>,
+}
+
+/// The clients that a member has seen, by the id of their lease.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Seen {
+    #[prost(map = "sfixed64, message", tag = "1")]
+    clients: HashMap<i64, pb::LeaseClient>,
+}
+
+/// Combines what two members have seen of one lease.
+fn combine(one: pb::LeaseClient, other: pb::LeaseClient) -> pb::LeaseClient {
+    let first_seen_ms = one.first_seen_ms.min(other.first_seen_ms);
+    let grant_seen = one.grant_seen || other.grant_seen;
+    let last = if one.last_seen_ms > other.last_seen_ms { one } else { other };
+    pb::LeaseClient { first_seen_ms, grant_seen, ..last }
+}
+
+impl Console {
+    /// The clients of these leases, as this member has seen them.
+    pub(super) fn own_lease_clients(&self, store: u64, asked: &LeaseIds) -> Seen {
+        let Some(serving) = self.serving(store) else { return Seen::default() };
+        let seen = |id: &i64| {
+            let lease = serving.backend.reader().lease(*id)?;
+            Some((*id, serving.lease_clients.as_ref()?.seen(lease.granted)?))
+        };
+        Seen { clients: asked.ids.iter().filter_map(seen).collect() }
+    }
+}
+
+impl ConsoleService {
+    /// The clients of these leases, as the members that answer have seen them.
+    pub(super) async fn find_lease_clients(
+        &self,
+        caller: Option<&Caller>,
+        ids: &[i64],
+    ) -> HashMap<i64, pb::LeaseClient> {
+        let mut all = HashMap::new();
+        if ids.is_empty() {
+            return all;
+        }
+        let store = self.serving.backend.store_id();
+        let ask = |member: Member| async move {
+            let asked = LeaseIds { ids: ids[..ids.len().min(LEASES_MAX)].to_vec() };
+            let here = |asked| async move { self.node.own_lease_clients(store, &asked) };
+            self.node.ask(member.id, (Topic::LeaseClients, store), asked, here).await
+        };
+        let (answers, _) = self.node.ask_all(ask).await;
+        // Every user can see a lease without keys. This must not reveal the names of other users.
+        let sees_all = self.serving.may_read_all(caller);
+        for (id, mut client) in answers.into_iter().flat_map(|seen| seen.clients) {
+            if !sees_all {
+                (client.address, client.user) = Default::default();
+            }
+            if let Some(known) = all.remove(&id) {
+                client = combine(known, client);
+            }
+            all.insert(id, client);
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_member_knows_the_age_and_the_last_member_knows_the_client() {
+        let seen = |address: &str, first_seen_ms, last_seen_ms, grant_seen| pb::LeaseClient {
+            address: address.to_owned(),
+            user: String::new(),
+            first_seen_ms,
+            grant_seen,
+            last_seen_ms,
+        };
+        let (granted, renewed) = (seen("a", 1, 2, true), seen("b", 3, 4, false));
+        assert_eq!(combine(granted.clone(), renewed.clone()), seen("b", 1, 4, true));
+        assert_eq!(combine(renewed, granted), seen("b", 1, 4, true));
+    }
+}

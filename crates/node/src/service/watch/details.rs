@@ -1,0 +1,45 @@
+//! Keeps what the console shows about a stream: its client, and since when each watch is open.
+
+use std::sync::Arc;
+
+use conclave_kv::watch::{Body, Frame};
+
+use crate::load::Connected;
+use crate::utc::now_ms;
+
+/// What the console shows about a stream.
+pub(super) struct Details {
+    /// The client's connection. `None` for forwarded calls.
+    pub(super) connected: Option<Arc<Connected>>,
+    /// The id and the time of creation of each open watch, ordered by id. Most streams have one
+    /// watch, so a map would waste memory.
+    created: Vec<(i64, u64)>,
+}
+
+impl Details {
+    pub(super) fn new(connected: Option<Arc<Connected>>) -> Self {
+        Self { connected, created: Vec::new() }
+    }
+
+    fn find(&self, watch: i64) -> Result<usize, usize> {
+        self.created.binary_search_by_key(&watch, |(id, _)| *id)
+    }
+
+    /// Call this for each frame that the stream sends.
+    pub(super) fn observe(&mut self, frame: &Frame) {
+        if !matches!(frame.body, Body::Created | Body::Canceled | Body::Compacted(_)) {
+            return;
+        }
+        match (&frame.body, self.find(frame.watch_id)) {
+            (Body::Created, Ok(at)) => self.created[at].1 = now_ms(),
+            (Body::Created, Err(at)) => self.created.insert(at, (frame.watch_id, now_ms())),
+            (_, Ok(at)) => drop(self.created.remove(at)),
+            (_, Err(_)) => {}
+        }
+    }
+
+    /// When the client was told that the watch exists, in milliseconds since 1970. 0 before that.
+    pub(super) fn created_ms(&self, watch: i64) -> u64 {
+        self.find(watch).map_or(0, |at| self.created[at].1)
+    }
+}
