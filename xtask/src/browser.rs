@@ -255,6 +255,14 @@ impl Page {
         Ok(())
     }
 
+    /// Lets this page accept certificates of unknown authorities, such as those that tests make.
+    ///
+    /// # Errors
+    /// If the browser has ended.
+    pub fn accept_unknown_certificates(&self) -> Result<()> {
+        self.ask("Security.setIgnoreCertificateErrors", json!({"ignore": true})).map(drop)
+    }
+
     /// Sets the size of the page in pixels, and whether it is dark.
     ///
     /// # Errors

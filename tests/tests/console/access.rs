@@ -1,13 +1,18 @@
-//! Tests logins and permissions in the console.
+//! Tests logins and permissions in the console, and its other addresses: with TLS, and for metrics.
+
+use std::fs;
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use conclave_tls::{Authority, Subject};
 use serde_json::json;
 use xtask::gateway::encoded as base64;
+use xtask::server::Ports;
 
-use crate::site::Site;
+use crate::site::{Nodes, Site};
 
 /// Creates the user `root`, and the user `ann`, who can only read the keys `app/…`.
-fn create_users(site: &Site) -> Result<()> {
+pub(crate) fn create_users(site: &Site) -> Result<()> {
     for name in ["root", "ann"] {
         site.node.call("auth/user/add", &json!({"name": name, "password": format!("{name}'s")}))?;
     }
@@ -20,7 +25,17 @@ fn create_users(site: &Site) -> Result<()> {
     site.node.call("auth/enable", &json!({})).map(drop)
 }
 
-fn log_in(site: &Site, user: &str, password: &str) -> Result<()> {
+/// Creates the user `eve`, who can read all keys. Call this before [`create_users`].
+pub(crate) fn create_reader_of_all(site: &Site) -> Result<()> {
+    site.node.call("auth/user/add", &json!({"name": "eve", "password": "eve's"}))?;
+    site.node.call("auth/role/add", &json!({"name": "all"}))?;
+    let keys = json!({"permType": "READ", "key": base64("\0"), "range_end": base64("\0")});
+    site.node.call("auth/role/grant", &json!({"name": "all", "perm": keys}))?;
+    site.node.call("auth/user/grant", &json!({"user": "eve", "role": "all"}))?;
+    Ok(())
+}
+
+pub(crate) fn log_in(site: &Site, user: &str, password: &str) -> Result<()> {
     site.page.fill("input[name=user]", user)?;
     site.page.fill("input[name=password]", password)?;
     site.page.press("Enter")
@@ -69,4 +84,67 @@ fn a_login_that_ends_loses_no_work() -> Result<()> {
     site.page.until("pick('dialog p', 'The login of root has ended')")?;
     log_in(&site, "root", "other")?;
     site.page.until("!pick('dialog') && text('pre.value') === 'new'")
+}
+
+#[test]
+fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    site.node.call("stores/create", &json!({"name": "tenant-7"}))?;
+    create_reader_of_all(&site)?;
+    create_users(&site)?;
+    site.node.login("root", "root's")?.call("lease/grant", &json!({"TTL": "600"}))?;
+    site.open("cluster")?;
+    // A reader of some keys sees only the panel of the back-ups.
+    log_in(&site, "ann", "ann's")?;
+    site.page.until("document.querySelectorAll('.panel .notice').length === 3")?;
+    site.page.until("pick('.empty', 'No member makes scheduled back-ups.')")?;
+    site.page.click("#user button", "Log out")?;
+    log_in(&site, "eve", "eve's")?;
+    site.page.until("pick('td', '● Active') && pick('.picture a', 'tenant-7')")?;
+    site.page.until("pick('.empty', 'None. Transactions') && !pick('.notice')")?;
+    site.page.until("['Drain', 'Add a node', 'Stop'].every((label) => !pick('button', label))")?;
+    site.open("held")?;
+    site.page.until("pick('td', 'root at 127.0.0.1:')")
+}
+
+#[test]
+fn the_console_works_behind_tls() -> Result<()> {
+    let files = tempfile::tempdir()?;
+    let authority = Authority::new("console")?;
+    let server = authority.issue(&Subject::new("server", ["127.0.0.1"]))?;
+    fs::write(files.path().join("ca.pem"), authority.certificate())?;
+    fs::write(files.path().join("server.pem"), server.certificate)?;
+    fs::write(files.path().join("server.key"), server.key)?;
+    // Without an authority for clients, the browser needs no certificate.
+    let flags = ["--trusted-ca-file=".to_owned()];
+    let start = || Nodes::start_with(1, &flags, Some(files.path())).map(Arc::new);
+    let Some(site) = Site::of(start)? else { return Ok(()) };
+    site.page.accept_unknown_certificates()?;
+    site.page.open(&format!("{}/console/", site.nodes.servers().servers()[0].endpoint()))?;
+    site.page
+        .until("location.protocol === 'https:' && pick('.headline p', '1 member answers.')")?;
+    site.page.click("#views a", "Keys")?;
+    site.page.click("a.button", "New key")?;
+    site.page.fill(".name input", "secure")?;
+    site.page.fill("textarea", "value")?;
+    site.page.click("button", "Review the change")?;
+    site.page.click("dialog button", "Create")?;
+    site.page.until("text('h2.key') === 'secure' && text('pre.value') === 'value'")?;
+    site.check()
+}
+
+#[test]
+fn the_address_for_metrics_shows_the_state_but_no_keys() -> Result<()> {
+    let url = format!("http://127.0.0.1:{}", Ports::free(1)?[0].client);
+    let flags = [format!("--listen-metrics-urls={url}")];
+    let start = || Nodes::start_with(1, &flags, None).map(Arc::new);
+    let Some(site) = Site::of(start)? else { return Ok(()) };
+    site.node.put("key", "value")?;
+    site.page.open(&format!("{url}/console/"))?;
+    site.page.until("pick('.headline p', '1 member answers.')")?;
+    site.page.until("pick('.plot', 'Requests per second, now: reads ')")?;
+    site.page.open(&format!("{url}/console/#/keys?key=key"))?;
+    site.page.until("pick('.pane .notice p', 'This address shows only the state')")?;
+    ensure!(site.page.run("return !pick('pre.value') && !pick('.row a')")? == true);
+    site.check()
 }

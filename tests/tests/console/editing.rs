@@ -168,3 +168,69 @@ fn a_new_key_never_replaces_an_existing_key() -> Result<()> {
     ensure!(site.node.get(b"create/a\nb <i>\xff")? == Some(b"mine".to_vec()));
     site.check()
 }
+
+#[test]
+fn an_old_value_is_restored_over_the_current_one() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    site.node.put("restore/key", "good")?;
+    site.node.put("restore/key", "bad")?;
+    site.open("keys?key=restore/key")?;
+    site.page.click(".history li:nth-child(2) a", "")?;
+    site.page.click("button", "Restore this value")?;
+    site.page.until("pick('dialog .removed', '- bad') && pick('dialog .added', '+ good')")?;
+    site.node.put("restore/key", "worse")?;
+    site.page.click("dialog button", "Write")?;
+    site.page.until("pick('dialog .removed', '- worse')")?;
+    ensure!(site.stored("restore/key")? == "worse");
+    site.page.click("dialog button", "Write")?;
+    site.page.until("!pick('dialog') && document.querySelectorAll('.history li').length === 4")?;
+    ensure!(site.stored("restore/key")? == "good");
+    site.check()
+}
+
+#[test]
+fn a_key_with_markup_and_odd_bytes_is_edited_and_deleted() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    let key = ["odd/<img src=x>\"'&#%41\\n\nключ\u{202e}".as_bytes(), b"\xff\0"].concat();
+    let (old, new) = ("<script>old</script>", "</textarea><u>\"new\"</u>\n鍵");
+    let neighbour = &key[..key.len() - 1];
+    site.node.put(&key, old)?;
+    site.open("keys?prefix=odd/")?;
+    site.page.click(".row a", "<img src=x>")?;
+    site.page.click("a.button", "Edit")?;
+    site.node.put(neighbour, "untouched")?;
+    site.page.fill("textarea", new)?;
+    site.page.click("button", REVIEW)?;
+    let is_text = "!document.querySelector(':is(main, dialog) :is(img, script, u)')";
+    site.page.until(&format!("pick('dialog .added', '+ </textarea>') && {is_text}"))?;
+    site.page.click("dialog button", "Write")?;
+    site.page.until(&format!("pick('pre.value')?.textContent === {}", json!(new)))?;
+    ensure!(site.node.get(&key)?.as_deref() == Some(new.as_bytes()));
+    site.page.click("button", "Delete…")?;
+    site.page.until(&format!("pick('dialog .key', 'odd/<img src=x>') && {is_text}"))?;
+    site.page.click("dialog button", "Delete")?;
+    site.page.until("pick('.notice', 'This key does not exist any more')")?;
+    ensure!(site.node.get(&key)?.is_none() && site.node.get(neighbour)?.is_some());
+    site.check()
+}
+
+#[test]
+fn a_value_with_windows_line_ends_is_no_draft_before_it_is_edited() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    site.node.put("untouched/windows", "a\r\nb\r\n")?;
+    site.open("keys?key=untouched/windows&edit=1")?;
+    site.page.until("pick('textarea')")?;
+    let may_leave = "return dispatchEvent(new Event('beforeunload', { cancelable: true }))";
+    ensure!(site.page.run(may_leave)? == true, "the page has unsaved text");
+    site.check()
+}
+
+#[test]
+fn the_page_says_why_a_large_binary_value_cannot_be_edited() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    site.node.put("large/binary", vec![0xff; 64 * 1024 + 1])?;
+    site.open("keys?key=large/binary")?;
+    site.page.until("pick('pre.value') && !pick('#edit')")?;
+    ensure!(site.text(".hint")?.contains("only up to 64 KiB"));
+    site.check()
+}

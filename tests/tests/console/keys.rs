@@ -1,10 +1,15 @@
 //! Tests the view "Keys", which finds keys and shows their values in all formats.
 
+use std::ops::Range;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
 use xtask::gateway::encoded as base64;
 
 use crate::site::{Site, encoded};
+
+/// Number of rows above the visible ones that the list keeps in the document.
+const MARGIN: u32 = 8;
 
 /// Keys with unusual characters, each with the text that the page shows for it.
 const STRANGE: [(&str, &str); 7] = [
@@ -50,21 +55,85 @@ fn bytes_that_are_no_text_are_readable() -> Result<()> {
     site.check()
 }
 
+/// Writes keys that consist of a prefix and a number, in one transaction.
+fn put_numbered(site: &Site, prefix: &str, numbers: Range<u32>) -> Result<()> {
+    let put = |number| json!({"request_put": {"key": base64(format!("{prefix}{number:06}"))}});
+    site.node.call("kv/txn", &json!({"success": numbers.map(put).collect::<Vec<_>>()})).map(drop)
+}
+
+/// Scrolls down from a row in steps of three rows. Checks that each step creates only the three
+/// rows that appear, and that the document has only a screenful of rows.
+fn check_scrolling(site: &Site, from: u32) -> Result<()> {
+    let counts = site.page.run(&format!(
+        "const list = pick('.rows'); const height = pick('.row').offsetHeight; \
+         const go = async (row) => {{ \
+           list.scrollTop = row * height; \
+           const first = () => Math.min(...[...list.querySelectorAll('.row')].map( \
+             (shown) => shown.dataset.index)); \
+           while (first() !== row - {MARGIN}) await new Promise(requestAnimationFrame); }}; \
+         await go({from}); \
+         let [created, most, steps] = [0, 0, new Set()]; \
+         const count = (changes) => changes.forEach((of) => {{ created += of.addedNodes.length; }}); \
+         const observer = new MutationObserver(count); \
+         observer.observe(list, {{ childList: true, subtree: true }}); \
+         for (let step = 1; step <= 20; step += 1) {{ \
+           await go({from} + 3 * step); count(observer.takeRecords()); \
+           steps.add(created); created = 0; \
+           most = Math.max(most, list.querySelectorAll('.row').length); }} \
+         observer.disconnect(); \
+         return {{ created: [...steps], most }};"
+    ))?;
+    ensure!(counts["created"] == json!([3]) && counts["most"].as_u64() < Some(50), "{counts}");
+    Ok(())
+}
+
+#[test]
+fn scrolling_continues_after_a_compaction() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    put_numbered(&site, "", 0..2_500)?;
+    site.open("keys")?;
+    site.page.until("text('.count') === '2,500 keys'")?;
+    let changed = site.node.call("kv/put", &json!({"key": base64("002499"), "value": "AA=="}))?;
+    site.node.call("kv/compaction", &json!({"revision": changed["header"]["revision"]}))?;
+    site.page.run("pick('.row a', '000000').focus()")?;
+    site.page.press("End")?;
+    site.page.until("document.activeElement.innerText === '002499' || pick('.notice')")?;
+    let copied = site.copy(".list")?;
+    ensure!(copied.starts_with("Key\tSize\n000000\t0 B\n") && copied.ends_with("\n002499\t1 B"));
+    ensure!(copied.lines().count() == 2_501);
+    site.check()
+}
+
 #[test]
 fn a_hundred_thousand_keys_scroll() -> Result<()> {
     let Some(site) = Site::shared()? else { return Ok(()) };
     for part in 0..10 {
-        let put = |number| json!({"request_put": {"key": base64(format!("many/{number:06}"))}});
-        let puts: Vec<_> = (part * 10_000..(part + 1) * 10_000).map(put).collect();
-        site.node.call("kv/txn", &json!({"success": puts}))?;
+        put_numbered(&site, "many/", part * 10_000..(part + 1) * 10_000)?;
     }
+    site.open("now")?;
+    site.page.until("pick('.headline')")?;
+    // An attempt that fails is repeated, so only answers count.
+    site.intercept(
+        "console/keys",
+        "const answer = await send(); window.pages = (window.pages ?? 0) + answer.ok; \
+         return answer;",
+    )?;
     site.open("keys?prefix=many/")?;
     site.page.until("text('.count') === '100,000 keys'")?;
-    site.page.run("pick('.row a', '000000').focus()")?;
+    let pages = || site.page.run("return window.pages");
+    // The first page of a thousand rows is enough for these steps.
+    check_scrolling(&site, 100)?;
+    ensure!(pages()? == 1);
+    site.page.run("pick('.row a').focus()")?;
     site.page.press("End")?;
+    // On a busy machine, all pages together can take longer than one wait allows.
+    for loaded in (10..=100).step_by(10) {
+        site.page.until(&format!("window.pages >= {loaded}"))?;
+    }
     site.page.until("document.activeElement.innerText === '099999'")?;
-    // Only the visible rows are in the document.
-    site.page.until("document.querySelectorAll('.row').length < 100")?;
+    // With all keys in the page, a step takes no more work than before.
+    check_scrolling(&site, 70_000)?;
+    ensure!(pages()? == 100, "each page is loaded once");
     site.page.run("document.querySelector('.rows').scrollTop = 50_000 * 34")?;
     site.page.until("pick('.row a', '050003')")?;
     site.page.click(".row a", "050003")?;
@@ -183,5 +252,37 @@ fn the_history_shows_what_each_revision_changed() -> Result<()> {
          select.dispatchEvent(new Event('change'))",
     )?;
     site.page.until("text('.change.removed')?.includes('\"limit\": 3,')")?;
+    site.check()
+}
+
+#[test]
+fn each_revision_of_a_long_history_is_compared_with_the_one_before_it() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    // The value is the revision. The page loads the newest 50 changes: those from 12 on.
+    for revision in 2..=61 {
+        site.node.put("key", revision.to_string())?;
+    }
+    let compared = |revision: u32| {
+        site.open(&format!("keys?key=key&as=changes&revision={revision}"))?;
+        site.page.until(&format!("text('.change.added') === '+ {revision}'"))?;
+        site.page.run("return [text('.change.removed') ?? null, pick('#against')?.value ?? null]")
+    };
+    for revision in [61, 13, 12, 11, 3] {
+        let (shown, before) = (compared(revision)?, (revision - 1).to_string());
+        ensure!(shown == json!([format!("- {before}"), before]), "{revision}: {shown}");
+    }
+    ensure!(compared(2)? == json!([null, null]));
+    ensure!(site.text(".content .empty")? == "The key did not exist before.");
+    let copied = site.copy(".history")?;
+    ensure!(copied.starts_with("Revision\tValue\tTime\n61\t2 B\t"), "{copied}");
+    ensure!(copied.lines().count() == 52 && copied.ends_with("has not loaded"), "{copied}");
+
+    // The compaction keeps the value of revision 61, although this revision is older.
+    site.node.put("other", "")?;
+    site.node.call("kv/compaction", &json!({"revision": "62"}))?;
+    site.node.put("key", "63")?;
+    ensure!(compared(63)? == json!(["- 61", "61"]));
+    ensure!(compared(61)? == json!([null, null]));
+    ensure!(site.text(".content .empty")?.starts_with("Older values have been removed"));
     site.check()
 }

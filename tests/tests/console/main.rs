@@ -4,6 +4,7 @@
 //! If Chromium is not installed, the tests are skipped.
 
 mod access;
+mod cluster;
 mod editing;
 mod keys;
 mod site;

@@ -1,5 +1,6 @@
 //! Opens the console of a cluster in the browser.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -24,10 +25,20 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts nodes for one test.
     pub(crate) fn start(nodes: usize) -> Result<Self> {
+        Self::start_with(nodes, &[], None)
+    }
+
+    /// Starts nodes with further flags. With a directory of `certificates`, they use TLS.
+    pub(crate) fn start_with(
+        nodes: usize,
+        flags: &[String],
+        certificates: Option<&Path>,
+    ) -> Result<Self> {
         let (program, dir, ports) = (program()?, tempfile::tempdir()?, Ports::free(nodes)?);
         // A test writes 100,000 keys with few transactions.
-        let flags = ["--max-txn-ops=20000".to_owned()];
-        let launch = Launch { flags: &flags, ..Launch::new(&program, dir.path(), &ports) };
+        let flags = [&["--max-txn-ops=20000".to_owned()], flags].concat();
+        let launch =
+            Launch { flags: &flags, certificates, ..Launch::new(&program, dir.path(), &ports) };
         let mut cluster = launch.start()?;
         cluster.wait_ready(READY)?;
         Ok(Self { servers: Mutex::new(cluster), ports, _dir: dir })
@@ -74,7 +85,8 @@ impl Site {
         Self::of(|| Nodes::start(nodes).map(Arc::new))
     }
 
-    fn of(nodes: impl FnOnce() -> Result<Arc<Nodes>>) -> Result<Option<Self>> {
+    /// Opens a page of the first of these nodes. Returns `None` if the test must be skipped.
+    pub(crate) fn of(nodes: impl FnOnce() -> Result<Arc<Nodes>>) -> Result<Option<Self>> {
         if browser::program().is_none() {
             skipped::record("the console was not tested, because Chromium is not installed");
             return Ok(None);
@@ -89,6 +101,32 @@ impl Site {
     /// Opens a view by its address, for example `keys?prefix=a/`.
     pub(crate) fn open(&self, view: &str) -> Result<()> {
         self.page.open(&format!("http://127.0.0.1:{}/console/#/{view}", self.port))
+    }
+
+    /// Lets `script` answer the page's calls of a method, for example `kv/txn`. The script is the
+    /// body of an asynchronous function. `send()` sends the call to the node, and `count` is the
+    /// number of the call, from 1 on. `refuse(code, message)` makes an error with a code of gRPC.
+    pub(crate) fn intercept(&self, method: &str, script: &str) -> Result<()> {
+        self.page.run(&format!(
+            "const original = window.fetch; let count = 0; \
+             const refuse = (code, message) => Response.json({{ code, message }}, {{ status: 400 }}); \
+             window.fetch = async (url, request) => {{ \
+               const send = () => original(url, request); \
+               if (url !== '/v3/{method}') return send(); \
+               count += 1; {script} }}"
+        ))?;
+        Ok(())
+    }
+
+    /// Clicks the button "Copy as text" in an element, and returns the copied text.
+    pub(crate) fn copy(&self, selector: &str) -> Result<String> {
+        self.page.run(
+            "window.copied = null; \
+             navigator.clipboard.writeText = async (text) => { window.copied = text; }",
+        )?;
+        self.page.click(&format!("{selector} button"), "Copy as text")?;
+        self.page.until("window.copied")?;
+        Ok(self.page.run("return window.copied")?.as_str().context("no text")?.to_owned())
     }
 
     /// The visible text of an element.

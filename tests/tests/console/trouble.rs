@@ -70,3 +70,36 @@ fn the_page_explains_a_missing_leader_and_recovers() -> Result<()> {
     }
     site.page.until("text('pre.value') === 'value' && !pick('#connection')")
 }
+
+#[test]
+fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    for (key, first_attempt, state) in [
+        ("unknown/applied", "await send();", "The key has your value now."),
+        ("unknown/dropped", "", "So far, the key has not changed."),
+    ] {
+        site.node.put(key, "old")?;
+        site.open(&format!("keys?key={key}&edit=1"))?;
+        site.page.until(&format!("text('h2.key') === '{key}' && pick('textarea')"))?;
+        site.page.fill("textarea", "new")?;
+        site.intercept(
+            "kv/txn",
+            &format!(
+                "if (count > 1) return refuse(8, 'too many requests'); \
+                 {first_attempt} throw new TypeError('the connection is lost');"
+            ),
+        )?;
+        site.page.click("button", "Review the change")?;
+        site.page.click("dialog button", "Write")?;
+        site.page.until("text('dialog [role=alert]')")?;
+        let told = site.text("dialog [role=alert]")?;
+        ensure!(told.starts_with("It is unknown whether"), "{told}");
+        site.page.until(&format!("text('dialog [role=alert]').endsWith('{state}')"))?;
+        site.page.press("Escape")?;
+        site.page.until("!pick('dialog')")?;
+        if !first_attempt.is_empty() {
+            site.page.until("text('pre.value') === 'new'")?;
+        }
+    }
+    site.check()
+}

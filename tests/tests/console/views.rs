@@ -1,8 +1,8 @@
-//! Tests the views of the whole cluster: Now, Busy, Locks and Cluster.
+//! Tests the views of the whole cluster: Now, Busy and Locks.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use serde_json::json;
-use xtask::gateway::encoded as base64;
+use xtask::gateway::{Gateway, encoded as base64};
 
 use crate::site::Site;
 
@@ -63,41 +63,29 @@ fn the_owners_of_leases_locks_and_watches_are_visible() -> Result<()> {
          {{ method: 'POST', body: JSON.stringify(body) }}); \
          ask('lock/lock', {waits}); ask('watch', {watches});"
     ))?;
-    site.page.until("pick('td', 'held/<lock>') && pick('td li', 'client ')")?;
+    site.page.until("pick('td', 'held/<lock>') && pick('td li', '127.0.0.1:')")?;
+    site.page.until(r#"pick('td[data-title="Held by"]', '127.0.0.1:')"#)?;
     site.page.click(".tabs a", "Watches")?;
     site.page.until("pick('td a', 'held/') && pick('td', '127.0.0.1:')")?;
+    site.page.until(r#"/^\d+ (s|min)$/.test(text('td[data-title="Open for"]'))"#)?;
     site.page.click(".tabs a", "Leases")?;
     site.page.click("td a", "held/<lock>/")?;
     // The page of the lock's key links to the lease. The page of the lease lists the keys that are
     // deleted when the lease ends.
     site.page.click("dd a", "")?;
     site.page.until("pick('h2', 'Lease ') && pick('td a', 'held/<lock>/')")?;
+    site.page.until(r#"pick('td[data-title="Last used by"]', '127.0.0.1:')"#)?;
+    site.page.until(r#"/^\d+ (s|min)$/.test(text('td[data-title="Exists for"]'))"#)?;
     site.check()
 }
 
 #[test]
-fn a_node_is_drained_after_a_preview() -> Result<()> {
-    let Some(site) = Site::own(3)? else { return Ok(()) };
-    site.node.call("stores/create", &json!({"name": "tenant-7"}))?;
-    site.open("cluster")?;
-    site.page.until("pick('.picture a', 'tenant-7')")?;
-    site.page.until("pick('.picture tbody').innerText.includes('★')")?;
-    site.page.click("td button", "Drain… n3")?;
-    site.page.until("pick('dialog tr', 'n3')?.innerText.trim().endsWith('1')")?;
-    let nodes = site.node.call("nodes/list", &json!({}))?;
-    ensure!(!nodes.to_string().contains("draining"), "drained without a confirmation");
-    site.page.click("dialog button", "Drain")?;
-    site.page.until("pick('td', '▲ Draining') || pick('td', '○ Drained')")?;
-    site.page.click("td button", "Use again… n3")?;
-    site.page.click("dialog button", "Use again")?;
-    site.page.until("!pick('dialog') && !pick('td', '▲ Draining') && !pick('td', '○ Drained')")?;
-    site.page.click("button", "Stop the moves")?;
-    site.page.until("pick('p', '▲ The moves are stopped.')")?;
-    site.page.click("button", "Add a node")?;
-    site.page.fill("dialog input", "n4")?;
-    site.page.fill("dialog input[type=url]", "http://127.0.0.1:1")?;
-    site.page.click("dialog button", "Add")?;
-    site.page.until("text('.command')?.includes('n4=http://127.0.0.1:1')")?;
+fn the_client_of_a_lease_is_known_on_every_member() -> Result<()> {
+    let Some(site) = Site::shared()? else { return Ok(()) };
+    let other = Gateway::new(site.nodes.servers().servers()[2].ports().client);
+    let lease = other.call("lease/grant", &json!({"TTL": "600"}))?["ID"].clone();
+    site.open(&format!("held?lease={}", lease.as_str().unwrap_or_default()))?;
+    site.page.until(r#"pick('td[data-title="Last used by"]', '127.0.0.1:')"#)?;
     site.check()
 }
 

@@ -27,7 +27,7 @@ export function openDialog(title) {
   );
   const showConnection = () => {
     waiting.textContent = connection.failure
-      ? `${connection.failure.message} The page tries again until you cancel. The cluster applies the change only once.`
+      ? `${connection.failure.message} The page tries again until you cancel. The cluster applies the change only once. If you cancel, the change can still happen.`
       : '';
   };
   connection.addEventListener('change', showConnection, { signal: closing.signal });

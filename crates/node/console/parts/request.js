@@ -10,19 +10,26 @@ import * as session from './session.js';
 const PATIENCE_MS = 15_000;
 const RETRY_MS = 1_000;
 /** Codes of gRPC. */
+const UNKNOWN = 2;
 const INVALID = 3;
 const DEADLINE = 4;
+const EXISTS = 6;
 const DENIED = 7;
+const INTERNAL = 13;
 const UNAVAILABLE = 14;
 const UNAUTHENTICATED = 16;
 /** Errors that a new login solves. They begin with "etcdserver: ". */
 const LOGIN = /user name is empty|invalid auth token|revision of auth store is old/;
 
-/** An error that the page shows to the user. */
+/**
+ * An error that the page shows to the user. `isUncertain` means that the call can have had its
+ * effect all the same.
+ */
 export class Failure extends Error {
-  constructor(kind, message) {
+  constructor(kind, message, isUncertain = false) {
     super(message);
     this.kind = kind;
+    this.isUncertain = isUncertain;
   }
 }
 
@@ -87,7 +94,7 @@ function failureOf(status, answer) {
   if (code === UNAVAILABLE || code === DEADLINE || (!answer && status >= 502)) {
     return new Failure('waiting', `The node answers, but cannot serve the store: ${message}.`);
   }
-  return new Failure('refused', message);
+  return new Failure('refused', message, [undefined, UNKNOWN, EXISTS, INTERNAL].includes(code));
 }
 
 async function attempt(method, body, store, id, signal) {
@@ -132,9 +139,13 @@ export const readOnce = (method) => attempt(method, {}, 'default');
  *
  * `store` is the name of the store. `id` is the request id of a write. `signal` ends the call when
  * its view closes.
+ *
+ * Some changes have no request id. For them, `find()` looks whether an attempt without an answer
+ * has had its effect. If it returns something, this is the answer, and the call is not repeated.
  */
-export async function call(method, body, { store = 'default', id, signal } = {}) {
+export async function call(method, body, { store = 'default', id, signal, find } = {}) {
   const attempts = {};
+  let isUncertain = false;
   try {
     for (;;) {
       try {
@@ -142,7 +153,10 @@ export async function call(method, body, { store = 'default', id, signal } = {})
       } catch (failure) {
         if (failure.kind === 'waiting') {
           report(attempts, failure);
+          isUncertain = true;
           await pause(RETRY_MS, signal);
+          const found = await find?.();
+          if (found) return found;
         } else if (failure.kind === 'login') {
           await session.renew(store, failure.message);
           signal?.throwIfAborted();
@@ -151,6 +165,13 @@ export async function call(method, body, { store = 'default', id, signal } = {})
         }
       }
     }
+  } catch (failure) {
+    if (signal?.aborted) throw failure;
+    // The last attempt has failed, but an earlier one without an answer can have succeeded.
+    failure.isUncertain ||= isUncertain;
+    const found = failure.isUncertain && (await find?.().catch(() => null));
+    if (found) return found;
+    throw failure;
   } finally {
     report(attempts, null);
   }

@@ -5,6 +5,7 @@ import { write } from '../parts/address.js';
 import { fromBase64, show } from '../parts/bytes.js';
 import { copyButton } from '../parts/copy.js';
 import { button, el } from '../parts/dom.js';
+import { problem } from '../parts/problem.js';
 import { call, now, repeat } from '../parts/request.js';
 import { table, tableText, update } from '../parts/table.js';
 import { byName, count, moment, some, span } from '../parts/units.js';
@@ -21,7 +22,8 @@ function stateOf(node) {
   return '● Active';
 }
 
-function nodeTable(reload) {
+/** `mayChange()` says whether the user can change the cluster. */
+function nodeTable(reload, mayChange) {
   const moving = ({ arriving, leaving }) =>
     [arriving && `${count(arriving)} arriving`, leaving && `${count(leaving)} leaving`]
       .filter(Boolean)
@@ -44,6 +46,7 @@ function nodeTable(reload) {
       {
         title: 'Action',
         cell: (node) => {
+          if (!mayChange()) return '–';
           const [label, action] = node.draining ? ['Use again…', resume] : ['Drain…', drain];
           return button(label, () => action(node).then(reload), {
             class: 'quiet',
@@ -117,7 +120,7 @@ const transactions = () =>
       { title: 'Locks', isNumber: true, cell: (part) => count(part.locks) },
       {
         title: 'First key',
-        cell: (part) => el('span', { class: 'key' }, show(fromBase64(part.first_key))),
+        cell: (part) => el('span', { class: 'key' }, show(fromBase64(part.first_key)) || '–'),
       },
       { title: 'Transaction', cell: (part) => el('span', { class: 'key' }, part.transaction) },
     ],
@@ -154,11 +157,34 @@ const backups = () =>
     ],
   });
 
+/**
+ * Returns a function that runs `load`, and shows a failure inside the panel. So the other panels
+ * keep working.
+ */
+function loader(panel, signal, load) {
+  const trouble = el('div');
+  panel.querySelector('header').after(trouble);
+  const run = async () => {
+    try {
+      await load();
+      trouble.replaceChildren();
+    } catch (failure) {
+      // Without a login, no panel works.
+      if (signal.aborted || failure.kind === 'login') throw failure;
+      update(trouble, problem(failure, 'default', run));
+    }
+  };
+  return run;
+}
+
 export function open({ main, signal }) {
   let pages = 1;
   let isStopped = false;
-  const reload = () => load();
-  const nodes = nodeTable(reload);
+  let isRoot = false;
+  /** The columns of the picture come from the nodes, or else from the members. */
+  const known = { nodes: null, members: [], stores: null };
+  const reload = () => Promise.all([loadNodes(), loadStores()]);
+  const nodes = nodeTable(reload, () => isRoot);
   const moves = el('p', { role: 'status' });
   const toggle = button('', () => changeMoves(!isStopped).then(reload));
   const drawn = el('div', { class: 'scroll' });
@@ -169,60 +195,41 @@ export function open({ main, signal }) {
   );
   const more = button('Show more stores', () => {
     pages += 1;
-    return load();
+    return loadStores();
   });
+  more.hidden = true;
   const heading = el('h2', null, 'Stores on nodes');
   const [prepared, saved] = [transactions(), backups()];
+  const add = button('Add a node…', () => addNode().then(reload));
+  const actions = el('div', { class: 'actions', hidden: true }, add, toggle);
+  const copy = copyButton('Copy as text', () => tableText(drawn.querySelectorAll('tr')));
+  const header = el('header', null, heading, copy);
+  const placement = el('section', { class: 'panel' }, header, drawn, more, legend);
+  const silent = el('p', { role: 'status', hidden: true });
+  prepared.element.append(silent);
   main.append(
-    el(
-      'header',
-      { class: 'section' },
-      el('h1', null, 'Cluster'),
-      el(
-        'div',
-        { class: 'actions' },
-        button('Add a node…', () => addNode().then(reload)),
-        toggle,
-      ),
-    ),
+    el('header', { class: 'section' }, el('h1', null, 'Cluster'), actions),
     moves,
     nodes.element,
-    el(
-      'section',
-      { class: 'panel' },
-      el(
-        'header',
-        null,
-        heading,
-        copyButton('Copy as text', () => tableText(drawn.querySelectorAll('tr'))),
-      ),
-      drawn,
-      more,
-      legend,
-    ),
+    placement,
     prepared.element,
     saved.element,
   );
 
-  const readStores = async () => {
-    let [stores, page, total] = [[], '', 0];
-    for (let number = 0; number < pages && (number === 0 || page); number += 1) {
-      const answer = await call('console/placement', { page }, { signal });
-      stores = stores.concat(answer.stores ?? []);
-      [page, total] = [answer.next_page ?? '', answer.count];
-    }
-    more.hidden = !page;
-    heading.textContent = `Stores on nodes${page ? `: ${count(stores.length)} of ${count(total)}` : ''}`;
-    return stores;
+  const draw = () => {
+    if (!known.stores) return;
+    update(
+      drawn,
+      known.stores.length
+        ? picture(known.nodes ?? known.members, known.stores)
+        : el('p', { class: 'empty' }, 'The cluster has only the store default.'),
+    );
   };
-  const load = async () => {
-    const [listed, stores, waiting, state] = await Promise.all([
-      call('nodes/list', {}, { signal }),
-      readStores(),
-      call('transactions/list', {}, { signal }),
-      call('console/now', {}, { signal }),
-    ]);
-    const sorted = byName(listed.nodes);
+  const loadNodes = loader(nodes.element, signal, async () => {
+    const listed = await call('nodes/list', {}, { signal });
+    // The user can have changed, because each call can ask for a login.
+    isRoot = Boolean((await call('console/caller', {}, { signal })).is_root);
+    actions.hidden = !isRoot;
     isStopped = Boolean(listed.moves_stopped);
     toggle.textContent = isStopped ? 'Resume the moves' : 'Stop the moves';
     const moving = listed.nodes.reduce((sum, node) => sum + (node.arriving ?? 0), 0);
@@ -231,15 +238,40 @@ export function open({ main, signal }) {
       : moving
         ? `${some(moving, 'replica')} must still move.`
         : 'All replicas are in their places.';
-    nodes.show(sorted);
-    update(
-      drawn,
-      stores.length
-        ? picture(sorted, stores)
-        : el('p', { class: 'empty' }, 'The cluster has only the store default.'),
-    );
-    prepared.show(waiting.parts ?? []);
-    saved.show(byName(state.members).filter((member) => member.state?.backups));
-  };
-  return repeat(SECONDS, signal, load);
+    known.nodes = byName(listed.nodes);
+    nodes.show(known.nodes);
+    draw();
+  });
+  const loadStores = loader(placement, signal, async () => {
+    let [stores, page, total] = [[], '', 0];
+    for (let number = 0; number < pages && (number === 0 || page); number += 1) {
+      const answer = await call('console/placement', { page }, { signal });
+      stores = stores.concat(answer.stores ?? []);
+      [page, total] = [answer.next_page ?? '', answer.count];
+    }
+    more.hidden = !page;
+    heading.textContent = `Stores on nodes${page ? `: ${count(stores.length)} of ${count(total)}` : ''}`;
+    known.stores = stores;
+    draw();
+  });
+  const loadPrepared = loader(prepared.element, signal, async () => {
+    const answer = await call('transactions/list', {}, { signal });
+    prepared.show(answer.parts ?? []);
+    const names = answer.silent_members ?? [];
+    silent.hidden = !names.length;
+    update(silent, `▲ No answer from ${names.join(', ')}. The stores that they lead are missing.`);
+  });
+  const loadBackups = loader(saved.element, signal, async () => {
+    known.members = byName((await call('console/now', {}, { signal })).members);
+    saved.show(known.members.filter((member) => member.state?.backups));
+    draw();
+  });
+  // A call that waits for a leader delays only its own panel. If one panel ends the view, the other
+  // panels stop too.
+  const ended = new AbortController();
+  const running = AbortSignal.any([signal, ended.signal]);
+  const panels = [loadNodes, loadStores, loadPrepared, loadBackups];
+  return Promise.all(panels.map((load) => repeat(SECONDS, running, load))).finally(() =>
+    ended.abort(),
+  );
 }

@@ -6,7 +6,7 @@ import * as json from '../parts/json.js';
 import { size } from '../parts/units.js';
 
 /** Larger values are not edited as hexadecimal bytes. */
-const HEX_MAX = 64 * 1024;
+export const HEX_MAX = 64 * 1024;
 
 /**
  * Unsaved texts, and the texts on which they are based, by the name of their key. They survive when
@@ -41,7 +41,7 @@ function codec(bytes) {
     if (ends.every((end) => end === '\r\n')) {
       return {
         name: 'text with Windows line ends',
-        write: toText,
+        write: (stored) => toText(stored).replaceAll('\r\n', '\n'),
         read: (edited) => fromText(edited.replaceAll('\n', '\r\n')),
       };
     }

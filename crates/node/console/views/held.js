@@ -14,6 +14,20 @@ const TABS = { leases: 'Leases', locks: 'Locks and elections', watches: 'Watches
 const since = (time) =>
   Number(time ?? 0) ? el('span', { title: moment(time) }, span(now() - Number(time))) : 'unknown';
 
+/** A time that can be longer than the members know. */
+const atLeast = (time, isLonger) => (isLonger && time ? ['at least ', since(time)] : since(time));
+
+/** The client that last granted or renewed a lease, or `null` if the page does not know it. */
+function clientOf(client) {
+  if (!client?.address && !client?.user) return null;
+  const { address, user, last_seen_ms: seen } = client;
+  return el(
+    'span',
+    { class: 'key', title: `Last grant or renewal of the lease: ${moment(seen)}` },
+    [user, address].filter(Boolean).join(' at '),
+  );
+}
+
 const keyLink = (store, key) =>
   el('a', { class: 'key', href: write({ view: 'keys', store, key }) }, show(key));
 
@@ -52,6 +66,12 @@ function leases(address) {
       : 'This store has no leases that your user may see.',
     columns: [
       { title: 'Lease', cell: (row) => leaseLink(store, row.id) },
+      { title: 'Last used by', cell: (row) => clientOf(row.client) ?? 'unknown' },
+      {
+        title: 'Exists for',
+        isNumber: true,
+        cell: ({ client }) => atLeast(client?.first_seen_ms, !client?.grant_seen),
+      },
       {
         title: 'Ends in',
         isNumber: true,
@@ -68,15 +88,11 @@ function leases(address) {
 }
 
 function locks({ store }) {
-  const holder = (client) => {
-    const value = fromBase64(client.value);
-    return [
-      el(
-        'a',
-        { class: 'key', href: write({ view: 'keys', store, key: fromBase64(client.key) }) },
-        value ? show(value) : `client ${leaseId(client.lease)}`,
-      ),
-    ];
+  const holder = ({ key, value, client }) => {
+    const href = write({ view: 'keys', store, key: fromBase64(key) });
+    const [proclaimed, who] = [show(fromBase64(value)), clientOf(client)];
+    const link = el('a', { class: 'key', href }, proclaimed || (who ?? 'unknown client'));
+    return proclaimed && who ? [link, ' from ', who] : [link];
   };
   return {
     method: 'locks',
@@ -87,7 +103,11 @@ function locks({ store }) {
     columns: [
       { title: 'Name', cell: (row) => el('span', { class: 'key' }, show(fromBase64(row.name))) },
       { title: 'Held by', cell: (row) => holder(row.owner ?? {}) },
-      { title: 'Queued for', isNumber: true, cell: (row) => since(row.owner?.since_ms) },
+      {
+        title: 'Held for',
+        isNumber: true,
+        cell: (row) => atLeast(row.held_since_ms, row.held_longer),
+      },
       { title: 'Lease', cell: (row) => leaseLink(store, row.owner?.lease) },
       { title: 'Fencing token', isNumber: true, cell: (row) => row.owner?.create_revision ?? '–' },
       {
@@ -140,8 +160,8 @@ function watches({ store, members }) {
     empty: 'No client watches keys that your user may see.',
     columns: [
       { title: 'Keys', cell: (row) => range(store, row) },
-      { title: 'Client', cell: (row) => el('span', { class: 'key' }, row.client || 'Unix socket') },
-      { title: 'Open for', isNumber: true, cell: (row) => since(row.since_ms) },
+      { title: 'Client', cell: (row) => el('span', { class: 'key' }, row.client || 'unknown') },
+      { title: 'Open for', isNumber: true, cell: (row) => since(row.created_ms) },
       {
         title: 'Behind',
         cell: (row) => (Number(row.lag ?? 0) ? some(row.lag, 'revision') : 'up to date'),

@@ -2,6 +2,7 @@
 
 import { write } from '../parts/address.js';
 import { toBase64 } from '../parts/bytes.js';
+import { copyButton } from '../parts/copy.js';
 import { button, el } from '../parts/dom.js';
 import { call, now } from '../parts/request.js';
 import { moment, size, span } from '../parts/units.js';
@@ -20,6 +21,20 @@ export async function readHistory({ store, key, signal }) {
   };
   await history.more();
   return history;
+}
+
+/** Reads the last change of a key before a revision. Returns `undefined` if there is none. */
+export async function changeBefore({ store, key, revision, signal }) {
+  const request = { key: toBase64(key), limit: 1, before_revision: revision };
+  return (await call('console/history', request, { store, signal })).changes?.[0];
+}
+
+/** The loaded changes as text, with a tab between the cells. */
+function historyText({ changes, page }) {
+  const line = ({ revision, deleted, value_bytes: bytes, changed_ms: time }) =>
+    [revision, deleted ? 'deleted' : size(bytes), time ? moment(time) : 'unknown'].join('\t');
+  const rest = page ? ['… and older changes that the page has not loaded'] : [];
+  return ['Revision\tValue\tTime', ...changes.map(line), ...rest].join('\n');
 }
 
 const when = ({ changed_ms: time }) =>
@@ -67,5 +82,7 @@ export function historyList({ address, plain, history, chosen }) {
     show();
   });
   show();
-  return el('section', { class: 'history' }, el('h3', null, 'History'), list, more, end);
+  const copy = copyButton('Copy as text', () => historyText(history));
+  const header = el('header', null, el('h3', null, 'History'), copy);
+  return el('section', { class: 'history' }, header, list, more, end);
 }

@@ -1,6 +1,7 @@
 // The list of keys with a prefix. It loads the keys page by page while the user scrolls.
 
 import { fromBase64, prefixEnd, show, toBase64 } from '../parts/bytes.js';
+import { copyButton } from '../parts/copy.js';
 import { el } from '../parts/dom.js';
 import { problem } from '../parts/problem.js';
 import { call } from '../parts/request.js';
@@ -11,6 +12,8 @@ import { permitted } from './permitted.js';
 const PAGE = 1000;
 /** Rows that are loaded before the user reaches them. */
 const AHEAD = 500;
+
+const detail = (item) => (item.keys ? some(item.keys, 'key') : size(item.bytes));
 
 /**
  * Creates the list. `link(row)` returns the address of a row, and `isChosen(row)` says whether the
@@ -30,7 +33,6 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     const item = found[index];
     if (!item) return el('div', { class: 'row waiting' }, '…');
     const name = show(item.key.slice(prefix.length)) || '(the prefix itself)';
-    const detail = item.keys ? some(item.keys, 'key') : size(item.bytes);
     return el(
       'div',
       { class: item.keys ? 'row folder' : 'row' },
@@ -39,7 +41,7 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
         { href: link(item), 'aria-current': isChosen(item) && 'true', title: show(item.key) },
         name,
       ),
-      el('span', null, detail),
+      el('span', null, detail(item)),
     );
   };
   const rows = new Rows({
@@ -129,8 +131,16 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     describe();
   };
 
+  /** The loaded rows as text, with a tab between the cells. */
+  const text = () => {
+    const lines = found.map((item) => `${show(item.key)}\t${detail(item)}`);
+    const rest = page ? ['… and more keys that the page has not loaded'] : [];
+    return ['Key\tSize', ...lines, ...rest].join('\n');
+  };
+  const header = el('header', null, summary, copyButton('Copy as text', text));
+
   return {
-    element: el('div', { class: 'list' }, summary, trouble, rows.element),
+    element: el('div', { class: 'list' }, header, trouble, rows.element),
     change,
     /** Moves the focus to the first row. */
     focus: () => rows.focus(0),

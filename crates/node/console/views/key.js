@@ -10,7 +10,7 @@ import { longText } from '../parts/text.js';
 import { leaseId, size } from '../parts/units.js';
 import { FORMATS, formats } from '../parts/value.js';
 import { comparison } from './comparison.js';
-import { canEdit, editor } from './editor.js';
+import { HEX_MAX, canEdit, editor } from './editor.js';
 import { historyList, readHistory } from './history.js';
 import { readKey } from './read-key.js';
 import { propose, stateOf } from './write.js';
@@ -95,7 +95,9 @@ function hint(value) {
   if (isObject(value))
     return 'Kubernetes stores this object in its own format. Use kubectl to edit it.';
   const cipher = encryption(value);
-  return cipher && `The Kubernetes API server has encrypted this value (${cipher}).`;
+  if (cipher) return `The Kubernetes API server has encrypted this value (${cipher}).`;
+  if (canEdit(value)) return null;
+  return `This value is not plain text, or has mixed line ends. The page edits such values as bytes, but only up to ${size(HEX_MAX)}. Use etcdctl put to change it.`;
 }
 
 /** The value in the format that the address names, or its editor. */
@@ -176,7 +178,8 @@ export async function openKey({ address, store, signal, reload }) {
     readKey({ store, key, signal }),
     readHistory({ store, key, signal }),
   ]);
-  const kv = revision ? await readKey({ store, key, revision, signal }) : newest;
+  const { compacted } = history;
+  const kv = revision ? await readKey({ store, key, revision, compacted, signal }) : newest;
   const proposal = (next) => propose({ store, key, seen: stateOf(newest), next });
   const shown = {
     address,

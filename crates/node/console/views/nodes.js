@@ -4,7 +4,7 @@ import { openDialog } from '../parts/dialog.js';
 import { button, el } from '../parts/dom.js';
 import { call } from '../parts/request.js';
 import { table } from '../parts/table.js';
-import { count } from '../parts/units.js';
+import { byName, count } from '../parts/units.js';
 
 /** Opens a dialog whose button runs `action`, and waits until the dialog is closed. */
 async function ask(title, label, content, action) {
@@ -38,7 +38,7 @@ const previewTable = (nodes) => {
       { title: 'Leaving', isNumber: true, cell: (node) => count(node.leaving) },
     ],
   });
-  view.show(nodes);
+  view.show(byName(nodes));
   return view.element;
 };
 
@@ -87,8 +87,34 @@ function startCommand(name, url, { member, members }) {
   ].join(' \\\n  ');
 }
 
-/** Adds a member to the cluster, and shows how to start it. */
-export function addNode() {
+/**
+ * Adds a member. The cluster does not recognise a repetition of this call. So if an answer is lost,
+ * the list of members shows whether the call has succeeded.
+ */
+async function addMember(url, signal) {
+  const list = async () =>
+    (await call('cluster/member/list', { linearizable: true }, { signal })).members;
+  const known = new Set((await list()).map(({ ID: id }) => id));
+  const isWanted = (peer) => new URL(peer).href === new URL(url).href;
+  const find = async () => {
+    const members = await list();
+    const added = members.filter(({ ID: id }) => !known.has(id));
+    const member = added.find(({ peerURLs }) => peerURLs?.some(isWanted));
+    return member && { member, members };
+  };
+  try {
+    return await call('cluster/member/add', { peerURLs: [url] }, { signal, find });
+  } catch (failure) {
+    if (!failure.isUncertain) throw failure;
+    throw new Error(
+      `It is unknown whether the cluster has added the node (${failure.message}). Look at the list of nodes before you try again.`,
+    );
+  }
+}
+
+/** Shows which replicas a new node would get, adds it to the cluster, and shows how to start it. */
+export async function addNode() {
+  const preview = await call('nodes/preview', { node: 'the new node', is_new: true });
   const name = el('input', {
     required: true,
     placeholder: 'n4',
@@ -101,7 +127,6 @@ export function addNode() {
     placeholder: `${location.protocol}//10.0.0.4:2380`,
     spellcheck: 'false',
   });
-  const hold = el('input', { type: 'checkbox' });
   const content = [
     el(
       'p',
@@ -110,21 +135,11 @@ export function addNode() {
     ),
     el('label', null, 'Name', name),
     el('label', null, 'Address for other nodes', url),
-    el(
-      'label',
-      { class: 'check' },
-      hold,
-      'Stop the moves first, so that I can see what would move',
-    ),
+    previewTable(preview.nodes),
   ];
   return ask('Add a node', 'Add', content, async (dialog, submit) => {
     if (!name.reportValidity() || !url.reportValidity()) return;
-    if (hold.checked) await call('nodes/moves', { stopped: true }, { signal: dialog.signal });
-    const added = await call(
-      'cluster/member/add',
-      { peerURLs: [url.value] },
-      { signal: dialog.signal },
-    );
+    const added = await addMember(url.value, dialog.signal);
     submit.remove();
     dialog.body.replaceChildren(
       el(

@@ -53,7 +53,7 @@ function explain(plan, { revision, value }, next) {
  * Shows what a change does, and carries it out if the user agrees. `seen` is the state of the key
  * on which the change is based. `next` is the new value, or `null` to delete the key.
  *
- * Returns `written`, or `unknown` if the user did not wait for the answer, or else `null`.
+ * Returns `written`, or `unknown` if the page does not know what happened, or else `null`.
  */
 export async function propose({ store, key, seen, next }) {
   let current = seen;
@@ -72,6 +72,8 @@ export async function propose({ store, key, seen, next }) {
     submit.textContent = label;
   };
   let attempt = requestId();
+  /** Whether an earlier attempt can have changed the key. */
+  let isUncertain = false;
   const write = async () => {
     dialog.message.textContent = '';
     try {
@@ -84,15 +86,45 @@ export async function propose({ store, key, seen, next }) {
       conflict();
     } catch (failure) {
       if (dialog.signal.aborted) return undefined;
-      outcome = null;
-      dialog.message.textContent =
-        failure.kind === 'denied'
-          ? 'Your user may not change this key. Nothing was changed.'
-          : `Nothing was changed: ${failure.message}`;
+      if (failure.isUncertain) {
+        await lookAgain(failure);
+      } else {
+        outcome = isUncertain ? 'unknown' : null;
+        const effect = isUncertain ? 'This attempt changed nothing' : 'Nothing was changed';
+        dialog.message.textContent =
+          failure.kind === 'denied'
+            ? `Your user may not change this key. ${effect}.`
+            : `${effect}: ${failure.message}`;
+      }
     }
     // The next attempt is another request.
     attempt = requestId();
     return undefined;
+  };
+  /** Says that the outcome is unknown, and shows what the key contains now. */
+  const lookAgain = async (failure) => {
+    isUncertain = true;
+    const unknown = `It is unknown whether the cluster has made this change (${failure.message}).`;
+    dialog.message.textContent = unknown;
+    const before = current;
+    try {
+      const request = { key: toBase64(key) };
+      const answer = await call('kv/range', request, { store, signal: dialog.signal });
+      current = stateOf(answer.kvs?.[0]);
+    } catch {
+      dialog.message.textContent = `${unknown} The page cannot read the key either.`;
+      return;
+    }
+    let state = 'So far, the key has not changed.';
+    if (current.revision !== before.revision && current.value === next) {
+      state = next === null ? 'The key is deleted now.' : 'The key has your value now.';
+      submit.hidden = true;
+      outcome = 'written';
+    } else if (current.revision !== before.revision) {
+      state = 'The key has changed. The differences now begin with the current state.';
+      preview();
+    }
+    dialog.message.textContent = `${unknown} ${state}`;
   };
   const conflict = () => {
     if (next === null && current.value === null) {
@@ -108,7 +140,8 @@ export async function propose({ store, key, seen, next }) {
         : seen.value === null
           ? 'This key already exists.'
           : 'Somebody has changed this key in the meantime.';
-    dialog.message.textContent = `${event} Nothing was written. The differences now begin with the current state.`;
+    const effect = isUncertain ? 'This attempt wrote nothing.' : 'Nothing was written.';
+    dialog.message.textContent = `${event} ${effect} The differences now begin with the current state.`;
   };
   preview();
   dialog.actions.prepend(submit);
