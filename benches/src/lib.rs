@@ -12,6 +12,7 @@
 //! - [`consistency`] compares the consistency levels of reads.
 //! - [`transactions`] compares transactions over two stores with transactions in one store.
 //! - [`stores`] measures what many stores in one cluster cost.
+//! - [`console`] measures what an open console costs.
 //! - [`demo`] shows that no data is lost when nodes fail.
 
 #![forbid(unsafe_code)]
@@ -22,6 +23,7 @@ mod certificates;
 pub mod chart;
 pub mod connection;
 pub mod consistency;
+pub mod console;
 pub mod demo;
 pub mod expiry;
 pub mod growth;

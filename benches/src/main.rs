@@ -15,7 +15,7 @@ use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
 use conclave_benches::workload::Workload;
-use conclave_benches::{arrivals, consistency, memory, report, transactions};
+use conclave_benches::{arrivals, consistency, console, memory, report, transactions};
 use tokio::runtime::Builder;
 
 #[derive(Parser)]
@@ -84,6 +84,13 @@ struct Cli {
     /// With `--stores`: number of seconds for which the stores stay idle.
     #[arg(long, default_value_t = 120.0)]
     idle_seconds: f64,
+    /// Run no workloads. Instead, measure the CPU time that each view of the console costs the
+    /// nodes. The numbers of leases, locks, watches and stores depend on `--keys`.
+    #[arg(long)]
+    console: bool,
+    /// With `--console`: number of seconds for which each view stays open.
+    #[arg(long, default_value_t = 30.0)]
+    view_seconds: f64,
 }
 
 /// The values of `--only`.
@@ -131,6 +138,10 @@ async fn run(cli: Cli) -> Result<()> {
     let subjects = cli.programs.subjects()?;
     if let Some(keys) = cli.fill_keys {
         return memory::run(&subjects, keys).await;
+    }
+    if cli.console {
+        let duration = Duration::try_from_secs_f64(cli.view_seconds)?;
+        return console::run(&subjects, cli.keys, duration).await;
     }
     let duration = Duration::try_from_secs_f64(cli.seconds)?;
     if let Some(rate) = cli.new_connections {

@@ -68,3 +68,10 @@ fn transactions_over_two_stores_succeed_and_are_compared_with_one_store() {
     assert_eq!(results.len(), 3, "{text}");
     assert!(results.iter().all(|result| result.is_finite()), "{text}");
 }
+
+#[test]
+fn each_view_of_the_console_is_measured() {
+    let text = run(&["--console", "--keys", "1000", "--view-seconds", "0.2"]);
+    assert!(text.starts_with("1000 keys, 100 leases, 2 locks, 10 watches, 1 stores"), "{text}");
+    assert_eq!(text.matches("| additional CPU time with the view ").count(), 7, "{text}");
+}

@@ -105,7 +105,7 @@ fn name(index: usize) -> String {
 }
 
 /// Creates stores. Up to [`CREATORS`] requests are in progress at the same time.
-async fn create(connections: &[Connection], stores: Range<usize>) -> Result<()> {
+pub(crate) async fn create(connections: &[Connection], stores: Range<usize>) -> Result<()> {
     let creators: Vec<_> = (0..CREATORS.min(stores.len()))
         .map(|creator| {
             let mut connection = connections[creator % connections.len()].clone();
