@@ -1,10 +1,11 @@
 //! `cargo xtask screenshots`: takes the pictures of the console for the README and the manual.
 //!
 //! The pictures show a cluster with sample data and sample clients. The clients are scripts in a
-//! second page of the browser.
+//! second page of the browser. If `CONCLAVE_BIN` names a program, the nodes run this program, and
+//! nothing is built.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -38,7 +39,7 @@ struct Picture {
 }
 
 /// The pictures of the cluster while all members run.
-const HEALTHY: [Picture; 5] = [
+const HEALTHY: [Picture; 6] = [
     Picture {
         name: "changes",
         view: "keys?key=config/checkout&as=changes",
@@ -49,7 +50,7 @@ const HEALTHY: [Picture; 5] = [
     Picture {
         name: "locks",
         view: "held?tab=locks",
-        ready: "pick('td li', 'client')",
+        ready: "pick('td li', '127.0.0.1:')",
         size: DESKTOP,
         is_dark: true,
     },
@@ -76,19 +77,30 @@ const HEALTHY: [Picture; 5] = [
         size: DESKTOP,
         is_dark: false,
     },
+    // This picture is the last one, because its rates are averages over a minute.
+    Picture {
+        name: "busy",
+        view: "busy",
+        ready: "pick('td a', 'orders/') && pick('td a', 'sessions')",
+        size: DESKTOP,
+        is_dark: false,
+    },
 ];
 
 /// The picture of the cluster after one member has ended.
 const BROKEN: Picture = Picture {
     name: "problem",
     view: "now",
-    ready: "pick('.problems .badge', '✕ Critical')",
+    // If the member was the leader, wait until the others have elected a new one.
+    ready: "pick('.problems .badge', '✕ Critical') && pick('td', '★ Leader') && \
+            !text('.headline').includes('n3 leads')",
     size: DESKTOP,
     is_dark: true,
 };
 
 pub(crate) fn run() -> Result<()> {
-    let program = workspace::development_node()?;
+    let given = std::env::var_os("CONCLAVE_BIN").map(PathBuf::from);
+    let program = given.map_or_else(workspace::development_node, Ok)?;
     let (directory, ports) = (tempfile::tempdir()?, Ports::free(3)?);
     let mut cluster = Launch::new(&program, directory.path(), &ports).start()?;
     cluster.wait_ready(READY)?;
