@@ -39,8 +39,10 @@ impl Builder {
     /// `host:port`. `peers` are the addresses of all nodes, including this one. Give every node the
     /// same list.
     ///
-    /// Only the first start of a node uses the list. After that, the directory contains the
-    /// members, and [`Node::add`] and [`Node::remove`] change them.
+    /// Only the first start of a node takes the members from the list. After that, the directory
+    /// contains the members, and [`Node::add`] and [`Node::remove`] change them. But every start
+    /// checks the list: it must contain `address`, and if it has other addresses, the directory
+    /// must know at least one of them as a member.
     pub fn new(
         directory: impl Into<PathBuf>,
         address: impl Into<String>,
@@ -57,7 +59,7 @@ impl Builder {
                 promote_within_entries: Some(PROMOTE_WITHIN_ENTRIES),
                 ..Settings::default()
             },
-            checkpoint: CheckpointPolicy::default(),
+            checkpoint: CheckpointPolicy { first_percent: 0, ..CheckpointPolicy::default() },
             request_timeout: Duration::from_secs(10),
             start_timeout: Duration::from_secs(60),
             connector: Arc::new(Plain),
@@ -90,7 +92,9 @@ impl Builder {
         Self { start_timeout: start_timeout.min(TIMEOUT_MAX), ..self }
     }
 
-    /// Opens the connections between the nodes, for example with TLS. The default is plain TCP.
+    /// Opens the connections between the nodes with your own code. The default is plain TCP. No
+    /// crate of Conclave has a ready-made pair for TLS: to encrypt the connections, implement both
+    /// traits with a library such as `tokio-rustls`.
     #[must_use]
     pub fn connections(self, connector: Arc<dyn Connector>, acceptor: Arc<dyn Acceptor>) -> Self {
         Self { connector, acceptor, ..self }
@@ -110,6 +114,9 @@ impl Builder {
     /// saves its state earlier after 250,000 commands, or one minute after the first unsaved
     /// command. But these earlier saves happen only if the unsaved commands have at least an eighth
     /// of the state's size.
+    ///
+    /// `first_percent` is 0 by default. With this value, each node chooses another percentage, so
+    /// that the nodes do not save their states at the same moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);

@@ -212,6 +212,15 @@ pub enum MemberError {
     /// The node at the address belongs to another group.
     #[error("{0} belongs to another group; start it with an empty directory, then add it")]
     OtherGroup(String),
+    /// The group has removed the node at the address, or has made its removal final.
+    #[error(
+        "the group can no longer take the removal back; keep {0} running until it stops with \
+         `Failure::Removed`, then start it with an empty directory, and add it"
+    )]
+    Removed(String),
+    /// Another call has reversed the change before it was complete.
+    #[error("another call has reversed the change of {0}; `members` shows the result")]
+    Reversed(String),
     /// The group has the maximum number of members.
     #[error("the group already has {0} members, which is the maximum")]
     TooMany(usize),
@@ -223,13 +232,13 @@ pub enum MemberError {
         /// The addresses of the group's members.
         members: Vec<String>,
     },
-    /// The only member cannot be removed.
-    #[error("{0} is the only member; shut it down instead")]
+    /// The only member that stays cannot be removed.
+    #[error("without {0}, the group would have no member; shut this node down instead")]
     OnlyMember(String),
     /// The group has recorded the change, but has not completed it within the time limit.
     #[error(
         "the change is recorded, but not complete; the group completes it as soon as enough \
-         members run"
+         members run; until then, a removed member still votes, so keep it running"
     )]
     Incomplete,
     /// The request failed.

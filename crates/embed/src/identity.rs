@@ -54,7 +54,7 @@ impl Place {
     /// The place of a node that creates a new group together with other nodes (a *founder*). All
     /// founders compute the same first membership from their places.
     pub(crate) fn of_founder(group: u64, engine: Engine, founders: Roster, node: u64) -> Self {
-        let place = founders.0.values().position(|listed| *listed == node).unwrap_or_default();
+        let place = founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
         let members = founders.clone();
         Self { group, engine, replica: place as u64 + 1, founders, members }
     }
@@ -65,7 +65,7 @@ impl Place {
         if !self.founders.has_node(node) {
             return Membership::default();
         }
-        let nodes = self.founders.0.values().map(|node| NodeId(*node));
+        let nodes = self.founders.listed.values().map(|node| NodeId(*node));
         Membership::of_voters((1..).map(ReplicaId).zip(nodes))
     }
 }

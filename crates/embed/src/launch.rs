@@ -34,15 +34,16 @@ pub(crate) struct Launched<M: Machine> {
     running: Running,
     shared: Arc<Shared<M>>,
     builder: Builder,
+    group: u64,
     failure: watch::Sender<Option<Failure>>,
 }
 
 impl<M: Machine> Launched<M> {
     pub(crate) fn into_node(self, network: Network) -> Node<M> {
-        let Self { mut running, shared, builder, failure } = self;
+        let Self { mut running, shared, builder, group, failure } = self;
         running.network = Some(network);
         let (limits, running) = (builder.limits(), Mutex::new(Some(running)));
-        Node::new(Inner { shared, address: builder.address, limits, failure, running })
+        Node::new(Inner { shared, address: builder.address, group, limits, failure, running })
     }
 }
 
@@ -75,6 +76,7 @@ pub(crate) async fn launch<M: Machine>(
     door.live.set(live).expect("the value is set only here");
     transport.start(inbound);
     let failure = watch::Sender::new(None);
+    let group = place.group;
     let upkeep = Upkeep {
         handle: handle.clone(),
         transport: Arc::clone(&transport),
@@ -86,7 +88,7 @@ pub(crate) async fn launch<M: Machine>(
     let watching = watch_for_failure(handle, Arc::clone(&shared), failure.clone());
     let tasks = vec![tokio::spawn(upkeep.run()), tokio::spawn(watching)];
     let running = Running { shell, transport, tasks, files, lock, network: None };
-    Ok(Launched { running, shared, builder, failure })
+    Ok(Launched { running, shared, builder, group, failure })
 }
 
 fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
@@ -141,18 +143,21 @@ fn boot<M: Machine>(
     let (log, replica) = (disk.log.as_ref(), ReplicaId(place.replica));
     let first = place.first_membership(own);
     let boot = boot_group(log, GROUP, replica, checkpoint, &first, boot_time(), seed)?;
-    check_peers(builder, place, machine.addresses(&boot.entries))?;
+    check_peers(builder, place, machine.addresses(&boot.state.config, &boot.entries))?;
     let state = SnapshotMeta { generation: disk.generation, ..boot.state.clone() };
     let core = builder.engine.boot(boot, builder.settings)?;
     Ok(GroupSetup { group: GROUP, core, machine: Box::new(machine), state })
 }
 
 fn shell_config(builder: &Builder, place: &Place, own: NodeId, epoch: Epoch) -> ShellConfig {
-    // The first save is due at a different time on each member, so that the members do not save
-    // their states at the same moment.
-    let members = place.members.0.len().max(1);
-    let before = place.members.0.values().take_while(|node| **node != own.0).count();
-    let first_percent = ((before + 1) * 100 / members).clamp(1, 100) as u8;
+    // By default, the first save is due at a different time on each member, so that the members do
+    // not save their states at the same moment.
+    let members = &place.members.listed;
+    let before = members.values().take_while(|node| **node != own.0).count();
+    let first_percent = match builder.checkpoint.first_percent {
+        0 => ((before + 1) * 100 / members.len().max(1)).clamp(1, 100) as u8,
+        chosen => chosen,
+    };
     let parked_for = builder.limits().leaderless();
     ShellConfig {
         host: HostConfig { parked_for, ..HostConfig::of(own, epoch) },
@@ -174,4 +179,22 @@ async fn watch_for_failure<M: Machine>(
     };
     tracing::error!("the node has stopped: {why}");
     failure.send_replace(Some(why));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Engine, roster::Roster};
+
+    #[test]
+    fn the_node_chooses_first_percent_only_if_the_program_does_not() {
+        let founders = Roster::of([("a:1".to_owned(), 1), ("b:1".to_owned(), 2)]);
+        let place = Place::of_founder(1, Engine::Raft, founders, 1);
+        let first_percent = |builder: Builder| {
+            shell_config(&builder, &place, NodeId(1), Epoch(1)).checkpoint.first_percent
+        };
+        let builder = Builder::new("unused", "a:1", ["a:1", "b:1"]);
+        assert_eq!(first_percent(builder.clone().checkpoint(|policy| policy.entries = 9)), 50);
+        assert_eq!(first_percent(builder.checkpoint(|policy| policy.first_percent = 100)), 100);
+    }
 }

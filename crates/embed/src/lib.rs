@@ -8,8 +8,10 @@ mod engine;
 mod error;
 mod identity;
 mod launch;
+mod lossless;
 mod machine;
 mod meeting;
+mod members;
 mod node;
 mod replicated;
 mod replies;
@@ -30,7 +32,8 @@ pub use conclave_replica::CheckpointPolicy;
 pub use engine::Engine;
 pub use error::{Failure, MemberError, RequestError, StartError};
 pub use machine::{Machine, Save, SaveError};
-pub use node::{Member, Node};
+pub use members::Member;
+pub use node::Node;
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,8 @@ use std::{error::Error, fmt};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::lossless;
+
 /// The replicated state of a program. Every node has a copy, and applies the same commands in the
 /// same order.
 ///
@@ -21,6 +23,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// - **Save completely.** A restarted node continues with the saved state. So the saved state must
 ///   contain everything that [`apply`](Self::apply) reads. For example, do not use `#[serde(skip)]`
 ///   for a field that `apply` reads.
+/// - **Do not put an empty value into `Some`.** `Some(None)` and `Some(())` have the same stored
+///   form as `None`. So instead of `Option<Option<T>>` and `Option<()>`, use an enum or a `bool`.
+///   `propose` refuses a command with such a value. If the state has such a value, the next save
+///   stops the node, and the log keeps all commands.
 ///
 /// # Compatibility
 ///
@@ -47,7 +53,10 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
 }
 
 /// Saves and restores a state. Every type that implements `Serialize` and `Deserialize` of serde
-/// has this trait. Implement it yourself if your state needs another format.
+/// has this trait, and cannot implement it in another way.
+///
+/// If your state needs another format, implement this trait for a type without serde's traits. This
+/// type can be a struct that only wraps your state.
 pub trait Save: Sized {
     /// Converts the state to bytes.
     ///
@@ -96,6 +105,7 @@ impl Error for SaveError {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>, SaveError> {
+    lossless::check(value).map_err(SaveError::new)?;
     rmp_serde::to_vec_named(value).map_err(SaveError::new)
 }
 
@@ -131,6 +141,7 @@ pub(crate) fn encode_members(change: &impl Serialize) -> Result<Bytes, SaveError
 }
 
 fn with_kind(kind: u8, value: &impl Serialize) -> Result<Bytes, SaveError> {
+    lossless::check(value).map_err(SaveError::new)?;
     let mut payload = vec![kind];
     let mut serializer = rmp_serde::Serializer::new(&mut payload).with_struct_map();
     value.serialize(&mut serializer).map_err(SaveError::new)?;

@@ -92,7 +92,7 @@ async fn meet(
     connector: &dyn Connector,
 ) -> Result<Place, Obstacle> {
     let own = &identity.address;
-    let mut nodes = Roster([(own.clone(), identity.node)].into());
+    let mut nodes = Roster::of([(own.clone(), identity.node)]);
     let (mut silent, mut group, mut disagreement) = (None, None, None);
     for address in peers.iter().filter(|address| *address != own) {
         match ask(connector, address).await {
@@ -117,7 +117,7 @@ async fn meet(
                     disagreement = Some(StartError::Disagree { address, theirs, ours });
                 }
                 group = group.or(about.group);
-                nodes.0.insert(address.clone(), node.0);
+                nodes.listed.insert(address.clone(), node.0);
             }
             Err(why) => silent = Some(StartError::Absent { address: address.clone(), why }),
         }

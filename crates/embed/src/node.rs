@@ -7,21 +7,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consensus::{MEMBERS_MAX, NodeId};
 use conclave_replica::{BarrierError, Handle, ProposeError};
 use conclave_transport::TcpTransport;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{
-    Failure, Machine, MemberError, RequestError,
-    door::ask,
-    machine::{encode_command, encode_members},
-    replicated::Shared,
-    roster::{Roster, RosterChange},
-    running::Running,
+    Failure, Machine, RequestError, machine::encode_command, replicated::Shared, running::Running,
     upkeep::GROUP,
 };
 
@@ -31,12 +25,14 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A running node of a group. Clones of this handle use the same node. Dropping the last clone
 /// stops the node without waiting, as if the process had ended. No acknowledged command is lost.
 pub struct Node<M: Machine> {
-    inner: Arc<Inner<M>>,
+    pub(crate) inner: Arc<Inner<M>>,
 }
 
 pub(crate) struct Inner<M: Machine> {
     pub(crate) shared: Arc<Shared<M>>,
     pub(crate) address: String,
+    /// The id of the group.
+    pub(crate) group: u64,
     pub(crate) limits: Limits,
     pub(crate) failure: watch::Sender<Option<Failure>>,
     /// `None` after the shutdown.
@@ -56,18 +52,6 @@ impl Limits {
     pub(crate) fn leaderless(&self) -> Duration {
         self.request_timeout / 4
     }
-}
-
-/// A member of the group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Member {
-    /// The address.
-    pub address: String,
-    /// Whether the member votes. A new member votes as soon as it has caught up.
-    pub votes: bool,
-    /// Whether the member leads the group.
-    pub leads: bool,
 }
 
 impl<M: Machine> Node<M> {
@@ -90,7 +74,7 @@ impl<M: Machine> Node<M> {
         self.inner.shared.replies.take(&reply).ok_or(RequestError::Unknown)
     }
 
-    async fn replicate(&self, payload: Bytes) -> Result<Bytes, RequestError> {
+    pub(crate) async fn replicate(&self, payload: Bytes) -> Result<Bytes, RequestError> {
         let limits = self.inner.limits;
         let (bytes, bytes_max) = (payload.len(), limits.command_bytes_max);
         if bytes > bytes_max {
@@ -159,101 +143,10 @@ impl<M: Machine> Node<M> {
         }
     }
 
-    /// The members of the group, as far as this node knows, ordered by address.
-    #[must_use]
-    pub fn members(&self) -> Vec<Member> {
-        let Ok(handle) = self.handle() else { return Vec::new() };
-        let membership = handle.membership(GROUP).map(|now| now.borrow().clone());
-        let leader = handle.role(GROUP).and_then(|role| role.borrow().leader);
-        let votes = |node| {
-            let votes = |membership: &conclave_consensus::Membership| {
-                membership.voters.iter().any(|voter| membership.nodes.get(voter) == Some(&node))
-            };
-            membership.as_ref().is_some_and(votes)
-        };
-        let listed = self.roster().0.into_iter().map(|(address, node)| {
-            let node = NodeId(node);
-            Member { address, votes: votes(node), leads: leader == Some(node) }
-        });
-        listed.collect()
-    }
-
-    /// The address of the leader, as far as this node knows.
-    #[must_use]
-    pub fn leader(&self) -> Option<String> {
-        let handle = self.handle().ok()?;
-        let leader = handle.role(GROUP)?.borrow().leader?;
-        self.roster().address_of(leader).map(str::to_owned)
-    }
-
     /// The address of this node.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.inner.address
-    }
-
-    /// Adds the node at an address to the group. First [start](crate::Builder::start) the new node
-    /// with an empty directory: it waits until it is added. If the address already belongs to a
-    /// member that has lost its directory, the new node replaces this member.
-    ///
-    /// Returns when the node is a member. It votes as soon as it has caught up.
-    ///
-    /// # Errors
-    /// See [`MemberError`]. After an error, you can repeat the call.
-    pub async fn add(&self, address: &str) -> Result<(), MemberError> {
-        let to_absent = |why| MemberError::Absent { address: address.to_owned(), why };
-        let transport = self.transport()?;
-        let answer = ask(transport.connector(), address).await.map_err(to_absent)?;
-        drop(transport);
-        if self.roster().has_node(answer.node) {
-            return self.wait_until_member(answer.node, true).await;
-        }
-        if answer.about.group.is_some() {
-            return Err(MemberError::OtherGroup(address.to_owned()));
-        }
-        let members = self.roster().0.len();
-        if members >= MEMBERS_MAX {
-            return Err(MemberError::TooMany(members));
-        }
-        let change = RosterChange::Put { address: address.to_owned(), node: answer.node.0 };
-        self.change(&change).await?;
-        self.wait_until_member(answer.node, true).await
-    }
-
-    /// Removes the member at an address from the group. The member can be down. Its node stops with
-    /// [`Failure::Removed`], and its directory can be deleted.
-    ///
-    /// # Errors
-    /// See [`MemberError`]. After an error, you can repeat the call.
-    pub async fn remove(&self, address: &str) -> Result<(), MemberError> {
-        let roster = self.roster();
-        let Some(node) = roster.0.get(address).copied().map(NodeId) else {
-            let (address, members) = (address.to_owned(), roster.addresses());
-            return Err(MemberError::NotMember { address, members });
-        };
-        if roster.0.len() == 1 {
-            return Err(MemberError::OnlyMember(address.to_owned()));
-        }
-        self.change(&RosterChange::Remove { address: address.to_owned() }).await?;
-        self.wait_until_member(node, false).await
-    }
-
-    /// Changes the list of members. The leader then changes the membership of the group.
-    async fn change(&self, change: &RosterChange) -> Result<(), MemberError> {
-        let command = encode_members(change).map_err(RequestError::from)?;
-        Ok(self.replicate(command).await.map(drop)?)
-    }
-
-    /// Waits until the membership contains a node, or no longer contains it.
-    async fn wait_until_member(&self, node: NodeId, is_member: bool) -> Result<(), MemberError> {
-        let Some(mut membership) = self.handle()?.membership(GROUP) else {
-            return Err(MemberError::Incomplete);
-        };
-        let is_done = |now: &conclave_consensus::Membership| {
-            now.nodes.values().any(|member| *member == node) == is_member && !now.is_joint()
-        };
-        let done = timeout(self.inner.limits.request_timeout, membership.wait_for(is_done)).await;
-        if matches!(done, Ok(Ok(_))) { Ok(()) } else { Err(MemberError::Incomplete) }
     }
 
     /// Waits until the node stops, and returns the reason. If the node never stops, the call never
@@ -284,7 +177,7 @@ impl<M: Machine> Node<M> {
     }
 
     /// The handle of the host. Drop it after use: it keeps the data directory open.
-    fn handle(&self) -> Result<Handle, RequestError> {
+    pub(crate) fn handle(&self) -> Result<Handle, RequestError> {
         if let Some(why) = self.inner.failure.borrow().clone() {
             return Err(RequestError::Stopped(why));
         }
@@ -293,14 +186,10 @@ impl<M: Machine> Node<M> {
         running.as_ref().map(Running::handle).ok_or_else(stopped)
     }
 
-    fn transport(&self) -> Result<Arc<TcpTransport>, RequestError> {
+    pub(crate) fn transport(&self) -> Result<Arc<TcpTransport>, RequestError> {
         let running = self.lock();
         let stopped = || RequestError::Stopped(Failure::Shutdown);
         running.as_ref().map(|running| Arc::clone(&running.transport)).ok_or_else(stopped)
-    }
-
-    fn roster(&self) -> Roster {
-        self.inner.shared.roster.borrow().clone()
     }
 }
 

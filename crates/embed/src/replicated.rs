@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use conclave_consensus::{Entry, Kind, ProposalId, Slot, SnapshotMeta};
+use conclave_consensus::{Entry, Kind, Membership, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{
     Job, PieceSink, PieceSource, Replies as RepliesToHost, SnapshotSink, SnapshotSource,
     StateError, StateMachine, StateStore,
@@ -99,14 +99,15 @@ impl<M: Machine> Replicated<M> {
 
     /// The addresses of the members in the saved state, and of the members that the later log
     /// entries add. The last save can be much older than the last change of the members.
-    pub(crate) fn addresses(&self, later: &[Entry]) -> Vec<String> {
+    pub(crate) fn addresses(&self, membership: &Membership, later: &[Entry]) -> Vec<String> {
         let commands = later.iter().filter(|entry| entry.kind == Kind::Command);
         let added =
             commands.filter_map(|entry| match decode_members::<RosterChange>(&entry.payload)? {
                 RosterChange::Put { address, .. } => Some(address),
-                RosterChange::Remove { .. } => None,
+                _ => None,
             });
-        self.roster.addresses().into_iter().chain(added).collect()
+        let saved = self.roster.members(membership).into_iter().map(|(address, _)| address);
+        saved.chain(added).collect()
     }
 
     /// Records why this node cannot continue, and stops it.
@@ -149,7 +150,7 @@ impl<M: Machine> Replicated<M> {
                     }
                 }
                 Ok(Decoded::Members(change)) => {
-                    self.roster.apply(change);
+                    self.roster.apply(change, entry.slot);
                     shared.roster.send_replace(self.roster.clone());
                 }
                 Err(why) => self.fail(format!(
@@ -202,6 +203,7 @@ impl<M: Machine> StateMachine for Replicated<M> {
         }
         let machine = self.shared.machine.read().ok()?.clone();
         self.saving_bytes = Some(self.pending_bytes);
+        self.roster.forget_removed(&meta.config);
         let (store, saved_bytes) = (Arc::clone(&self.store), Arc::clone(&self.saved_bytes));
         Some(Box::new(SaveJob::new(store, meta, self.roster.clone(), machine, saved_bytes)))
     }

@@ -3,63 +3,182 @@
 //! A change of the members is a command that changes this list. The leader then changes the
 //! membership of the group until it matches the list ([`upkeep`](crate::upkeep)). So any node can
 //! accept a change, and the next leader continues a change that the last leader has begun.
+//!
+//! A removal has to wait if too few other members run. Meanwhile the member still votes, and can
+//! lead. So the roster keeps its address, and a caller can take the removal back. Before the leader
+//! removes the member from the membership, it makes the removal *final* with another command. So
+//! the order of the log decides whether a removal is taken back in time.
 
 use std::collections::BTreeMap;
 
-use conclave_consensus::NodeId;
+use conclave_consensus::{Membership, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
-/// The address and the node of each member. A node's id belongs to one data directory. If another
-/// directory is used at an address, the node there is another member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Roster(pub(crate) BTreeMap<String, u64>);
+pub(crate) struct Roster {
+    /// The address and the node of each member that stays. A node's id belongs to one data
+    /// directory. If another directory is used at an address, the node there is another member.
+    pub(crate) listed: BTreeMap<String, u64>,
+    /// The nodes that were taken off the list. Each save drops those that the group has removed.
+    leaving: BTreeMap<u64, Leaving>,
+    /// The slot of the last change.
+    changed_at: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Leaving {
+    address: String,
+    is_final: bool,
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RosterChange {
-    /// Adds the node at an address. Replaces the node that was there before.
+    /// Adds the node at an address. The node that was there before leaves.
     Put { address: String, node: u64 },
-    /// Removes the node at an address, unless it is the only member.
-    Remove { address: String },
+    /// Takes a node off the list, unless it is the only one.
+    Remove { node: u64 },
+    /// Puts a leaving node on the list again, unless its removal is final.
+    Keep { node: u64 },
+    /// Makes the removals of these nodes final, unless they were taken back.
+    Release { nodes: Vec<u64> },
 }
 
 impl Roster {
-    pub(crate) fn apply(&mut self, change: RosterChange) {
+    pub(crate) fn of(listed: impl IntoIterator<Item = (String, u64)>) -> Self {
+        Self { listed: listed.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(crate) fn apply(&mut self, change: RosterChange, slot: Slot) {
+        self.changed_at = slot.0;
         match change {
-            RosterChange::Put { address, node } => {
-                self.0.insert(address, node);
+            RosterChange::Put { address, node } => self.put(address, node),
+            RosterChange::Remove { node } => {
+                let address = self.address_of(NodeId(node)).map(str::to_owned);
+                if let Some(address) = address.filter(|_| self.listed.len() > 1) {
+                    self.listed.remove(&address);
+                    self.leaving.insert(node, Leaving { address, is_final: false });
+                }
             }
-            RosterChange::Remove { address } if self.0.len() > 1 => {
-                self.0.remove(&address);
+            RosterChange::Keep { node } => {
+                if let Some(leaving) = self.leaving.get(&node).filter(|node| !node.is_final) {
+                    self.put(leaving.address.clone(), node);
+                }
             }
-            RosterChange::Remove { .. } => {}
+            RosterChange::Release { nodes } => {
+                for (node, leaving) in &mut self.leaving {
+                    leaving.is_final |= nodes.contains(node);
+                }
+            }
         }
     }
 
+    fn put(&mut self, address: String, node: u64) {
+        if let Some(before) = self.listed.insert(address.clone(), node) {
+            self.leaving.insert(before, Leaving { address, is_final: false });
+        }
+        self.leaving.remove(&node);
+    }
+
+    /// Drops the nodes whose removals are complete. Each replica does this at another time. This is
+    /// safe because the effect of a change never depends on a node whose removal is final.
+    pub(crate) fn forget_removed(&mut self, membership: &Membership) {
+        self.leaving.retain(|node, leaving| !leaving.is_final || has(membership, NodeId(*node)));
+    }
+
+    /// Whether the node is on the list.
     pub(crate) fn has_node(&self, node: NodeId) -> bool {
-        self.0.values().any(|listed| *listed == node.0)
+        self.address_of(node).is_some()
     }
 
+    /// The address of a node on the list.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<&str> {
-        self.0.iter().find(|(_, listed)| **listed == node.0).map(|(address, _)| address.as_str())
+        let found = self.listed.iter().find(|(_, listed)| **listed == node.0);
+        found.map(|(address, _)| address.as_str())
     }
 
+    /// The addresses on the list.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        self.0.keys().cloned().collect()
+        self.listed.keys().cloned().collect()
     }
+
+    /// The leaving nodes whose removals are not final.
+    pub(crate) fn undecided(&self) -> Vec<u64> {
+        self.leaving.iter().filter(|(_, node)| !node.is_final).map(|(node, _)| *node).collect()
+    }
+
+    pub(crate) fn changed_at(&self) -> Slot {
+        Slot(self.changed_at)
+    }
+
+    /// The nodes whose removals are not complete, and then the nodes on the list. An address occurs
+    /// twice while one node replaces another.
+    pub(crate) fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
+        self.members_where(|node| has(membership, node))
+    }
+
+    /// Like [`members`](Self::members), for a node that does not know which removals are complete.
+    pub(crate) fn all(&self) -> Vec<(String, NodeId)> {
+        self.members_where(|_| true)
+    }
+
+    fn members_where(&self, has_replica: impl Fn(NodeId) -> bool) -> Vec<(String, NodeId)> {
+        let leaving = self.leaving.iter().filter_map(|(node, Leaving { address, is_final })| {
+            (!is_final || has_replica(NodeId(*node))).then_some((address, node))
+        });
+        let all = leaving.chain(&self.listed);
+        all.map(|(address, node)| (address.clone(), NodeId(*node))).collect()
+    }
+}
+
+/// Whether the node has a replica in the membership.
+pub(crate) fn has(membership: &Membership, node: NodeId) -> bool {
+    membership.nodes.values().any(|member| *member == node)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use conclave_consensus::ReplicaId;
+
+    use super::{RosterChange::*, *};
+
+    fn after(changes: impl IntoIterator<Item = RosterChange>) -> Roster {
+        let mut roster = Roster::of([("a".to_owned(), 1), ("b".to_owned(), 2)]);
+        for change in changes {
+            roster.apply(change, Slot(1));
+        }
+        roster
+    }
 
     #[test]
     fn a_group_always_has_a_member() {
-        let mut members = Roster([("a".to_owned(), 1), ("b".to_owned(), 2)].into());
-        members.apply(RosterChange::Put { address: "b".to_owned(), node: 3 });
-        assert!(members.has_node(NodeId(3)) && !members.has_node(NodeId(2)));
-        for address in ["b", "a"] {
-            members.apply(RosterChange::Remove { address: address.to_owned() });
-        }
-        assert_eq!(members.addresses(), ["a"]);
+        assert_eq!(after([Remove { node: 2 }, Remove { node: 1 }]).addresses(), ["a"]);
+    }
+
+    #[test]
+    fn a_replaced_node_leaves_and_a_repeated_change_has_no_effect() {
+        let put = || Put { address: "b".to_owned(), node: 3 };
+        let roster = after([put(), put()]);
+        assert!(roster.has_node(NodeId(3)) && !roster.has_node(NodeId(2)));
+        assert_eq!(roster.undecided(), [2]);
+    }
+
+    #[test]
+    fn the_order_of_the_log_decides_whether_a_removal_is_taken_back() {
+        let release = || Release { nodes: vec![2] };
+        assert_eq!(
+            after([Remove { node: 2 }, Keep { node: 2 }, release()]).addresses(),
+            ["a", "b"]
+        );
+        assert_eq!(after([Remove { node: 2 }, release(), Keep { node: 2 }]).addresses(), ["a"]);
+    }
+
+    #[test]
+    fn a_node_is_forgotten_only_after_its_removal() {
+        let voters = |last| Membership::of_voters((1..=last).map(|id| (ReplicaId(id), NodeId(id))));
+        let mut roster = after([Remove { node: 2 }, Release { nodes: vec![2] }]);
+        roster.forget_removed(&voters(2));
+        assert_eq!(roster.members(&voters(2)).len(), 2);
+        roster.forget_removed(&voters(1));
+        assert!(roster.leaving.is_empty());
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, Membership, MembershipChange, NodeId, ReplicaId, Status};
+use conclave_consensus::{GroupId, Membership, MembershipChange, NodeId, ReplicaId, Slot, Status};
 use conclave_replica::Handle;
 use conclave_transport::TcpTransport;
 use tokio::{
@@ -15,7 +15,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Failure, door::ask, identity::Place, roster::Roster};
+use crate::{
+    Failure,
+    door::ask,
+    identity::Place,
+    machine::encode_members,
+    roster::{Roster, RosterChange, has},
+};
 
 /// The only group of a node.
 pub(crate) const GROUP: GroupId = GroupId(1);
@@ -48,7 +54,8 @@ impl Upkeep {
         let mut connected = BTreeMap::new();
         let mut led_at = Instant::now();
         loop {
-            self.connect(&membership.borrow_and_update().clone(), &mut connected);
+            let applied = membership.borrow_and_update().clone();
+            self.connect(&applied, &mut connected);
             let now = *role.borrow_and_update();
             let mut pause = IDLE_PAUSE;
             if now.serving && !self.is_settled().await {
@@ -56,7 +63,7 @@ impl Upkeep {
             }
             if now.leader.is_some() {
                 led_at = Instant::now();
-            } else if led_at.elapsed() > LEADERLESS_MAX && self.is_removed().await {
+            } else if led_at.elapsed() > LEADERLESS_MAX && self.is_removed(&applied).await {
                 self.failure.send_replace(Some(Failure::Removed));
                 return;
             }
@@ -71,18 +78,19 @@ impl Upkeep {
 
     /// The members according to the newest list that this node has. The state of a node that has
     /// just joined is older than the list that the node got when it joined.
-    fn members(&self) -> Roster {
+    fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         let roster = self.roster.borrow();
-        if roster.has_node(self.own) { roster.clone() } else { self.place.members.clone() }
+        let is_newer = roster.changed_at() >= self.place.members.changed_at();
+        if is_newer { roster.members(membership) } else { self.place.members.all() }
     }
 
     /// Connects this node with all members, and later disconnects it from removed members.
     /// `connected` contains each connected node, and the time at which it was last a member.
     fn connect(&self, membership: &Membership, connected: &mut BTreeMap<NodeId, Instant>) {
         let now = Instant::now();
-        for (address, node) in self.members().0 {
-            self.transport.set_peer(NodeId(node), &[address]);
-            connected.insert(NodeId(node), now);
+        for (address, node) in self.members(membership) {
+            self.transport.set_peer(node, &[address]);
+            connected.insert(node, now);
         }
         let nodes: BTreeSet<NodeId> = membership.nodes.values().copied().collect();
         connected.retain(|node, seen| {
@@ -108,24 +116,42 @@ impl Upkeep {
             return false;
         }
         let roster = self.roster.borrow().clone();
-        let changes = changes(&status.config, &roster);
-        if changes.is_empty() {
+        let (removals, additions) = changes(&status.config, &roster);
+        let nodes = roster.undecided();
+        if removals.is_empty() && additions.is_empty() && nodes.is_empty() {
             return true;
         }
-        if can_complete(&status, &changes) {
-            match timeout(IDLE_PAUSE, self.handle.reconfigure(GROUP, changes)).await {
-                Ok(Ok(())) | Err(_) => {}
-                Ok(Err(why)) => tracing::debug!(%why, "the members are not changed yet"),
-            }
+        let can_remove = can_complete(&status, &removals, roster.changed_at());
+        if !nodes.is_empty() && (can_remove || removals.is_empty()) {
+            self.release(nodes).await;
+        } else if can_remove {
+            self.reconfigure(removals).await;
+        } else if !additions.is_empty() {
+            // A removal that must wait does not delay new members, because it may need their votes.
+            self.reconfigure(additions).await;
         }
         false
     }
 
+    /// Makes removals final. After a failure, the next round of [`run`](Self::run) tries again.
+    async fn release(&self, nodes: Vec<u64>) {
+        if let Ok(command) = encode_members(&RosterChange::Release { nodes }) {
+            let _ = timeout(IDLE_PAUSE, self.handle.propose(GROUP, command)).await;
+        }
+    }
+
+    async fn reconfigure(&self, changes: Vec<MembershipChange>) {
+        match timeout(IDLE_PAUSE, self.handle.reconfigure(GROUP, changes)).await {
+            Ok(Ok(())) | Err(_) => {}
+            Ok(Err(why)) => tracing::debug!(%why, "the members are not changed yet"),
+        }
+    }
+
     /// Asks the other members whether the group has removed this node. If a member was down during
     /// its removal, the leader has not told it about the removal.
-    async fn is_removed(&self) -> bool {
-        for (address, node) in self.members().0 {
-            if NodeId(node) == self.own {
+    async fn is_removed(&self, membership: &Membership) -> bool {
+        for (address, node) in self.members(membership) {
+            if node == self.own {
                 continue;
             }
             if let Ok(answer) = ask(self.transport.connector(), &address).await
@@ -140,28 +166,32 @@ impl Upkeep {
     }
 }
 
-/// The changes after which the group has exactly the members in the list.
-fn changes(membership: &Membership, roster: &Roster) -> Vec<MembershipChange> {
+/// The removals and the additions after which the group has exactly the members in the list.
+fn changes(
+    membership: &Membership,
+    roster: &Roster,
+) -> (Vec<MembershipChange>, Vec<MembershipChange>) {
     let superfluous = membership.nodes.iter().filter(|(_, node)| !roster.has_node(**node));
-    let missing = roster.0.values().map(|node| NodeId(*node));
-    let missing = missing.filter(|node| membership.nodes.values().all(|member| member != node));
-    superfluous
-        .map(|(replica, _)| MembershipChange::Remove(*replica))
-        .chain(missing.map(MembershipChange::AddLearner))
-        .collect()
+    let listed = roster.listed.values().map(|node| NodeId(*node));
+    let missing = listed.filter(|node| !has(membership, *node));
+    (
+        superfluous.map(|(replica, _)| MembershipChange::Remove(*replica)).collect(),
+        missing.map(MembershipChange::AddLearner).collect(),
+    )
 }
 
-/// Whether enough members run to complete the changes. With too few members, the group would stop
-/// in the middle of the change.
-fn can_complete(status: &Status, changes: &[MembershipChange]) -> bool {
+/// Whether the changes are valid, and enough members run to complete them. With too few members,
+/// the group would stop in the middle of the change.
+///
+/// A member that has just failed still counts as active. So a member must also have stored the
+/// command that requests the changes, which is in the slot `requested_at`.
+fn can_complete(status: &Status, changes: &[MembershipChange], requested_at: Slot) -> bool {
     let runs = |replica| {
-        replica == status.replica
-            || status.progress.iter().any(|peer| peer.replica == replica && peer.active)
+        let mut peers = status.progress.iter().filter(|peer| peer.replica == replica);
+        replica == status.replica || peers.any(|peer| peer.active && peer.matched >= requested_at)
     };
-    // If the change is invalid, return true: the engine then refuses the change, and gives the
-    // reason.
     let next = status.config.changed(changes, ReplicaId(0));
-    next.map_or(true, |next| next.is_elect_quorum(runs) && next.is_commit_quorum(runs))
+    next.is_ok_and(|next| next.is_elect_quorum(runs) && next.is_commit_quorum(runs))
 }
 
 #[cfg(test)]
@@ -171,12 +201,11 @@ mod tests {
     #[test]
     fn a_replaced_node_leaves_and_its_successor_learns() {
         let membership = Membership::of_voters((1..=3).map(|id| (ReplicaId(id), NodeId(id * 10))));
-        let roster = |nodes: [u64; 3]| {
-            Roster(["a", "b", "c"].map(str::to_owned).into_iter().zip(nodes).collect())
-        };
-        assert_eq!(changes(&membership, &roster([10, 20, 30])), []);
-        let expected =
-            [MembershipChange::Remove(ReplicaId(2)), MembershipChange::AddLearner(NodeId(40))];
-        assert_eq!(changes(&membership, &roster([10, 40, 30])), expected);
+        let roster =
+            |nodes: [u64; 3]| Roster::of(["a", "b", "c"].map(str::to_owned).into_iter().zip(nodes));
+        assert_eq!(changes(&membership, &roster([10, 20, 30])), (vec![], vec![]));
+        let (removals, additions) = changes(&membership, &roster([10, 40, 30]));
+        assert_eq!(removals, [MembershipChange::Remove(ReplicaId(2))]);
+        assert_eq!(additions, [MembershipChange::AddLearner(NodeId(40))]);
     }
 }

@@ -5,6 +5,7 @@
 mod fixture;
 mod members;
 mod peers;
+mod removals;
 mod requests;
 mod restarts;
 mod saves;

@@ -128,3 +128,45 @@ async fn a_newer_version_reads_old_commands_and_an_older_version_stops_at_new_on
     assert_eq!(within(after.read(|sum| sum.0)).await.unwrap(), 0);
     within(after.shutdown()).await;
 }
+
+/// MessagePack cannot represent the limit `Some(None)`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Nested {
+    limit: Option<Option<u8>>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Change {
+    Set { limit: Option<Option<u8>> },
+    Unlimited,
+}
+
+impl Machine for Nested {
+    type Command = Change;
+    type Reply = Option<Option<u8>>;
+
+    fn apply(&mut self, change: Change) -> Self::Reply {
+        self.limit = match change {
+            Change::Set { limit } => limit,
+            Change::Unlimited => Some(None),
+        };
+        self.limit
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_value_that_the_encoding_would_change_is_refused() {
+    let group = Group::new(1, Engine::Raft);
+    let node = within(group.builder(0).start(Nested::default())).await.unwrap();
+    for limit in [None, Some(Some(3))] {
+        assert_eq!(within(node.propose(Change::Set { limit })).await.unwrap(), limit);
+    }
+    let refused = within(node.propose(Change::Set { limit: Some(None) })).await.unwrap_err();
+    assert!(refused.to_string().contains("`limit`"), "{refused}");
+
+    // The first save stops the node.
+    within(async { while node.propose(Change::Unlimited).await.is_ok() {} }).await;
+    let why = within(node.failed()).await.to_string();
+    assert!(why.contains("`limit`") && why.contains("Some(None)"), "{why}");
+    within(node.shutdown()).await;
+}

@@ -1,0 +1,181 @@
+//! Shows, adds and removes the members of a running group.
+
+use std::collections::BTreeMap;
+
+use conclave_consensus::{MEMBERS_MAX, Membership, NodeId};
+use tokio::time::timeout;
+
+use crate::{
+    Machine, MemberError, Node, RequestError,
+    door::ask,
+    machine::encode_members,
+    roster::{Roster, RosterChange, has},
+    upkeep::GROUP,
+};
+
+/// A member of the group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// The address.
+    pub address: String,
+    /// Whether the member votes. A new member votes as soon as it has caught up.
+    pub votes: bool,
+    /// Whether the member leads the group.
+    pub leads: bool,
+    /// Whether the group has recorded the removal of the member, but has not completed it. Keep
+    /// such a member running, because the group may need its vote.
+    pub leaves: bool,
+}
+
+impl<M: Machine> Node<M> {
+    /// The members of the group, as far as this node knows, ordered by address. A removed member
+    /// stays in this list until its removal is complete.
+    #[must_use]
+    pub fn members(&self) -> Vec<Member> {
+        let Ok((roster, membership)) = self.known_members() else { return Vec::new() };
+        let leader = self.handle().ok().and_then(|handle| handle.role(GROUP)?.borrow().leader);
+        let votes = |node| {
+            let mut voters = membership.voters.iter().chain(&membership.outgoing);
+            voters.any(|voter| membership.nodes.get(voter) == Some(&node))
+        };
+        let members = by_address(&roster, &membership).into_iter().map(|(address, node)| Member {
+            address,
+            votes: votes(node),
+            leads: leader == Some(node),
+            leaves: !roster.has_node(node),
+        });
+        members.collect()
+    }
+
+    /// The address of the leader, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<String> {
+        self.members().into_iter().find(|member| member.leads).map(|member| member.address)
+    }
+
+    /// Adds the node at an address to the group. First [start](crate::Builder::start) the new node
+    /// with an empty directory: it waits until it is added. If the address already belongs to a
+    /// member that has lost its directory, the new node replaces this member. If the node is a
+    /// member whose [removal](Self::remove) is incomplete, this call takes the removal back.
+    ///
+    /// Returns when the node is a member. It votes as soon as it has caught up.
+    ///
+    /// # Errors
+    /// See [`MemberError`]. After an error, you can repeat the call.
+    pub async fn add(&self, address: &str) -> Result<(), MemberError> {
+        let to_absent = |why| MemberError::Absent { address: address.to_owned(), why };
+        let transport = self.transport()?;
+        let answer = ask(transport.connector(), address).await.map_err(to_absent)?;
+        drop(transport);
+        let (node, group) = (answer.node, answer.about.group.map(|group| group.place.group));
+        if group.is_some_and(|group| group != self.inner.group) {
+            return Err(MemberError::OtherGroup(address.to_owned()));
+        }
+        let (roster, membership) = self.newest_members().await?;
+        if !roster.has_node(node) {
+            let members = roster.listed.len();
+            if members >= MEMBERS_MAX && !roster.listed.contains_key(address) {
+                return Err(MemberError::TooMany(members));
+            }
+            if group.is_none() && !has(&membership, node) {
+                self.change(&RosterChange::Put { address: address.to_owned(), node: node.0 })
+                    .await?;
+            } else {
+                self.change(&RosterChange::Keep { node: node.0 }).await?;
+                if !self.known_members()?.0.has_node(node) {
+                    return Err(MemberError::Removed(address.to_owned()));
+                }
+            }
+        }
+        self.wait_for(|roster, membership| {
+            if !roster.has_node(node) {
+                return Some(Err(MemberError::Reversed(address.to_owned())));
+            }
+            (has(membership, node) && !membership.is_joint()).then_some(Ok(()))
+        })
+        .await
+    }
+
+    /// Removes the member at an address from the group. The member can be down. Its node stops with
+    /// [`Failure::Removed`](crate::Failure::Removed), and its directory can be deleted.
+    ///
+    /// The group completes a removal only while more than half of the remaining members run. Until
+    /// then, the member still votes, and this call returns [`MemberError::Incomplete`] after its
+    /// time limit. Repeat the call to wait longer, or call [`add`](Self::add) to keep the member.
+    ///
+    /// # Errors
+    /// See [`MemberError`]. After an error, you can repeat the call. If the group has completed the
+    /// removal in the meantime, the repeated call returns [`MemberError::NotMember`].
+    pub async fn remove(&self, address: &str) -> Result<(), MemberError> {
+        let (roster, membership) = self.newest_members().await?;
+        let members = by_address(&roster, &membership);
+        let Some(node) = members.get(address).copied() else {
+            let (address, members) = (address.to_owned(), members.into_keys().collect());
+            return Err(MemberError::NotMember { address, members });
+        };
+        if roster.has_node(node) && roster.listed.len() > 1 {
+            self.change(&RosterChange::Remove { node: node.0 }).await?;
+        }
+        self.wait_for(|roster, membership| match (roster.has_node(node), roster.listed.len()) {
+            (true, 1) => Some(Err(MemberError::OnlyMember(address.to_owned()))),
+            (true, _) => Some(Err(MemberError::Reversed(address.to_owned()))),
+            (false, _) => {
+                let is_gone = roster.members(membership).iter().all(|(_, other)| *other != node);
+                (is_gone && !membership.is_joint()).then_some(Ok(()))
+            }
+        })
+        .await
+    }
+
+    /// Changes the list of members. The leader then changes the membership of the group.
+    async fn change(&self, change: &RosterChange) -> Result<(), MemberError> {
+        let command = encode_members(change).map_err(RequestError::from)?;
+        Ok(self.replicate(command).await.map(drop)?)
+    }
+
+    /// Waits until `outcome` returns the outcome of a change, or until the time limit.
+    async fn wait_for(
+        &self,
+        outcome: impl Fn(&Roster, &Membership) -> Option<Result<(), MemberError>>,
+    ) -> Result<(), MemberError> {
+        let mut roster = self.inner.shared.roster.subscribe();
+        let mut membership = self.handle()?.membership(GROUP).ok_or(MemberError::Incomplete)?;
+        let waiting = async {
+            let mut has_stopped = false;
+            loop {
+                let applied = membership.borrow_and_update().clone();
+                let found = outcome(&roster.borrow_and_update(), &applied);
+                if found.is_some() || has_stopped {
+                    return found;
+                }
+                has_stopped = tokio::select! {
+                    changed = roster.changed() => changed.is_err(),
+                    changed = membership.changed() => changed.is_err(),
+                };
+            }
+        };
+        let found = timeout(self.inner.limits.request_timeout, waiting).await;
+        found.ok().flatten().unwrap_or(Err(MemberError::Incomplete))
+    }
+
+    /// The members after all changes that any node has acknowledged before this call.
+    async fn newest_members(&self) -> Result<(Roster, Membership), RequestError> {
+        self.read(|_| ()).await?;
+        self.known_members()
+    }
+
+    fn known_members(&self) -> Result<(Roster, Membership), RequestError> {
+        // The roster changes before the membership. So in this order, the roster has the address of
+        // every node in the membership.
+        let membership = self.handle()?.membership(GROUP).map(|now| now.borrow().clone());
+        Ok((self.inner.shared.roster.borrow().clone(), membership.unwrap_or_default()))
+    }
+}
+
+/// The node at each address. While one node replaces another, this is the new node.
+fn by_address(roster: &Roster, membership: &Membership) -> BTreeMap<String, NodeId> {
+    let mut members = BTreeMap::new();
+    members.extend(roster.members(membership));
+    members
+}
