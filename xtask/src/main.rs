@@ -7,6 +7,7 @@
 
 mod bench;
 mod bench_consensus;
+mod bench_embed;
 mod bench_hashring;
 mod bless;
 mod certs;
@@ -94,6 +95,9 @@ enum Task {
     /// Compare the lookup structures of `conclave-hashring` with other hashing crates, in one
     /// process.
     BenchHashring,
+    /// Compare small programs for `conclave-embed` and `conclave-hashring` with the same programs
+    /// for other libraries: lines, imported names, dependencies and build time.
+    BenchEmbed(bench_embed::Args),
     /// Measure in the simulator how long writes stop after the loss of links or leaders. Draws
     /// docs/partitions.svg.
     Recovery(recovery::Args),
@@ -150,6 +154,7 @@ fn run(task: Task) -> Result<()> {
         Task::BenchRaft => bench_consensus::run(Engine::Raft),
         Task::BenchPaxos => bench_consensus::run(Engine::Paxos),
         Task::BenchHashring => bench_hashring::run(),
+        Task::BenchEmbed(args) => bench_embed::run(&args),
         Task::Recovery(args) => recovery::run(&args),
         Task::Screenshots => screenshots::run(),
         Task::Fuzz(args) => fuzz::run(&args),
