@@ -1,7 +1,7 @@
 //! `cargo xtask prove rust-versions`: compiles each published crate with the compiler that the
 //! crate's manifest states.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use xtask::{command, workspace};
@@ -16,9 +16,7 @@ pub(crate) fn run() -> Result<()> {
         // `1.85` alone would name the newest release of 1.85.
         let toolchain =
             if stated.matches('.').count() < 2 { format!("{stated}.0") } else { stated.to_owned() };
-        let mut install = Command::new("rustup");
-        install.args(["toolchain", "install", &toolchain, "--profile", "minimal"]);
-        command::run(install.arg("--no-self-update"))?;
+        install(&toolchain)?;
         let mut check = Command::new("rustup");
         check
             .current_dir(workspace::root())
@@ -31,4 +29,16 @@ pub(crate) fn run() -> Result<()> {
             .with_context(|| format!("{} does not compile with Rust {toolchain}", package.name))?;
     }
     Ok(())
+}
+
+/// Installs a toolchain if it is missing. So a machine that has all toolchains needs no network.
+fn install(toolchain: &str) -> Result<()> {
+    let mut version = Command::new("rustup");
+    version.args(["run", toolchain, "rustc", "--version"]).env("RUSTUP_AUTO_INSTALL", "0");
+    if version.stderr(Stdio::null()).status().context("starting rustup")?.success() {
+        return Ok(());
+    }
+    let mut install = Command::new("rustup");
+    install.args(["toolchain", "install", toolchain, "--profile", "minimal"]);
+    command::run(install.arg("--no-self-update"))
 }
