@@ -91,7 +91,7 @@ impl Members {
 
     /// Records that a configuration is settled, which means that the previous configuration is no
     /// longer needed. Returns true if the current configuration has become settled with this call.
-    pub(crate) fn settle(&mut self, number: u64) -> bool {
+    pub(crate) fn mark_settled(&mut self, number: u64) -> bool {
         let before = self.is_settled();
         self.settled = self.settled.max(Some(number));
         !before && self.is_settled()
@@ -119,7 +119,7 @@ mod tests {
         assert!(!members.is_settled() && members.former().eq([ReplicaId(3)]));
         assert_eq!(members.of_state_at(Slot(4)), Some(&membership(3, 0)));
         assert_eq!(members.of_state_at(Slot(5)), Some(&membership(2, 1)));
-        assert!(!members.settle(0) && members.settle(1) && !members.settle(1));
+        assert!(!members.mark_settled(0) && members.mark_settled(1) && !members.mark_settled(1));
         members.enter(Slot(9), membership(1, 2));
         assert!(!members.is_settled() && members.of_state_at(Slot(4)).is_none());
     }

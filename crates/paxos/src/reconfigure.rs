@@ -290,7 +290,7 @@ impl Paxos {
 
     /// Records that a configuration is settled: the previous configuration is no longer needed.
     pub(crate) fn note_settled(&mut self, number: u64) {
-        if self.members.settle(number) {
+        if self.members.mark_settled(number) {
             let (membership, at) = (self.members.current().clone(), self.members.at());
             self.outbox.push(Effect::Membership {
                 config: Box::new(membership),

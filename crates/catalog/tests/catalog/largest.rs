@@ -4,7 +4,7 @@ use conclave_catalog::{NODES_MAX, Node};
 
 use crate::{
     harness::{Catalog, Rng},
-    moves::{change, settle},
+    moves::{change, complete_moves},
     places::{led, loads, with, zones},
 };
 
@@ -44,7 +44,11 @@ fn sixty_four_nodes_keep_their_shares_while_nodes_leave_and_return() {
         for nth in 0..STORES {
             catalog.create(&format!("s{nth}"), REPLICAS);
         }
-        assert_eq!(settle(&mut catalog), 0, "seed {seed}: new stores have the right places");
+        assert_eq!(
+            complete_moves(&mut catalog),
+            0,
+            "seed {seed}: new stores have the right places"
+        );
         check(&catalog);
 
         let drained = 1 + rng.below(NODES_MAX) as u64;
@@ -59,7 +63,7 @@ fn sixty_four_nodes_keep_their_shares_while_nodes_leave_and_return() {
         for (id, event) in events {
             let before = loads(&catalog)[&id];
             change(&mut catalog, id, event);
-            let moves = settle(&mut catalog);
+            let moves = complete_moves(&mut catalog);
             check(&catalog);
             let least = loads(&catalog)[&id].abs_diff(before);
             assert!(moves <= least + least / 10, "seed {seed}: {moves} moves instead of {least}");

@@ -58,7 +58,7 @@ fn finish(catalog: &mut Catalog, store: &Store) {
 }
 
 /// Carries out all moves. Returns the number of new replicas.
-pub(crate) fn settle(catalog: &mut Catalog) -> usize {
+pub(crate) fn complete_moves(catalog: &mut Catalog) -> usize {
     let mut arrived = 0;
     loop {
         let commands = begin(catalog, &[]);
@@ -86,7 +86,7 @@ fn a_new_node_gets_its_share_with_the_fewest_moves() {
         catalog.create(&format!("s{nth}"), 3);
     }
     catalog.set(Node { id: 6, incarnation: DIRECTORY, ..Node::default() });
-    let moves = settle(&mut catalog);
+    let moves = complete_moves(&mut catalog);
     // The exact share of the new node is 500 replicas. The planner allows a node to have 5 % less.
     assert!((475..=500).contains(&moves), "{moves}");
     assert_eq!(loads(&catalog)[&6], moves);
@@ -94,13 +94,13 @@ fn a_new_node_gets_its_share_with_the_fewest_moves() {
 
     let before = loads(&catalog)[&1];
     change(&mut catalog, 1, |node| node.draining = true);
-    let moves = settle(&mut catalog);
+    let moves = complete_moves(&mut catalog);
     assert!(loads(&catalog)[&1] == 0 && moves <= before + before / 100, "{moves} for {before}");
     assert_eq!(led(&catalog)[&1], 0);
 
     // Node 2 is lost. The operator removes it from the cluster.
     catalog.command(Command::RemoveNode { id: 2 }).unwrap();
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     assert!(!loads(&catalog).contains_key(&2));
 }
 
@@ -111,7 +111,7 @@ fn a_few_stores_are_enough_for_a_new_node() {
         catalog.create(name, 3);
     }
     catalog.set(Node { id: 4, incarnation: DIRECTORY, ..Node::default() });
-    assert!((2..=3).contains(&settle(&mut catalog)));
+    assert!((2..=3).contains(&complete_moves(&mut catalog)));
     assert!(led(&catalog).values().all(|led| *led == 1), "{:?}", led(&catalog));
 }
 
@@ -126,7 +126,7 @@ fn each_store_gets_the_number_of_replicas_that_its_operator_chooses() {
     // There are only six nodes for seven replicas.
     for (chosen, expected) in [(5, 5), (1, 1), (7, 6), (0, 3)] {
         catalog.store(set(chosen));
-        settle(&mut catalog);
+        complete_moves(&mut catalog);
         for store in catalog.reader.stores() {
             let expected = if store.group == group { expected } else { 3 };
             assert_eq!(store.replicas.len(), expected, "{chosen}: {store:?}");
@@ -157,10 +157,10 @@ fn zones_and_weights_move_existing_replicas() {
     for (id, zone) in (1..).zip(["a", "a", "b", "b", "c", "c"]) {
         change(&mut catalog, id, |node| node.zone = zone.to_owned());
     }
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     assert!(catalog.reader.stores().iter().all(|store| zones(&catalog, store) == 3));
     change(&mut catalog, 1, |node| node.weight = 3_000);
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     let loads = loads(&catalog);
     assert!((42..=48).contains(&loads[&1]) && loads[&1] + loads[&2] == 60, "{loads:?}");
 }
@@ -171,10 +171,10 @@ fn the_last_replicas_stay_on_draining_nodes() {
     catalog.store(create("a", on([1, 2, 3])));
     change(&mut catalog, 2, |node| node.draining = true);
     assert_eq!(wanted(&catalog, "a"), Some(vec![1, 3, 4]));
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     change(&mut catalog, 4, |node| node.draining = true);
     assert_eq!(wanted(&catalog, "a"), Some(vec![1, 3]), "there are too few nodes");
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     for id in [1, 3] {
         change(&mut catalog, id, |node| node.draining = true);
     }
@@ -256,7 +256,7 @@ fn the_shares_show_what_is_left_to_do() {
     assert_eq!([3, 4].map(|id| share(&catalog, id)), [(2, 0, 2), (0, 2, 0)], "it has only begun");
     finish(&mut catalog, &moved);
     assert_eq!([3, 4].map(|id| share(&catalog, id)), [(1, 0, 1), (1, 1, 0)]);
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     assert_eq!([3, 4].map(|id| share(&catalog, id)), [(0, 0, 0), (2, 0, 0)]);
 }
 
@@ -288,7 +288,7 @@ fn replicas_stay_on_a_lost_node_if_no_other_node_can_have_them() {
     let store = catalog.store(create("a", on([1, 2, 3])));
     change(&mut catalog, 1, |node| node.lost = true);
     assert_eq!(wanted(&catalog, "a"), Some(vec![2, 3, 1]), "another node leads");
-    settle(&mut catalog);
+    complete_moves(&mut catalog);
     let now = catalog.reader.named("a").unwrap();
     assert!(now.replicas.iter().all(|replica| store.replicas.contains(replica)));
     catalog.set(Node { id: 4, incarnation: DIRECTORY, ..Node::default() });

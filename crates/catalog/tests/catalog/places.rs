@@ -6,7 +6,7 @@ use conclave_catalog::{Command, Node, PlaceError, Store};
 
 use crate::{
     harness::{Catalog, DIRECTORY, create},
-    moves::settle,
+    moves::complete_moves,
 };
 
 /// A catalog with these nodes. Each element has the zone and the weight of a node.
@@ -57,7 +57,7 @@ fn a_few_stores_are_spread_evenly() {
         assert!(most - least <= 1, "{loads:?}");
     }
     assert!(loads(&catalog).values().all(|load| *load == 6));
-    assert_eq!(settle(&mut catalog), 0);
+    assert_eq!(complete_moves(&mut catalog), 0);
     assert!(led(&catalog).values().all(|led| *led == 2));
 }
 
@@ -76,7 +76,7 @@ fn ten_thousand_stores_follow_weights_and_zones() {
         let share = if id == 6 { 7_500.0 } else { share };
         assert!((load as f64 / share - 1.0).abs() < 0.01, "node {id}: {load} instead of {share}");
     }
-    assert_eq!(settle(&mut catalog), 0);
+    assert_eq!(complete_moves(&mut catalog), 0);
     assert!(catalog.reader.named("s9999").is_some());
 }
 

@@ -470,7 +470,7 @@ impl World {
     }
 
     /// Ends all faults. Then every group must get the replicas that the catalog lists.
-    fn settle(&mut self) -> Result<(), Violation> {
+    fn heal_and_check(&mut self) -> Result<(), Violation> {
         for _ in 0..60 {
             // First replace missing replicas, because the other replicas of the store cannot leave
             // their nodes before that.
@@ -524,7 +524,7 @@ fn run(seed: u64, without: Option<Rule>) -> Result<usize, Violation> {
     for _ in 0..EVENTS {
         world.event()?;
     }
-    world.settle()?;
+    world.heal_and_check()?;
     let moves = |of: &Group| of.chosen.iter().flatten().count();
     Ok(world.groups.values().map(moves).sum())
 }

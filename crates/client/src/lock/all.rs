@@ -154,19 +154,19 @@ struct Locks {
     stores: Vec<Client>,
     /// The shortest TTL of the mutexes in each store.
     ttls: Vec<Duration>,
-    places: Vec<Place>,
+    places: Vec<QueuedLock>,
     /// For each requested mutex, the index of its store in `stores`.
     store_of: Vec<usize>,
 }
 
 /// The call's place in one queue.
-struct Place {
+struct QueuedLock {
     entry: Entry,
     /// The index of the store.
     store: usize,
 }
 
-impl Place {
+impl QueuedLock {
     fn key(&self, leases: &[Lease]) -> Bytes {
         Want::Alone.key(self.entry.prefix(), leases[self.store].id())
     }
@@ -186,9 +186,9 @@ impl Locks {
             locks.ttls[store] = locks.ttls[store].min(entry.ttl);
             locks.store_of.push(store);
             let is_same =
-                |place: &Place| place.store == store && place.entry.prefix() == entry.prefix();
+                |place: &QueuedLock| place.store == store && place.entry.prefix() == entry.prefix();
             if !locks.places.iter().any(is_same) {
-                locks.places.push(Place { entry: entry.clone(), store });
+                locks.places.push(QueuedLock { entry: entry.clone(), store });
             }
         }
         locks

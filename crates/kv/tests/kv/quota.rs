@@ -104,7 +104,7 @@ impl Store {
 
     /// Performs the keeper's duties until nothing is left to do. Returns the last duty other than a
     /// merge.
-    fn settle(&mut self, keeper: &mut QuotaKeeper) -> QuotaDuty {
+    fn do_all_duties(&mut self, keeper: &mut QuotaKeeper) -> QuotaDuty {
         let mut last = QuotaDuty::Rest;
         for _ in 0..30 {
             match self.step(keeper) {
@@ -123,15 +123,15 @@ fn store(live_bytes: u64) -> Store {
 #[test]
 fn a_full_store_is_writable_again_after_a_compaction() {
     let (mut store, mut keeper) = (store(QUOTA), QuotaKeeper::new(QUOTA, true, None));
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Rest, "the quota can be used up");
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Rest, "the quota can be used up");
     store.write(1);
     assert_eq!(store.step(&mut keeper), QuotaDuty::Reclaim);
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Raise);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise);
     store.compact(QUOTA - ROOMY);
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Rest, "there is still too little room");
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Rest, "there is still too little room");
     assert!(store.is_full);
     store.compact(1);
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::End);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::End);
 }
 
 #[test]
@@ -159,9 +159,9 @@ fn a_store_that_grows_too_fast_is_full_before_its_data_is_merged() {
 #[test]
 fn an_operator_can_end_the_alarm_of_a_full_store() {
     let (mut store, mut keeper) = (store(2 * QUOTA), QuotaKeeper::new(QUOTA, false, None));
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Raise);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise);
     store.is_full = false;
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Rest);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Rest);
     store.write(1);
     assert_eq!(store.step(&mut keeper), QuotaDuty::Raise);
     // After a compaction, new data is accepted immediately, although the old data is not removed
@@ -171,7 +171,7 @@ fn an_operator_can_end_the_alarm_of_a_full_store() {
     store.write(1);
     assert_eq!(store.step(&mut keeper), QuotaDuty::Rest);
     store.write(1);
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Rest);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Rest);
     assert!(!store.is_full);
 }
 
@@ -179,7 +179,7 @@ fn an_operator_can_end_the_alarm_of_a_full_store() {
 fn the_alarm_ends_after_a_snapshot_kept_the_garbage_from_the_merge() {
     let (mut store, mut keeper) = (store(ROOMY), QuotaKeeper::new(QUOTA, false, None));
     (store.garbage_bytes, store.is_read) = (QUOTA, true);
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Raise);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise);
     store.is_read = false;
     // Simulate ten minutes with ten steps per second.
     let duties = (0..6_000).map(|_| store.step(&mut keeper));
@@ -190,7 +190,7 @@ fn the_alarm_ends_after_a_snapshot_kept_the_garbage_from_the_merge() {
 #[test]
 fn a_store_that_stays_full_is_rarely_merged() {
     let (mut store, mut keeper) = (store(2 * QUOTA), QuotaKeeper::new(QUOTA, false, None));
-    assert_eq!(store.settle(&mut keeper), QuotaDuty::Raise);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise);
     let day = (0..864_000).map(|_| store.step(&mut keeper));
     let merges = day.filter(|duty| *duty == QuotaDuty::Reclaim).count();
     assert!((5..10).contains(&merges), "{merges} merges in a day");
@@ -228,9 +228,9 @@ fn the_default_quota_does_not_apply_to_a_store_that_was_larger_before() {
         let mut keeper = QuotaKeeper::new(QUOTA, is_default, started_bytes);
         store.step(&mut keeper);
         store.write(1);
-        assert_eq!(store.settle(&mut keeper), expected, "{in_force} {started_bytes:?}");
+        assert_eq!(store.do_all_duties(&mut keeper), expected, "{in_force} {started_bytes:?}");
         store.write(QUOTA);
-        store.settle(&mut keeper);
+        store.do_all_duties(&mut keeper);
         assert_eq!(store.is_full, expected == QuotaDuty::Raise);
     }
 }
@@ -255,7 +255,7 @@ proptest! {
             was_roomy = is_roomy;
         }
         prop_assert!(store.raised <= crossed, "{} {crossed}", store.raised);
-        store.settle(&mut keeper);
+        store.do_all_duties(&mut keeper);
         prop_assert!(!store.is_full || store.live_bytes > ROOMY, "the alarm hangs: {store:?}");
         let is_above = store.live_bytes > QUOTA + QUOTA - ROOMY;
         prop_assert!(store.is_full || !is_above, "the quota is ignored: {store:?}");

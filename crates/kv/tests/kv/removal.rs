@@ -28,7 +28,7 @@ fn overwritten() -> Replica {
 
 /// Takes checkpoints as long as the state machine asks for them. No command is applied in the
 /// meantime. Returns the number of checkpoints.
-fn settle(store: &mut Replica) -> usize {
+fn take_all_checkpoints(store: &mut Replica) -> usize {
     let mut taken = 0;
     while store.machine.needs_checkpoint() {
         store.checkpoint();
@@ -43,7 +43,7 @@ fn an_idle_store_removes_all_compacted_data() {
     let mut store = overwritten();
     let (full_bytes, hash) = (store.store.size_bytes(), store.reader.hash_kv(0).unwrap());
     assert!(store.reader.is_removing());
-    let taken = settle(&mut store);
+    let taken = take_all_checkpoints(&mut store);
     assert!(taken > 2 && !store.reader.is_removing(), "{taken}");
     let size_bytes = store.store.size_bytes();
     assert!(size_bytes < full_bytes / 90, "{size_bytes} of {full_bytes}");
@@ -64,7 +64,7 @@ fn a_removal_continues_after_a_restart_and_in_a_snapshot() {
     other.install_from(&store, 1 << 20);
     store.crash();
     for store in [&mut store, &mut other] {
-        assert!(settle(store) > 0);
+        assert!(take_all_checkpoints(store) > 0);
         assert!(store.store.size_bytes() < full_bytes / 90);
     }
 }
@@ -107,7 +107,7 @@ fn a_store_of_new_keys_removes_its_old_history() {
     store.checkpoint();
     let newest = store.reader.revision();
     store.compact(newest).unwrap();
-    settle(&mut store);
+    take_all_checkpoints(&mut store);
     let blocks = store.store.scan(Bound::Included(b"h"), Bound::Excluded(b"i"), false).count();
     assert_eq!((blocks, store.range(range("\0", "\0")).unwrap().count), (1, 40_000));
 }

@@ -14,7 +14,7 @@ use super::{
     BarrierError, Fatal, Role, clock,
     group::Group,
     mailbox::Refused,
-    reads::{Baton, Place},
+    reads::{Baton, WaitingRead},
     shared::{Shared, ShellInput},
     waiters::PendingAnswer,
 };
@@ -176,7 +176,7 @@ impl Handle {
         age: Duration,
     ) -> Result<(), BarrierError> {
         let entered = self.shared.groups.read(group, |of| of.gate.enter(age, clock::now()));
-        let Some(Place { turn, baton }) = entered.ok_or(BarrierError::NoGroup)?? else {
+        let Some(WaitingRead { turn, baton }) = entered.ok_or(BarrierError::NoGroup)?? else {
             return Ok(());
         };
         pass_on(baton);

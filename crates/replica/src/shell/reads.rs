@@ -54,7 +54,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The result of [`ReadGate::enter`] for a reader that must wait for a read barrier.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct WaitingRead {
     pub(crate) turn: oneshot::Receiver<Turn>,
     /// The [`Baton`], if this reader must start the barrier. Dropping the baton starts it.
     pub(crate) baton: Option<Baton>,
@@ -142,7 +142,7 @@ impl ReadGate {
         self: &Arc<Self>,
         age: Duration,
         now: Time,
-    ) -> Result<Option<Place>, BarrierError> {
+    ) -> Result<Option<WaitingRead>, BarrierError> {
         let mut state = self.state.lock();
         if state.closed {
             return Err(BarrierError::Stopped);
@@ -162,7 +162,7 @@ impl ReadGate {
             Some(round) => round.readers.push(sender),
             None => gathering.push(sender),
         }
-        Ok(Some(Place { turn, baton: self.baton(&mut state) }))
+        Ok(Some(WaitingRead { turn, baton: self.baton(&mut state) }))
     }
 
     /// Reports that a read barrier is confirmed. Its reads can be served after slot `at` is
@@ -321,7 +321,7 @@ mod tests {
         gate: &Arc<ReadGate>,
     ) -> Result<(oneshot::Receiver<Turn>, Option<Baton>), BarrierError> {
         let place = gate.enter(Duration::ZERO, clock::now())?;
-        let Place { turn, baton } = place.expect("such a reader always needs a barrier");
+        let WaitingRead { turn, baton } = place.expect("such a reader always needs a barrier");
         Ok((turn, baton))
     }
 

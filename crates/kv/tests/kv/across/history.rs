@@ -30,7 +30,7 @@ pub(crate) type Model = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 /// One store's part of an operation, after the store has carried it out. Its place in the history
 /// of the store is the revision of its changes. A part without changes comes directly after the
 /// changes that it has read.
-struct Place<'a> {
+struct AppliedPart<'a> {
     operation: usize,
     revision: i64,
     changes: bool,
@@ -77,7 +77,7 @@ pub(crate) fn check(operations: &[Operation]) -> Model {
 /// For each operation, the operations that must come earlier, because they changed or read the same
 /// keys before.
 fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTreeSet<usize>> {
-    let mut stores: BTreeMap<usize, Vec<Place<'_>>> = BTreeMap::new();
+    let mut stores: BTreeMap<usize, Vec<AppliedPart<'_>>> = BTreeMap::new();
     let mut revisions: BTreeSet<(usize, i64)> = BTreeSet::new();
     for operation in applied {
         for (store, response) in &operations[*operation].responses {
@@ -107,7 +107,7 @@ fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTr
                 !changes || revisions.insert((*store, revision)),
                 "two changes at one revision"
             );
-            let place = Place { operation: *operation, revision, changes, reads, writes };
+            let place = AppliedPart { operation: *operation, revision, changes, reads, writes };
             stores.entry(*store).or_default().push(place);
         }
     }
@@ -115,7 +115,7 @@ fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTr
     for places in stores.values_mut() {
         places.sort_by_key(|place| (place.revision, !place.changes));
         for (at, later) in places.iter().enumerate() {
-            let touches = |earlier: &&Place<'_>| {
+            let touches = |earlier: &&AppliedPart<'_>| {
                 (earlier.changes || later.changes)
                     && (!earlier.writes.is_disjoint(&later.reads)
                         || !earlier.writes.is_disjoint(&later.writes)

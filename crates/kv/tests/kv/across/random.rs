@@ -428,7 +428,7 @@ impl World {
     }
 
     /// Ends all faults, and waits until every store has finished all transactions.
-    fn settle(&mut self) {
+    fn finish_transactions(&mut self) {
         self.has_faults = false;
         for _ in 0..200 {
             self.now += 100;
@@ -455,7 +455,7 @@ impl World {
 fn run(seed: u64) -> usize {
     let mut world = World::new(seed);
     world.run();
-    world.settle();
+    world.finish_transactions();
     let expected = history::check(&world.operations);
     for (at, store) in world.stores.iter_mut().enumerate() {
         let text = |((_, key), value): (&(usize, Vec<u8>), &Vec<u8>)| {

@@ -85,7 +85,7 @@ impl Node {
             Purpose::Resolve(txn, store) => match step() {
                 Some(Step::Decided(decision)) => {
                     context.counters.resolved += 1;
-                    self.settle(context, txn, store, &decision.outcome)
+                    self.send_outcome(context, txn, store, &decision.outcome)
                 }
                 _ => Ok(()),
             },
@@ -103,7 +103,7 @@ impl Node {
 
     /// Tells a store the outcome of a transaction whose coordinator is lost. The store has prepared
     /// its part of this transaction.
-    pub(super) fn settle(
+    pub(super) fn send_outcome(
         &mut self,
         context: &mut Context,
         txn: TxnId,

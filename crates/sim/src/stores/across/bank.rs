@@ -8,7 +8,7 @@ use conclave_consensus::GroupId;
 
 use super::{
     Wanted,
-    etcd::{Parts, Place, found, get, is, list, number, put},
+    etcd::{Parts, ResultIndex, found, get, is, list, number, put},
 };
 use crate::{check::Violation, commit::anomalies, rng::Rng};
 
@@ -23,7 +23,7 @@ pub(super) struct Transfer {
     moves: [(usize, Option<i64>, i64); 2],
     /// Where the responses contain the current balances. A response contains balances only if the
     /// expected balances were wrong.
-    places: Vec<Place>,
+    places: Vec<ResultIndex>,
 }
 
 /// What the clients know about the bank.

@@ -68,7 +68,7 @@ pub(super) fn found(response: &TxnResponse, at: usize) -> &[KeyValue] {
 pub(super) struct Parts(BTreeMap<GroupId, TxnRequest>);
 
 /// The place of a range's result: the index of the part, and the index of the operation in it.
-pub(super) type Place = (usize, usize);
+pub(super) type ResultIndex = (usize, usize);
 
 impl Parts {
     pub(super) fn part(&mut self, group: GroupId) -> &mut TxnRequest {
@@ -113,7 +113,7 @@ impl Parts {
     }
 
     /// Finds the results of these reads in the responses.
-    pub(super) fn places(&self, reads: &[(GroupId, usize)]) -> Vec<Place> {
+    pub(super) fn places(&self, reads: &[(GroupId, usize)]) -> Vec<ResultIndex> {
         let part = |group| self.0.keys().position(|of| *of == group).unwrap_or_default();
         reads.iter().map(|(group, op)| (part(*group), *op)).collect()
     }

@@ -7,7 +7,7 @@ use conclave_consensus::GroupId;
 
 use super::{
     Wanted,
-    etcd::{Parts, Place, found, get, is, list, put},
+    etcd::{Parts, ResultIndex, found, get, is, list, put},
 };
 use crate::{
     check::Violation,
@@ -30,11 +30,11 @@ const TEAM_NUMBERS: u32 = 10_000_000;
 #[derive(Clone, Debug)]
 pub(super) enum Listed {
     /// Reads lists and appends to lists. `began` is the number of the transaction in the history.
-    Append { began: usize, places: Vec<Place> },
+    Append { began: usize, places: Vec<ResultIndex> },
     /// Writes one key of a group.
     Write,
     /// Reads all keys of a group.
-    Read { group: u32, places: Vec<Place> },
+    Read { group: u32, places: Vec<ResultIndex> },
     /// Writes one key of a pair if both keys are missing.
     Skew { pair: u32, side: u8 },
 }
@@ -158,7 +158,8 @@ impl Lists {
         listed: &Listed,
         responses: Option<&[TxnResponse]>,
     ) -> Result<(), Violation> {
-        let keys = |(part, op): &Place| responses.map_or(&[][..], |of| found(&of[*part], *op));
+        let keys =
+            |(part, op): &ResultIndex| responses.map_or(&[][..], |of| found(&of[*part], *op));
         match listed {
             Listed::Append { began, places } => {
                 let read = || Ending::Read(places.iter().map(|at| order(keys(at))).collect());

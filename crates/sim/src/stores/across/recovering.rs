@@ -85,7 +85,7 @@ impl Node {
         for (store, txn) in late_parts {
             #[cfg(feature = "mutants")]
             if conclave_consensus::Mutant::PartAbortsAlone.is_on() {
-                self.settle(context, txn, store, &conclave_twopc::Outcome::Abort)?;
+                self.send_outcome(context, txn, store, &conclave_twopc::Outcome::Abort)?;
                 continue;
             }
             if let Some(coordinator) = parts.get(&(store, txn)) {
