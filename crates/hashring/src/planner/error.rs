@@ -17,7 +17,7 @@ pub enum PlanError {
     NoNodes,
     /// There are too many nodes, counting the members and the nodes that are only in the table.
     TooManyNodes(usize),
-    /// Two members have different names, but the same id.
+    /// Two members have the same id.
     IdTwice(NodeId),
     /// Two members have the same name.
     NameTwice(String),

@@ -77,13 +77,12 @@ impl Problem {
     ) -> Result<Self, PlanError> {
         let mut members: Vec<_> = cluster.members.iter().collect();
         members.sort_unstable_by_key(|member| member.id);
-        // Members with the same name usually have the same id too. The name tells the caller more.
+        if let Some(pair) = members.windows(2).find(|pair| pair[0].id == pair[1].id) {
+            return Err(PlanError::IdTwice(pair[0].id));
+        }
         let mut names = BTreeSet::new();
         if let Some(member) = members.iter().find(|member| !names.insert(member.name.as_str())) {
             return Err(PlanError::NameTwice(member.name.clone()));
-        }
-        if let Some(pair) = members.windows(2).find(|pair| pair[0].id == pair[1].id) {
-            return Err(PlanError::IdTwice(pair[0].id));
         }
         let mut ids: Vec<NodeId> = members.iter().map(|member| member.id).collect();
         let gone: Vec<NodeId> =

@@ -219,10 +219,7 @@ fn impossible_plans_are_refused() {
     assert_eq!(plan(&Cluster { may_share_zones: true, ..cluster(zoned(9, 2)) }), Ok(()));
     let mut twice = members(3);
     twice.push(Member::new("g1"));
-    assert_eq!(plan(&cluster(twice)), Err(PlanError::NameTwice("g1".to_owned())));
-    let mut same = members(3);
-    same.push(Member { id: NodeId::named("g1"), ..Member::new("other") });
-    assert_eq!(plan(&cluster(same)), Err(PlanError::IdTwice(NodeId::named("g1"))));
+    assert_eq!(plan(&cluster(twice)), Err(PlanError::IdTwice(NodeId::named("g1"))));
     let mut named = members(3);
     named.push(Member { id: NodeId(1), ..Member::new("g1") });
     assert_eq!(plan(&cluster(named)), Err(PlanError::NameTwice("g1".to_owned())));

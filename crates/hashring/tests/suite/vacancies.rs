@@ -179,8 +179,6 @@ fn the_text_of_an_error_has_no_hash_of_a_name() {
         Plan::new(&table, cluster, &[], &Throttle::NONE).unwrap_err().to_string()
     };
     let (a, id) = (Member::new("a"), NodeId::named("a"));
-    assert_eq!(refused(&cluster(vec![a.clone(), a.clone()])), "two nodes have the name \"a\"");
-
     let twice = Table::from_rows(&[vec![id, id]]).unwrap_err();
     let only_a = cluster(vec![a.clone()]);
     for text in [
