@@ -1,4 +1,5 @@
-//! Finds the node of a key with `conclave-hashring`. `cargo xtask bench-embed` measures this program.
+//! Finds the node of a key with `conclave-hashring`. `cargo xtask bench-embed` measures this
+//! program.
 
 use conclave_hashring::HashRing;
 

@@ -267,8 +267,8 @@ impl Shared {
         if let Some(token) = self.login.known_token().await {
             return Ok(token);
         }
-        // This request is never sent. The login adds its token to the request, and the closure
-        // reads the token from there.
+        // To get the token, make a request that is never sent: `attempts` adds the token to the
+        // request, and the closure returns it.
         let call = |_, request: Request<()>| async move {
             Ok(Response::new(request.metadata().get(TOKEN).cloned()))
         };

@@ -120,8 +120,8 @@ impl Future for Conversation {
 
 impl Drop for Conversation {
     fn drop(&mut self) {
-        // `leave` can report that the manager is idle. Drop all calls before that: a call keeps its
-        // participant alive, and the participant can keep the dispatcher alive.
+        // Drop the calls first, because a call can keep the dispatcher alive through its
+        // participant. `leave` can end the manager's shutdown, and no call may remain after that.
         mem::take(&mut self.calls);
         self.dispatcher.leave(self.txn);
     }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     StartError,
-    identity::{Identity, Place},
+    identity::{Assignment, Identity},
     upkeep::GROUP,
 };
 
@@ -60,7 +60,7 @@ impl Disk {
     pub(crate) async fn open(
         directory: &Path,
         identity: &Identity,
-        place: &Place,
+        assignment: &Assignment,
         is_new: bool,
     ) -> Result<Self, StartError> {
         if is_new {
@@ -70,7 +70,7 @@ impl Disk {
         }
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            match Self::try_open(directory, identity, place, is_new) {
+            match Self::try_open(directory, identity, assignment, is_new) {
                 Err(StartError::InUse(_)) if Instant::now() < until => {
                     sleep(Duration::from_millis(5)).await;
                 }
@@ -82,7 +82,7 @@ impl Disk {
     fn try_open(
         directory: &Path,
         identity: &Identity,
-        place: &Place,
+        assignment: &Assignment,
         is_new: bool,
     ) -> Result<Self, StartError> {
         let in_use = || StartError::InUse(directory.to_owned());
@@ -95,14 +95,14 @@ impl Disk {
             Err(StateError::Locked(_)) => return Err(in_use()),
             engine => engine?,
         };
-        let log_id = place.group ^ identity.node.rotate_left(32);
+        let log_id = assignment.group ^ identity.node.rotate_left(32);
         let options = WalOptions { log_id, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
         let log = Arc::new(Wal::open(Arc::new(disk), options)?);
         // A node that has lost its log has forgotten its votes, so it must not start.
         if !is_new && log.state(HOST_GROUP).meta.is_empty() {
             return Err(StartError::LogMissing(directory.to_owned()));
         }
-        let epoch = begin_epoch(log.as_ref(), place.group, NodeId(identity.node))?;
+        let epoch = begin_epoch(log.as_ref(), assignment.group, NodeId(identity.node))?;
         let generation = log.state(GROUP).reset.map_or(0, |reset| reset.generation);
         let state = engine.store(GROUP, generation)?;
         Ok(Self { log, state, epoch, generation })

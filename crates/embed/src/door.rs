@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::{
     Engine,
-    identity::Place,
+    identity::Assignment,
     machine::{decode, encode},
     roster::Roster,
 };
@@ -32,7 +32,7 @@ pub(crate) struct About {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupInfo {
     /// The group and the replica of this member.
-    pub(crate) place: Place,
+    pub(crate) assignment: Assignment,
     /// The members that the group should have.
     pub(crate) roster: Roster,
     /// The replica and the node of each member, according to the last committed membership that
@@ -43,14 +43,14 @@ pub(crate) struct GroupInfo {
 }
 
 impl GroupInfo {
-    /// The [`Place`] of a node in this group, if the node is a member.
-    pub(crate) fn place_of(&self, node: u64) -> Option<Place> {
-        let Place { group, engine, founders, .. } = self.place.clone();
+    /// The [`Assignment`] of a node in this group, if the node is a member.
+    pub(crate) fn assignment_of(&self, node: u64) -> Option<Assignment> {
+        let Assignment { group, engine, founders, .. } = self.assignment.clone();
         if founders.has_node(NodeId(node)) {
-            return Some(Place::of_founder(group, engine, founders, node));
+            return Some(Assignment::of_founder(group, engine, founders, node));
         }
         let (replica, _) = *self.replicas.iter().find(|(_, at)| *at == node)?;
-        Some(Place { group, engine, replica, founders, members: self.roster.clone() })
+        Some(Assignment { group, engine, replica, founders, members: self.roster.clone() })
     }
 
     /// Whether the group has removed this replica.
@@ -80,7 +80,7 @@ pub(crate) async fn ask(connector: &dyn Connector, address: &str) -> Result<Answ
 /// The current data from which a member answers the questions of other nodes.
 #[derive(Debug)]
 pub(crate) struct Live {
-    pub(crate) place: Place,
+    pub(crate) assignment: Assignment,
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) membership: watch::Receiver<Membership>,
 }
@@ -109,7 +109,7 @@ impl Doorkeeper for Door {
             let membership = live.membership.borrow();
             let replicas = membership.nodes.iter().map(|(ReplicaId(id), NodeId(at))| (*id, *at));
             GroupInfo {
-                place: live.place.clone(),
+                assignment: live.assignment.clone(),
                 roster: live.roster.borrow().clone(),
                 replicas: replicas.collect(),
                 next_replica: membership.next_replica.0,

@@ -33,13 +33,13 @@ pub(crate) struct Identity {
     pub(crate) node: u64,
     pub(crate) address: String,
     /// `None` until the node belongs to a group.
-    pub(crate) place: Option<Place>,
+    pub(crate) assignment: Option<Assignment>,
 }
 
 /// The group to which a node belongs, the node's replica in this group, and the members of the
 /// group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct Assignment {
     pub(crate) group: u64,
     pub(crate) engine: Engine,
     pub(crate) replica: u64,
@@ -50,13 +50,14 @@ pub(crate) struct Place {
     pub(crate) members: Roster,
 }
 
-impl Place {
-    /// The place of a node that creates a new group together with other nodes (a *founder*). All
-    /// founders compute the same first membership from their places.
+impl Assignment {
+    /// The assignment of a node that creates a new group together with other nodes (a *founder*).
+    /// All founders compute the same first membership from their assignments.
     pub(crate) fn of_founder(group: u64, engine: Engine, founders: Roster, node: u64) -> Self {
-        let place = founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
+        let assignment =
+            founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
         let members = founders.clone();
-        Self { group, engine, replica: place as u64 + 1, founders, members }
+        Self { group, engine, replica: assignment as u64 + 1, founders, members }
     }
 
     /// The membership with which the replica on `node` starts. A replica that joins later gets the
@@ -81,7 +82,8 @@ impl Identity {
                     return Err(StartError::Foreign(directory.to_owned()));
                 }
                 let node = random_id();
-                let new = Self { format: FORMAT, node, address: address.to_owned(), place: None };
+                let new =
+                    Self { format: FORMAT, node, address: address.to_owned(), assignment: None };
                 new.write(directory).map_err(failed)?;
                 return Ok(new);
             }
@@ -92,7 +94,7 @@ impl Identity {
             let why = "a newer version of conclave-embed has written it";
             return Err(failed(io::Error::other(why)));
         }
-        if identity.place.is_none() && identity.address != address {
+        if identity.assignment.is_none() && identity.address != address {
             // The node has not joined a group yet, so no other node knows its address.
             let moved = Self { address: address.to_owned(), ..identity };
             moved.write(directory).map_err(failed)?;
@@ -123,9 +125,9 @@ impl Identity {
             let (found, address) = (self.address.clone(), address.to_owned());
             return Err(StartError::OtherNode { directory: directory(), found, address });
         }
-        let Some(place) = &self.place else { return Ok(()) };
-        if place.engine != engine {
-            return Err(StartError::OtherEngine { found: place.engine, engine });
+        let Some(assignment) = &self.assignment else { return Ok(()) };
+        if assignment.engine != engine {
+            return Err(StartError::OtherEngine { found: assignment.engine, engine });
         }
         Ok(())
     }

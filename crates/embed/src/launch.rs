@@ -1,4 +1,4 @@
-//! Starts the parts of a node in this order: its place in a group, the log and the state, the
+//! Starts the parts of a node in this order: its assignment to a group, the log and the state, the
 //! connections, and the threads.
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{
     Builder, Failure, Machine, Node, StartError,
     disk::{Disk, unusable},
     door::{Door, Live},
-    identity::{Identity, Place},
+    identity::{Assignment, Identity},
     meeting::find_place,
     node::Inner,
     replicated::{Replicated, Shared},
@@ -54,16 +54,18 @@ pub(crate) async fn launch<M: Machine>(
 ) -> Result<Launched<M>, StartError> {
     let directory = &builder.directory;
     let lock = lock(directory)?;
-    let (identity, place, disk) = open(&builder).await?;
+    let (identity, assignment, disk) = open(&builder).await?;
     let own = NodeId(identity.node);
-    let (replicated, shared) = Replicated::open(Arc::clone(&disk.state), machine, &place.founders)?;
-    let setup = boot(&builder, own, &place, &disk, replicated)?;
+    let (replicated, shared) =
+        Replicated::open(Arc::clone(&disk.state), machine, &assignment.founders)?;
+    let setup = boot(&builder, own, &assignment, &disk, replicated)?;
 
     let (engine, peers) = (builder.engine, builder.peers.clone());
     let door = Arc::new(Door { engine, peers, live: Default::default() });
-    let options = builder.transport_options(own, ClusterId(place.group), Arc::clone(&door) as _);
+    let options =
+        builder.transport_options(own, ClusterId(assignment.group), Arc::clone(&door) as _);
     let transport = Arc::new(TcpTransport::bind(options).await?);
-    let config = shell_config(&builder, &place, own, disk.epoch);
+    let config = shell_config(&builder, &assignment, own, disk.epoch);
     let prepared = Prepared::new(config, vec![setup], None);
     let (inbound, files) = (prepared.inbound(), disk.files());
     let shell = prepared
@@ -72,16 +74,16 @@ pub(crate) async fn launch<M: Machine>(
 
     let (handle, roster) = (shell.handle(), shared.roster.subscribe());
     let membership = handle.membership(GROUP).expect("the shell has this group");
-    let live = Live { place: place.clone(), roster: roster.clone(), membership };
+    let live = Live { assignment: assignment.clone(), roster: roster.clone(), membership };
     door.live.set(live).expect("the value is set only here");
     transport.start(inbound);
     let failure = watch::Sender::new(None);
-    let group = place.group;
+    let group = assignment.group;
     let upkeep = Upkeep {
         handle: handle.clone(),
         transport: Arc::clone(&transport),
         roster,
-        place,
+        assignment,
         own,
         failure: failure.clone(),
     };
@@ -99,27 +101,32 @@ fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
 }
 
 /// Opens the directory. If the node does not belong to a group yet, first finds a group for it.
-async fn open(builder: &Builder) -> Result<(Identity, Place, Disk), StartError> {
+async fn open(builder: &Builder) -> Result<(Identity, Assignment, Disk), StartError> {
     let directory = &builder.directory;
     let mut identity = Identity::open(directory, &builder.address)?;
     identity.check(directory, &builder.address, builder.engine)?;
-    if let Some(place) = identity.place.clone() {
-        let disk = Disk::open(directory, &identity, &place, false).await?;
-        return Ok((identity, place, disk));
+    if let Some(assignment) = identity.assignment.clone() {
+        let disk = Disk::open(directory, &identity, &assignment, false).await?;
+        return Ok((identity, assignment, disk));
     }
-    let place = find_place(&identity, builder).await?;
-    let disk = Disk::open(directory, &identity, &place, true).await?;
-    // Write the node's place in its group to the file `NODE` only after the log exists. So if the
+    let assignment = find_place(&identity, builder).await?;
+    let disk = Disk::open(directory, &identity, &assignment, true).await?;
+    // Write the node's assignment to the file `NODE` only after the log exists. So if the
     // file names a group, but the log is missing, the node has lost its log.
-    identity.place = Some(place.clone());
+    identity.assignment = Some(assignment.clone());
     identity.write(directory).map_err(|why| unusable(directory, why))?;
-    Ok((identity, place, disk))
+    Ok((identity, assignment, disk))
 }
 
 /// Checks that the directory belongs to the group of the given peers. `members` are the addresses
 /// of all members that the saved state and the log contain.
-fn check_peers(builder: &Builder, place: &Place, members: Vec<String>) -> Result<(), StartError> {
-    let known: BTreeSet<String> = members.into_iter().chain(place.members.addresses()).collect();
+fn check_peers(
+    builder: &Builder,
+    assignment: &Assignment,
+    members: Vec<String>,
+) -> Result<(), StartError> {
+    let known: BTreeSet<String> =
+        members.into_iter().chain(assignment.members.addresses()).collect();
     let is_other = |address: &&String| **address != builder.address;
     let mut others = builder.peers.iter().filter(is_other).peekable();
     if others.peek().is_some() && others.all(|address| !known.contains(address)) {
@@ -133,26 +140,31 @@ fn check_peers(builder: &Builder, place: &Place, members: Vec<String>) -> Result
 fn boot<M: Machine>(
     builder: &Builder,
     own: NodeId,
-    place: &Place,
+    assignment: &Assignment,
     disk: &Disk,
     machine: Replicated<M>,
 ) -> Result<GroupSetup, StartError> {
     let checkpoint = disk.state.checkpoint().map(|last| last.meta);
     // The seed differs on each node and after each start.
     let seed = own.0 ^ disk.epoch.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let (log, replica) = (disk.log.as_ref(), ReplicaId(place.replica));
-    let first = place.first_membership(own);
+    let (log, replica) = (disk.log.as_ref(), ReplicaId(assignment.replica));
+    let first = assignment.first_membership(own);
     let boot = boot_group(log, GROUP, replica, checkpoint, &first, boot_time(), seed)?;
-    check_peers(builder, place, machine.addresses(&boot.state.config, &boot.entries))?;
+    check_peers(builder, assignment, machine.addresses(&boot.state.config, &boot.entries))?;
     let state = SnapshotMeta { generation: disk.generation, ..boot.state.clone() };
     let core = builder.engine.boot(boot, builder.settings)?;
     Ok(GroupSetup { group: GROUP, core, machine: Box::new(machine), state })
 }
 
-fn shell_config(builder: &Builder, place: &Place, own: NodeId, epoch: Epoch) -> ShellConfig {
+fn shell_config(
+    builder: &Builder,
+    assignment: &Assignment,
+    own: NodeId,
+    epoch: Epoch,
+) -> ShellConfig {
     // By default, the first save is due at a different time on each member, so that the members do
     // not save their states at the same moment.
-    let members = &place.members.listed;
+    let members = &assignment.members.listed;
     let before = members.values().take_while(|node| **node != own.0).count();
     let first_percent = match builder.checkpoint.first_percent {
         0 => ((before + 1) * 100 / members.len().max(1)).clamp(1, 100) as u8,
@@ -189,9 +201,9 @@ mod tests {
     #[test]
     fn the_node_chooses_first_percent_only_if_the_program_does_not() {
         let founders = Roster::of([("a:1".to_owned(), 1), ("b:1".to_owned(), 2)]);
-        let place = Place::of_founder(1, Engine::Raft, founders, 1);
+        let assignment = Assignment::of_founder(1, Engine::Raft, founders, 1);
         let first_percent = |builder: Builder| {
-            shell_config(&builder, &place, NodeId(1), Epoch(1)).checkpoint.first_percent
+            shell_config(&builder, &assignment, NodeId(1), Epoch(1)).checkpoint.first_percent
         };
         let builder = Builder::new("unused", "a:1", ["a:1", "b:1"]);
         assert_eq!(first_percent(builder.clone().checkpoint(|policy| policy.entries = 9)), 50);

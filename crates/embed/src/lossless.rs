@@ -1,8 +1,8 @@
 //! Finds values that MessagePack would change.
 //!
 //! MessagePack writes `None` and `()` as *nil*, and writes `Some(x)` like `x`. So `Some(None)` and
-//! `Some(())` are read back as `None`. A node that restores such a state would differ from the nodes
-//! that have the original.
+//! `Some(())` are read back as `None`. A node that restores such a state would differ from the
+//! nodes that have the original.
 
 use std::fmt;
 

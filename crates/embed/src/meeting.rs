@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Builder, Engine, StartError,
     door::{Answer, Door, ask},
-    identity::{Identity, Place, random_id},
+    identity::{Assignment, Identity, random_id},
     roster::Roster,
 };
 
@@ -39,15 +39,15 @@ impl Inbound for Ignore {
     fn receive(&self, _: NodeId, _: Vec<Packet>) {}
 }
 
-/// Finds the [`Place`] of a node that does not belong to a group yet. Meanwhile, this node answers
-/// the questions of the other nodes.
+/// Finds the [`Assignment`] of a node that does not belong to a group yet. Meanwhile, this node
+/// answers the questions of the other nodes.
 ///
 /// # Errors
 /// See [`StartError`]. If the node must wait for others, the error after the time limit says why.
 pub(crate) async fn find_place(
     identity: &Identity,
     builder: &Builder,
-) -> Result<Place, StartError> {
+) -> Result<Assignment, StartError> {
     let (engine, peers) = (builder.engine, &builder.peers);
     let door = Door { engine, peers: peers.clone(), live: Default::default() };
     let node = NodeId(identity.node);
@@ -58,7 +58,7 @@ pub(crate) async fn find_place(
     let mut log_at = Instant::now() + LOG_INTERVAL;
     let found = loop {
         match meet(identity, peers, engine, transport.connector()).await {
-            Ok(place) => break Ok(place),
+            Ok(assignment) => break Ok(assignment),
             Err(Obstacle::Final(why)) => break Err(why),
             Err(Obstacle::Wait(why)) if Instant::now() >= until => break Err(why),
             Err(Obstacle::Wait(why)) => {
@@ -77,7 +77,7 @@ pub(crate) async fn find_place(
     found
 }
 
-/// The reason why a node has not found its [`Place`].
+/// The reason why a node has not found its [`Assignment`].
 enum Obstacle {
     /// Another attempt can succeed.
     Wait(StartError),
@@ -90,7 +90,7 @@ async fn meet(
     peers: &BTreeSet<String>,
     engine: Engine,
     connector: &dyn Connector,
-) -> Result<Place, Obstacle> {
+) -> Result<Assignment, Obstacle> {
     let own = &identity.address;
     let mut nodes = Roster::of([(own.clone(), identity.node)]);
     let (mut silent, mut group, mut disagreement) = (None, None, None);
@@ -101,8 +101,10 @@ async fn meet(
                     let found = about.engine;
                     return Err(Obstacle::Final(StartError::OtherEngine { found, engine }));
                 }
-                if let Some(place) = about.group.as_ref().and_then(|g| g.place_of(identity.node)) {
-                    return Ok(place);
+                if let Some(assignment) =
+                    about.group.as_ref().and_then(|g| g.assignment_of(identity.node))
+                {
+                    return Ok(assignment);
                 }
                 if about.group.is_none()
                     && let Some(first) = nodes.address_of(node)
@@ -139,5 +141,5 @@ async fn meet(
         let why = "it has not founded the group yet".to_owned();
         return Err(Obstacle::Wait(StartError::Absent { address: first.clone(), why }));
     }
-    Ok(Place::of_founder(random_id(), engine, nodes, identity.node))
+    Ok(Assignment::of_founder(random_id(), engine, nodes, identity.node))
 }

@@ -68,7 +68,7 @@ impl<M: Machine> Node<M> {
         let transport = self.transport()?;
         let answer = ask(transport.connector(), address).await.map_err(to_absent)?;
         drop(transport);
-        let (node, group) = (answer.node, answer.about.group.map(|group| group.place.group));
+        let (node, group) = (answer.node, answer.about.group.map(|group| group.assignment.group));
         if group.is_some_and(|group| group != self.inner.group) {
             return Err(MemberError::OtherGroup(address.to_owned()));
         }

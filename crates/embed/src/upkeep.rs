@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     Failure,
     door::ask,
-    identity::Place,
+    identity::Assignment,
     machine::encode_members,
     roster::{Roster, RosterChange, has},
 };
@@ -39,7 +39,7 @@ pub(crate) struct Upkeep {
     pub(crate) handle: Handle,
     pub(crate) transport: Arc<TcpTransport>,
     pub(crate) roster: watch::Receiver<Roster>,
-    pub(crate) place: Place,
+    pub(crate) assignment: Assignment,
     pub(crate) own: NodeId,
     pub(crate) failure: watch::Sender<Option<Failure>>,
 }
@@ -80,8 +80,8 @@ impl Upkeep {
     /// just joined is older than the list that the node got when it joined.
     fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         let roster = self.roster.borrow();
-        let is_newer = roster.changed_at() >= self.place.members.changed_at();
-        if is_newer { roster.members(membership) } else { self.place.members.all() }
+        let is_newer = roster.changed_at() >= self.assignment.members.changed_at();
+        if is_newer { roster.members(membership) } else { self.assignment.members.all() }
     }
 
     /// Connects this node with all members, and later disconnects it from removed members.
@@ -156,8 +156,8 @@ impl Upkeep {
             }
             if let Ok(answer) = ask(self.transport.connector(), &address).await
                 && let Some(group) = answer.about.group
-                && group.place.group == self.place.group
-                && group.has_removed(self.place.replica)
+                && group.assignment.group == self.assignment.group
+                && group.has_removed(self.assignment.replica)
             {
                 return true;
             }

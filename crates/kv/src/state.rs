@@ -416,10 +416,9 @@ impl State {
         for _ in 0..entries_max {
             let Some((position, entry)) = self.head.retire() else { return false };
             let is_deletion = entry.numbers.is_deletion();
-            // Find out whether the map also owns this payload. If no reader owns payloads, only the
-            // map can be a second owner. So the reference count gives the answer without a lookup
-            // in the map. Such a lookup takes about a third of the time that is needed to apply the
-            // entry.
+            // This version is the newest one if `self.keys` still shares its payload. If readers
+            // share no payloads, the reference count shows this. That saves a lookup in
+            // `self.keys`, which takes about a third of the time to apply the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
                     newest.position == position && (is_deletion || newest.payload.is_some())

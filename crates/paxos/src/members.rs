@@ -38,8 +38,9 @@ impl Members {
         &self.current
     }
 
-    /// The slot after which the current configuration is in force. If the replica has installed a
-    /// snapshot, the configuration can already be in force at some earlier slots.
+    /// The current configuration is in force in all slots after this one. If the replica has
+    /// installed a snapshot, this slot is only an upper bound: the configuration may have begun
+    /// earlier.
     pub(crate) fn at(&self) -> Slot {
         self.at
     }

@@ -116,8 +116,9 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
 }
 
 /// A member is down while the store grows far above the default quota. Until this member returns,
-/// the leader cannot raise the alarm. The other members restart in the meantime. After that, they
-/// must not believe that the store comes from a version without quotas.
+/// the leader cannot raise the alarm. The other members restart in the meantime. The default quota
+/// does not apply to a large store from a version without quotas, and the restarted members must
+/// not mistake this store for such a store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_default_quota_has_an_effect_as_soon_as_the_missing_member_returns() -> Result<()> {
     let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;

@@ -94,7 +94,7 @@ fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
     create_users(&site)?;
     site.node.login("root", "root's")?.call("lease/grant", &json!({"TTL": "600"}))?;
     site.open("cluster")?;
-    // A reader of some keys sees only the panel of the back-ups.
+    // A user who may read only some keys sees only the panel of the back-ups.
     log_in(&site, "ann", "ann's")?;
     site.page.until("document.querySelectorAll('.panel .notice').length === 3")?;
     site.page.until("pick('.empty', 'No member makes scheduled back-ups.')")?;

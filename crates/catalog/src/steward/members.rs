@@ -1,4 +1,4 @@
-//! Changes the members of the catalog's own group to the members of the cluster.
+//! Keeps the members of the catalog's own group equal to the members of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -89,7 +89,7 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
     ///
     /// If this method returns true, the engine must send the heartbeats of the round and then call
     /// [`confirm`](Self::confirm). If this replica is the only voter, no answers to heartbeats
-    /// arrive, and this call serves the reads.
+    /// arrive, so `confirm` serves the reads.
     #[must_use]
     pub fn begin_round(&mut self) -> bool {
         self.may_confirm()

@@ -2,7 +2,7 @@
 //!
 //! The transactions use two-phase commit. The state machine of each store contains the prepared
 //! parts, the locks and the decisions (`conclave_kv::across`). The crate `conclave_commit` runs the
-//! steps of the protocol. This module connects the stores and this crate:
+//! steps of the protocol. This module connects the stores to `conclave_commit`:
 //! - [`participant`](mod@participant) turns the calls of the protocol into commands for the logs of
 //!   the stores. A [`Route`] sends each command to a member with a replica of the store.
 //! - The store with the highest id is the *anchor* of a transaction: its log decides the outcome.

@@ -27,8 +27,7 @@ const TICKS: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct Series {
     points: Mutex<VecDeque<pb::Point>>,
-    /// For each second of the last minute, the distribution of the durations of all log syncs until
-    /// then.
+    /// Copies of the histogram of log sync durations, one for each second of the last minute.
     syncs: Mutex<VecDeque<HistogramSnapshot>>,
 }
 

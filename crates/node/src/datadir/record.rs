@@ -61,7 +61,7 @@ pub(super) struct Record {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_clusters: Vec<String>,
     /// The progress of `--force-new-cluster`. The flag takes effect only if this field is `None`.
-    /// After a completed change, a start without the flag resets the field to `None`.
+    /// After the flag has taken effect, the next start without the flag resets the field to `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) forced: Option<Forced>,
     /// Whether the other members have proved that this member's data is wrong.

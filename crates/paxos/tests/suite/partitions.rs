@@ -223,8 +223,9 @@ fn a_leader_without_followers_yields_to_a_higher_candidate() {
     }
 }
 
-/// Some replicas heard from the leader before they heard from its rival, so they promise nothing to
-/// the rival. The leader waits for their answers, and is then re-elected.
+/// A replica refuses the leader, because it has promised a rival. Other replicas heard from the
+/// leader first, so they promise nothing to the rival. The leader waits for their answers, and is
+/// then re-elected.
 #[test]
 fn a_refused_leader_waits_for_the_other_answers() {
     let mut cluster = two_stand(&[]);

@@ -54,9 +54,9 @@ const REST_MAX: Duration = Duration::from_secs(10);
 const SPREAD: Duration = Duration::from_secs(2);
 /// Pause between a checkpoint that found the disk full and its retry.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum delay before each entry is applied. Entries are delayed when the pending bytes exceed
-/// half of the limit at which the group applies nothing (see [`SATURATION`]). From there on, the
-/// delay grows with the pending bytes.
+/// Maximum delay before each entry is applied. A group applies no entries while its pending bytes
+/// are at their limit (see [`SATURATION`]). The delay begins at half of this limit, and grows with
+/// the pending bytes.
 const DELAY_MAX: Duration = Duration::from_micros(200);
 /// Maximum total delay before the entries of one batch are applied.
 const DELAY_TOGETHER_MAX: Duration = Duration::from_millis(20);

@@ -151,11 +151,10 @@ impl Host {
         self.effects.splice(place..place, notes);
     }
 
-    /// Tells a node again that this leader respects [bindings](super::in_flight) (limits for the
-    /// ballot and the slots of a forwarded command), because the node has forwarded commands
-    /// without bindings. Nodes of an earlier release never use bindings, so the leader would send
-    /// them a notification for each batch. To prevent this, the leader sends at most one
-    /// notification per [`ANNOUNCE_EVERY`].
+    /// Reminds a node that this leader supports [bindings](super::in_flight). A binding limits the
+    /// ballot and the slots of a forwarded command. The leader calls this method if the node
+    /// forwards commands without bindings. Nodes of an earlier release never use bindings, so the
+    /// leader sends at most one reminder per [`ANNOUNCE_EVERY`].
     fn announce_bindings(&mut self, group: GroupId, to: NodeId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };

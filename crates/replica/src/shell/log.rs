@@ -157,9 +157,9 @@ impl<'a> Writer<'a> {
         let mut ready = Vec::new();
         for departure in std::mem::take(&mut self.departures) {
             let is_ready = match &departure {
-                // Drop the operations that the full disk has not accepted. Do not wait for free
-                // space, because the end of the group can free space. This is safe, because no
-                // result of these operations was reported.
+                // The group has ended, so drop its operations that did not fit on the full disk.
+                // This is safe, because none of them was acknowledged. A wait for free space would
+                // block the removal of the group, which may be the only way to free space.
                 Departure::End(ending) => {
                     self.waiting.remove_group(ending.group.id);
                     true

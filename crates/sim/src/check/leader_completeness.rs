@@ -3,8 +3,8 @@
 //!
 //! The checker does not know the term in which an entry was committed. But it knows the term of the
 //! first node that applied the entry. The entry was committed in this term or in an earlier one, so
-//! the leaders of all higher terms must have it. The leader of an earlier term is allowed to lack
-//! the entry, even if this leader learns only later that it has won its election.
+//! the leaders of all higher terms must have it. The leader of an earlier term may lack the entry,
+//! even if delayed votes make it the leader after the entry was applied.
 
 use std::collections::BTreeMap;
 

@@ -74,10 +74,10 @@ pub struct Run {
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
-    /// Number of teams of clients that run transactions over several stores. A team has about
-    /// fifteen clients, which use the same keys. So a run with more teams has more transactions,
-    /// but each of them conflicts with equally many others. If there is a team, the data of deleted
-    /// stores is never removed, because the checks of the transactions need it.
+    /// Number of teams of clients that run transactions over several stores. Each team has about
+    /// fifteen clients and its own keys. So more teams cause more transactions, but not more
+    /// conflicts per transaction. If there is a team, the data of deleted stores is never removed,
+    /// because the checks of the transactions need it.
     pub teams: u32,
     /// Whether to print every event.
     pub print: bool,

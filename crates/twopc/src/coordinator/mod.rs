@@ -120,8 +120,8 @@ pub enum Input {
         why: Option<LogRefusal>,
     },
     /// The caller cancels the transaction. The coordinator aborts the transaction if this is still
-    /// possible. If the log may be waiting for the locks of its own part, the coordinator asks the
-    /// log to record an abort.
+    /// possible. The decision log can also carry out a part of the transaction. If that part may
+    /// still wait for locks, the coordinator asks the log to record an abort.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
     /// coordinator sends their outcome to the participants. If the coordinator has no room for some
@@ -153,7 +153,7 @@ pub enum Effect {
     Forget {
         /// Transactions that every participant has carried out.
         txns: Vec<TxnId>,
-        /// The epoch's [floor](Proposal::floor).
+        /// The log must refuse to commit transactions below this id (see [`Proposal::floor`]).
         floor: TxnId,
     },
     /// Tell the caller the result. This happens once per transaction. If the result is a commit,

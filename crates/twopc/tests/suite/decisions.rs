@@ -1,6 +1,6 @@
-//! Tests the rules of the decision log: the first decision is final, a coordinator whose epoch
-//! (permission to record decisions) has ended commits nothing, and removed transactions do not
-//! return.
+//! Tests the rules of the decision log. The first decision is final. A coordinator cannot commit
+//! after the end of its epoch, which is its permission to record decisions. Removed transactions do
+//! not return.
 
 use bytes::Bytes;
 use conclave_twopc::{
