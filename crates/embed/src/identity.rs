@@ -25,9 +25,18 @@ use crate::{
 
 const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
+/// The field that the file has in every format.
+#[derive(Deserialize)]
+struct Versioned {
+    format: u32,
+}
+
+// A node without an assignment deletes its log. So a field with another name must be an error, and
+// must not be read as a missing assignment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Identity {
     format: u32,
     pub(crate) node: u64,
@@ -89,11 +98,12 @@ impl Identity {
             }
             Err(error) => return Err(failed(error)),
         };
-        let identity: Self = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
-        if identity.format != FORMAT {
-            let why = "a newer version of conclave-embed has written it";
+        let Versioned { format } = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
+        if format != FORMAT {
+            let why = "another version of conclave-embed has written it; use that version";
             return Err(failed(io::Error::other(why)));
         }
+        let identity: Self = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
         if identity.assignment.is_none() && identity.address != address {
             // The node has not joined a group yet, so no other node knows its address.
             let moved = Self { address: address.to_owned(), ..identity };
@@ -147,4 +157,27 @@ fn has_other_files(directory: &Path) -> io::Result<bool> {
 /// A random number that is never zero.
 pub(crate) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_of_another_format_is_never_read_as_a_new_node() {
+        #[derive(Serialize)]
+        struct Other {
+            format: u32,
+            node: u64,
+            address: &'static str,
+            group: u64,
+        }
+        for (format, told) in [(FORMAT - 1, "another version"), (FORMAT, "unknown field")] {
+            let directory = tempfile::tempdir().unwrap();
+            let text = encode(&Other { format, node: 1, address: "a:1", group: 7 }).unwrap();
+            fs::write(directory.path().join(NODE), text).unwrap();
+            let refused = Identity::open(directory.path(), "a:1").unwrap_err().to_string();
+            assert!(refused.contains(told), "{refused}");
+        }
+    }
 }

@@ -25,8 +25,9 @@ use crate::lossless;
 ///   for a field that `apply` reads.
 /// - **Do not put an empty value into `Some`.** `Some(None)` and `Some(())` have the same stored
 ///   form as `None`. So instead of `Option<Option<T>>` and `Option<()>`, use an enum or a `bool`.
-///   `propose` refuses a command with such a value. If the state has such a value, the next save
-///   stops the node, and the log keeps all commands.
+///   `Some(serde_json::Value::Null)` has the same problem. `propose` refuses a command with such a
+///   value, even if attributes of serde would preserve the value. If the state has such a value,
+///   every node stops at its next save, until you correct the program. The log keeps all commands.
 ///
 /// # Compatibility
 ///

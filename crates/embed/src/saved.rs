@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The number of the layout that this module describes.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 /// The length of the pieces in which the engine stores a state. The last piece can be shorter.
 const PIECE_BYTES: usize = 64 << 10;
 

@@ -6,12 +6,12 @@ use conclave_embed::{Engine, Failure, MemberError, Node};
 
 use crate::fixture::{Group, Words, free_address, put, shut_down, until, within};
 
-/// Calls `change` again as long as its request fails, for example during an election.
+/// Calls `change` again as long as a node does not answer, for example during an election.
 async fn outcome(change: impl AsyncFn() -> Result<(), MemberError>) -> Result<(), MemberError> {
     within(async {
         loop {
             match change().await {
-                Err(MemberError::Request(_)) => {}
+                Err(MemberError::Request(_) | MemberError::Absent { .. }) => {}
                 outcome => return outcome,
             }
         }
@@ -23,7 +23,7 @@ async fn outcome(change: impl AsyncFn() -> Result<(), MemberError>) -> Result<()
 async fn add(member: &Node<Words>, address: &str) {
     within(async {
         while let Err(why) = outcome(async || member.add(address).await).await {
-            assert!(matches!(why, MemberError::Absent { .. } | MemberError::Incomplete), "{why}");
+            assert!(matches!(why, MemberError::Incomplete), "{why}");
         }
     })
     .await;
