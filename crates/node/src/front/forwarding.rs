@@ -80,10 +80,25 @@ pub(super) struct Forwarding {
     stores: Arc<dyn Stores>,
     http: Builder<TokioExecutor>,
     connections: Mutex<HashMap<u64, Connection>>,
-    /// For each store, the last member that was unable to answer. The next call begins with the
-    /// member that follows this one in the list of members. If each call began with the same
-    /// member, a damaged replica on that member could make all calls fail.
-    failed: Mutex<HashMap<String, u64>>,
+    failed: Arc<Failed>,
+}
+
+/// For each store, the last member that was unable to answer. The next call begins with the member
+/// that follows this one in the list of members. If each call began with the same member, a damaged
+/// replica on that member could make all calls fail.
+#[derive(Default)]
+struct Failed(Mutex<HashMap<String, u64>>);
+
+impl Failed {
+    fn remember(&self, store: &str, member: u64) {
+        let mut failed = self.0.lock();
+        // The map reaches `STORES_MAX` entries only if some of them belong to deleted stores. In
+        // this case, remove all entries.
+        if failed.len() >= STORES_MAX {
+            failed.clear();
+        }
+        failed.insert(store.to_owned(), member);
+    }
 }
 
 impl Forwarding {
@@ -95,7 +110,7 @@ impl Forwarding {
             .timer(TokioTimer::new())
             .keep_alive_interval(config.election_timeout)
             .keep_alive_timeout(config.request_timeout() / 2);
-        Self { stores, http, connections: Mutex::default(), failed: Mutex::default() }
+        Self { stores, http, connections: Mutex::default(), failed: Arc::default() }
     }
 
     /// Forwards a call to the first reachable member of the list. Returns `None` if no member is
@@ -107,7 +122,7 @@ impl Forwarding {
         mut request: Request<CallBody>,
     ) -> Option<Response<Body>> {
         address_to_member(&mut request);
-        let failed = self.failed.lock().get(store).copied();
+        let failed = self.failed.0.lock().get(store).copied();
         if let Some(at) = members.iter().position(|member| Some(*member) == failed) {
             members.rotate_left(at + 1);
         }
@@ -117,7 +132,7 @@ impl Forwarding {
             // without sending the request, and the second attempt opens a new connection.
             for _ in 0..2 {
                 let Some(mut sender) = self.connect(member, &connection).await else {
-                    self.remember_failure(store, member);
+                    self.failed.remember(store, member);
                     break;
                 };
                 match sender.try_send_request(request).await {
@@ -125,14 +140,17 @@ impl Forwarding {
                         // The headers contain a status if the member did not serve the call.
                         let status = Status::from_header_map(response.headers());
                         if status.is_some_and(|status| status.code() == Code::Unavailable) {
-                            self.remember_failure(store, member);
+                            self.failed.remember(store, member);
                         }
-                        return Some(response.map(|body| Body::new(Answer::of(body))));
+                        let (store, failed) = (store.to_owned(), Arc::clone(&self.failed));
+                        let answer =
+                            |body| Answer { body, is_broken: false, store, member, failed };
+                        return Some(response.map(|body| Body::new(answer(body))));
                     }
                     Err(mut failure) => match failure.take_message() {
                         Some(unsent) => request = unsent,
                         None => {
-                            self.remember_failure(store, member);
+                            self.failed.remember(store, member);
                             return Some(Status::unavailable(LOST).into_http());
                         }
                     },
@@ -140,16 +158,6 @@ impl Forwarding {
             }
         }
         None
-    }
-
-    fn remember_failure(&self, store: &str, member: u64) {
-        let mut failed = self.failed.lock();
-        // The map reaches `STORES_MAX` entries only if some of them belong to deleted stores. In
-        // this case, remove all entries.
-        if failed.len() >= STORES_MAX {
-            failed.clear();
-        }
-        failed.insert(store.to_owned(), member);
     }
 
     /// Returns the open connection to a member, or opens one.
@@ -224,12 +232,10 @@ pub(super) fn take_certificate(headers: &mut HeaderMap) -> Option<Secured> {
 struct Answer {
     body: Incoming,
     is_broken: bool,
-}
-
-impl Answer {
-    fn of(body: Incoming) -> Self {
-        Self { body, is_broken: false }
-    }
+    store: String,
+    /// The member that sends the answer.
+    member: u64,
+    failed: Arc<Failed>,
 }
 
 impl hyper::body::Body for Answer {
@@ -247,6 +253,7 @@ impl hyper::body::Body for Answer {
             Some(Err(error)) => {
                 tracing::debug!(%error, "a forwarded call lost its connection");
                 self.is_broken = true;
+                self.failed.remember(&self.store, self.member);
                 let mut trailers = HeaderMap::new();
                 // This cannot fail, because `LOST` contains only characters that a header can
                 // contain.
