@@ -145,6 +145,9 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     site.open("cluster")?;
     log_in(&site, "root", "root's")?;
     site.page.until("pick('.empty', 'None. Transactions')")?;
+    // A coordinator that was idle for a minute needs the deciding store before it can prepare. So
+    // run a transaction directly before the pause.
+    site.node.call("transactions/txn", &txn)?;
     site.nodes.servers().servers()[node].pause()?;
     // An attempt can fail before it prepares, because the paused node can lead other groups.
     site.page.run(&format!(

@@ -75,7 +75,7 @@ fn the_page_explains_a_missing_leader_and_recovers() -> Result<()> {
 fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Result<()> {
     let Some(site) = Site::shared()? else { return Ok(()) };
     for (key, first_attempt, state) in [
-        ("unknown/applied", "await send();", "The key has your value now."),
+        ("unknown/applied", "while (!(await send()).ok);", "The key has your value now."),
         ("unknown/dropped", "", "So far, the key has not changed."),
     ] {
         site.node.put(key, "old")?;

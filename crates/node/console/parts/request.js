@@ -148,6 +148,7 @@ export async function call(method, body, { store = 'default', id, signal, find }
   let isUncertain = false;
   try {
     for (;;) {
+      const sent = session.token(store);
       try {
         return await attempt(method, body, store, id, signal);
       } catch (failure) {
@@ -158,7 +159,8 @@ export async function call(method, body, { store = 'default', id, signal, find }
           const found = await find?.();
           if (found) return found;
         } else if (failure.kind === 'login') {
-          await session.renew(store, failure.message);
+          // The user can have logged in while this attempt was under way.
+          if (session.token(store) === sent) await session.renew(store, failure.message);
           signal?.throwIfAborted();
         } else {
           throw failure;

@@ -38,6 +38,13 @@ impl Started {
         Arc::strong_count(&self.servers) > 1
             || Arc::strong_count(&self.servers.serving) > self.references
     }
+
+    /// Whether the servers may know the client of a lease that still exists.
+    fn knows_lease_clients(&self) -> bool {
+        let serving = &self.servers.serving;
+        serving.lease_clients.as_ref().is_some_and(|clients| !clients.is_empty())
+            && serving.backend.reader().stats().leases > 0
+    }
 }
 
 impl StartedServers {
@@ -79,12 +86,13 @@ impl StartedServers {
 
     /// Removes the servers for this backend if no request has used them since the last call, and no
     /// stream uses them. If the store has users, the servers stay, because they know the users'
-    /// tokens.
+    /// tokens. They also stay while they know clients of leases, which the console shows.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)
                 && !started.has_streams()
                 && !backend.reader().requires_authentication()
+                && !started.knows_lease_clients()
         });
     }
 

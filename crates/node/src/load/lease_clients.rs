@@ -76,6 +76,10 @@ impl LeaseClients {
         records.all.insert(lease, record);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().all.is_empty()
+    }
+
     /// What this member has seen of a lease.
     pub(crate) fn seen(&self, lease: Granted) -> Option<pb::LeaseClient> {
         self.0.lock().all.get(&lease).map(|record| pb::LeaseClient {

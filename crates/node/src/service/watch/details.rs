@@ -1,5 +1,6 @@
 //! Keeps what the console shows about a stream: its client, and since when each watch is open.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use conclave_kv::watch::{Body, Frame};
@@ -12,13 +13,13 @@ pub(super) struct Details {
     /// The client's connection. `None` for forwarded calls.
     pub(super) connected: Option<Arc<Connected>>,
     /// The id and the time of creation of each open watch, ordered by id. Most streams have one
-    /// watch, so a map would waste memory.
-    created: Vec<(i64, u64)>,
+    /// watch, so a map would waste memory. Clients usually cancel the oldest or the newest watch.
+    created: VecDeque<(i64, u64)>,
 }
 
 impl Details {
     pub(super) fn new(connected: Option<Arc<Connected>>) -> Self {
-        Self { connected, created: Vec::new() }
+        Self { connected, created: VecDeque::new() }
     }
 
     fn find(&self, watch: i64) -> Result<usize, usize> {

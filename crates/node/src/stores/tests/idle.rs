@@ -1,6 +1,9 @@
 //! Tests that a member removes the keys of unused stores from memory, and that clients do not
 //! notice this.
 
+use conclave_api::conclave::v1::{LeasesRequest, console_client::ConsoleClient};
+use conclave_api::etcdserverpb::lease_client::LeaseClient;
+
 use super::*;
 
 /// Starts a cluster whose members unload unused stores after a very short time.
@@ -77,4 +80,22 @@ async fn a_lease_ends_in_time_although_its_store_is_unloaded_again_and_again() {
         assert!(granted.elapsed() < ttl + LIMIT, "the lease does not end");
     }
     assert!(granted.elapsed() >= ttl && unloaded > 1, "{unloaded} unloads in {ttl:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_knows_the_client_of_a_lease_in_an_idle_store() {
+    let cluster = start().await;
+    cluster.create(0, "a").await;
+    let all = backends(&cluster, "a").await;
+    put(&all[0], "k", "v").await;
+    let client = cluster.client(0).in_store("a").unwrap().with_timeout(LIMIT);
+    let grant = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };
+    client.ask_once(LeaseGrantRequest { id: 7, ttl: 3_600 }, grant).await.unwrap();
+    for _ in 0..2 {
+        get(&all[0], "k").await;
+        until_unloaded(&all).await;
+    }
+    let list = |way, request| async move { ConsoleClient::new(way).leases(request).await };
+    let leases = client.ask(LeasesRequest::default(), list).await.unwrap().leases;
+    assert!(leases[0].client.as_ref().is_some_and(|client| client.grant_seen), "{leases:?}");
 }
