@@ -32,7 +32,7 @@ const SERDE: &str = r#"serde = { version = "1", features = ["derive"] }"#;
 const PROGRAMS: [Program; 5] = [
     Program {
         library: "conclave-embed",
-        source: "crates/embed/examples/kv.rs",
+        source: "crates/embed/examples/replicated_kv.rs",
         lock: "Cargo.lock",
         dependencies: &[
             "conclave-embed = { path = 'ROOT/crates/embed' }",

@@ -39,7 +39,8 @@ pub use node::Node;
 mod tests {
     #[test]
     fn the_readme_shows_the_example() {
-        let (readme, example) = (include_str!("../README.md"), include_str!("../examples/kv.rs"));
-        assert!(readme.contains(example), "copy examples/kv.rs to README.md");
+        let (readme, example) =
+            (include_str!("../README.md"), include_str!("../examples/replicated_kv.rs"));
+        assert!(readme.contains(example), "copy examples/replicated_kv.rs to README.md");
     }
 }
