@@ -1,5 +1,5 @@
-//! The example `kv` of `conclave-embed`, with `openraft` 0.9. All three nodes run in one process,
-//! and call each other directly. Log and state are in memory, and there are no snapshots.
+//! The example `replicated_kv` of `conclave-embed`, with `openraft` 0.9. All three nodes run in one
+//! process, and call each other directly. Log and state are in memory, and there are no snapshots.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,6 @@
-//! The example `kv` of `conclave-embed`, with `raft` 0.7. All three nodes run in one thread, with
-//! the library's in-memory storage. There are no disks, connections, timers or snapshots.
+//! The example `replicated_kv` of `conclave-embed`, with `raft` 0.7. All three nodes run in one
+//! thread, with the library's in-memory storage. There are no disks, connections, timers or
+//! snapshots.
 
 use std::{collections::BTreeMap, error::Error, io::stdin};
 

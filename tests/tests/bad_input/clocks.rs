@@ -3,16 +3,16 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::{Client, Get, Keys, LeaseId, Put, Revision};
 use conclave_tests::trial::program;
-use tokio::time::sleep;
 use xtask::server::{Cluster, Launch, Ports};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::{PATIENCE, until};
+
 const DAY_SECONDS: i64 = 86_400;
 const HOUR: Duration = Duration::from_secs(3600);
 /// The number of keys that must survive, all attached to the lease [`LONG`].
@@ -54,15 +54,6 @@ impl Member {
     fn log_text(&self) -> Result<String> {
         Ok(fs::read_to_string(&self.log)?)
     }
-}
-
-async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
-    while !holds().await? {
-        ensure!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
 }
 
 /// Checks that the cluster still has all data, and that only the short lease expires.

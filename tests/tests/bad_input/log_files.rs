@@ -18,6 +18,8 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::solo::{Refusal, Solo, Written};
 use tempfile::TempDir;
 
+use crate::until;
+
 /// A node that was killed after it had acknowledged writes.
 struct Killed {
     solo: Solo,
@@ -28,10 +30,13 @@ struct Killed {
 impl Killed {
     async fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let mut solo = Solo::start(directory.path())?;
+        let solo = Solo::start(directory.path())?;
         let written = Written::keys(&mut solo.client()?, 200).await?;
-        solo.kill()?;
-        Ok(Self { solo, written, _directory: directory })
+        let mut this = Self { solo, written, _directory: directory };
+        // The node prepares the second segment in the background, and some tests need this file.
+        until("the next segment is prepared", async || Ok(this.segment(2).exists())).await?;
+        this.solo.kill()?;
+        Ok(this)
     }
 
     fn segment(&self, number: u32) -> PathBuf {

@@ -15,3 +15,19 @@ mod ports;
 mod read_only;
 mod rejoining;
 mod requests;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use tokio::time::sleep;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let began = Instant::now();
+    while !holds().await? {
+        ensure!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
