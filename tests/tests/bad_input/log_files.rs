@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::solo::{Refusal, Solo, Written};
 use tempfile::TempDir;
 
-use crate::until;
+use crate::start_with_two_segments;
 
 /// A node that was killed after it had acknowledged writes.
 struct Killed {
@@ -30,13 +30,10 @@ struct Killed {
 impl Killed {
     async fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let solo = Solo::start(directory.path())?;
+        let mut solo = start_with_two_segments(directory.path()).await?;
         let written = Written::keys(&mut solo.client()?, 200).await?;
-        let mut this = Self { solo, written, _directory: directory };
-        // The node prepares the second segment in the background, and some tests need this file.
-        until("the next segment is prepared", async || Ok(this.segment(2).exists())).await?;
-        this.solo.kill()?;
-        Ok(this)
+        solo.kill()?;
+        Ok(Self { solo, written, _directory: directory })
     }
 
     fn segment(&self, number: u32) -> PathBuf {

@@ -16,9 +16,13 @@ mod read_only;
 mod rejoining;
 mod requests;
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
+use conclave_tests::solo::Solo;
 use tokio::time::sleep;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -30,4 +34,13 @@ async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> 
         sleep(Duration::from_millis(20)).await;
     }
     Ok(())
+}
+
+/// Starts a new node, and waits until its log has a second segment. The node prepares this segment
+/// in the background, which takes long on a busy machine.
+async fn start_with_two_segments(directory: &Path) -> Result<Solo> {
+    let solo = Solo::start(directory)?;
+    let second = solo.data_dir().join("log/00000002.wal");
+    until("the second segment is prepared", async || Ok(second.exists())).await?;
+    Ok(solo)
 }

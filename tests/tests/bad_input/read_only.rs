@@ -11,6 +11,8 @@ use anyhow::{Result, ensure};
 use conclave_tests::solo::{Refusal, Solo, Written, anywhere, refused};
 use xtask::skipped;
 
+use crate::start_with_two_segments;
+
 /// The end of the message with which a node refuses a read-only disk.
 const REASON: &str = "Read-only file system (os error 30); check the disk, mount it with write access, and start the node again";
 
@@ -94,7 +96,8 @@ async fn a_disk_that_becomes_read_only_ends_the_node_and_loses_nothing() -> Resu
     let Some(disk) = Mounted::new("-oloop,errors=remount-ro", &image, &data_dir)? else {
         return Ok(());
     };
-    let mut solo = Solo::start(directory.path())?;
+    // A sync that is already running when the disk fails gets another error than later writes.
+    let mut solo = start_with_two_segments(directory.path()).await?;
     let written = Written::keys(&mut solo.client()?, 200).await?;
     let from = solo.log_text().len();
     disk.remount("abort")?;
