@@ -324,6 +324,10 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     cluster.create(0, "a").await;
     cluster.create(0, "b").await;
     put(&cluster.open(0, "a").await, "k", "1").await;
+    // A slow member could learn of the creation and the removal at once, and never have a replica.
+    for at in 0..3 {
+        assert_eq!(get(&cluster.open(at, "a").await, "k").await, Some("1".to_owned()));
+    }
     let store = cluster.stores(0).delete("a").await.unwrap();
     let (group, version) = (store.group, store.version);
     cluster.stores(0).change(Command::Purge { group, version }).await.unwrap();
