@@ -367,6 +367,8 @@ async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
     let serving = cluster.stores(0).elsewhere("a");
     let fourth = (1..4).find(|at| !serving.contains(&id(*at)));
     let fourth = fourth.unwrap_or(0);
+    // Listing the stores waits until this member's catalog has the new store.
+    cluster.stores(fourth).list().await.unwrap();
     assert_eq!(cluster.stores(fourth).elsewhere("a").len(), 3);
     let first = (fourth + 1) % 4;
     put(&cluster.open(first, "a").await, "k", "1").await;
@@ -408,6 +410,7 @@ async fn a_member_that_lost_its_disk_gets_new_replicas() {
     assert_eq!(get(&store, "k").await, Some("1".to_owned()));
     // All groups must replace the lost replica before another member can stop.
     let new = cluster.stores(2).place.node;
+    cluster.open(1, "a").await;
     let stores = cluster.stores(1);
     let hosted = Arc::clone(&stores.hosted.read()[&GroupId(store.store_id())]);
     let default = stores.default.store.group.membership.clone();

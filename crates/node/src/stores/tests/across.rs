@@ -337,6 +337,8 @@ async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions
     lost.decide().await;
     within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
     let other = (at + 1) % 3;
+    // Listing the stores waits until this member's catalog has the deletion.
+    cluster.stores(other).list().await.unwrap();
     let is_settled = async |cluster: &Cluster| {
         let catalog = cluster.stores(other).catalog().await;
         let b = catalog.reader.stores().into_iter().find(|store| store.name == "b").unwrap();

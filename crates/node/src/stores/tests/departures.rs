@@ -16,6 +16,10 @@ impl Cluster {
     async fn create_without_quorum(&mut self, damaged: &[usize]) -> GroupId {
         self.create(0, "a").await;
         let group = GroupId(self.open(0, "a").await.store_id());
+        // A slow member may not have started its replica yet.
+        for at in damaged {
+            self.open(*at, "a").await;
+        }
         for at in damaged {
             self.stop(*at).await;
             self.damage(*at, group);

@@ -138,6 +138,7 @@ async fn a_wrong_replica_of_a_store_is_replaced_while_its_member_runs() {
     put(&a, "k", "right").await;
     let (group, leader) = (GroupId(a.store_id()), a.raft().leader);
     let wrong = (0..3).find(|at| Some(cluster.stores(*at).place.node) != leader).unwrap();
+    cluster.open(wrong, "a").await;
     let stores = cluster.stores(wrong);
     let replica = || {
         let entry = stores.catalog.get().unwrap().reader.store(group).unwrap();
