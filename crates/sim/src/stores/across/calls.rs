@@ -108,11 +108,18 @@ impl Node {
             _ => 2 * election,
         };
         let until = context.now + self.rng.between(300 * MS, longest.max(300 * MS));
+        let asks_others = matches!(purpose, Purpose::Resolve(..));
         let Some(asker) = self.begin_call(context, purpose, until) else { return Ok(()) };
+        let mut replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         if runs_here {
-            return self.serve_call(context, group, &call, asker);
+            self.serve_call(context, group, &call, asker)?;
+            // The replica on this node cannot answer while it fetches a snapshot. So a question
+            // about an outcome also goes to another replica, as in `Route::ask`.
+            replicas.retain(|replica| NodeId(replica.node) != self.id());
+            if !asks_others || replicas.is_empty() {
+                return Ok(());
+            }
         }
-        let replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         let Some(replica) = replicas.get(self.rng.index(replicas.len())) else {
             return self.answer_call(context, asker, Err(CallError::Refused));
         };
