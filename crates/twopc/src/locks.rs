@@ -41,12 +41,14 @@
 //!
 //! # Implementation
 //!
-//! The table divides the key space into *cells* at the edges of the locked spans. Each cell has one
-//! queue. A transaction that locks a range joins the queue of every cell in the range. Neighbouring
-//! cells with equal queues are merged again, so there are at most two cells per lock.
+//! The table cuts the key space at each key where a lock begins or ends. Each cut has two *cells*:
+//! the key itself, and the gap up to the next cut. Each cell has one queue. A lock for one key joins
+//! one queue, and a lock for a range joins the queue of every cell in the range. A cut is removed
+//! when no lock needs it, so there are at most two cuts per lock.
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    iter,
     ops::Bound,
 };
 
@@ -122,14 +124,6 @@ pub struct LockStatus {
     pub locks: usize,
 }
 
-/// One end of a [`Cell`], which is a part of the key space. An edge is directly before or directly
-/// after a key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Edge {
-    key: Bytes,
-    after: bool,
-}
-
 /// Numbers the transactions in the order of their arrival.
 type Ticket = u64;
 
@@ -148,10 +142,21 @@ struct Cell {
     exclusive: usize,
 }
 
+/// The two cells that begin at a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Cut {
+    /// The key itself.
+    key: Cell,
+    /// All keys between this cut and the next cut.
+    gap: Cell,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Owner {
     txn: TxnId,
-    spans: Vec<(Edge, Option<Edge>)>,
+    locks: Vec<Lock>,
+    /// The number of locks that count towards the table's limit. It includes repeated locks.
+    counted: usize,
     /// The number of [`Cell`]s in which an earlier transaction blocks this transaction. If the
     /// number is 0, this transaction holds its locks.
     blocked: usize,
@@ -160,8 +165,8 @@ struct Owner {
 /// The locks of one participant: see the [module's documentation](self).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockTable {
-    /// All [`Cell`]s. The key is the lower edge of the cell. The first cell always exists.
-    cells: BTreeMap<Edge, Cell>,
+    /// The cut at the empty key always exists.
+    cuts: BTreeMap<Bytes, Cut>,
     owners: BTreeMap<Ticket, Owner>,
     tickets: BTreeMap<TxnId, Ticket>,
     last: Ticket,
@@ -171,23 +176,16 @@ pub struct LockTable {
     waiting_max: usize,
 }
 
-impl Edge {
-    fn first() -> Self {
-        Self { key: Bytes::new(), after: false }
-    }
-}
-
 impl Span {
-    /// The lower and the upper edge of the span. The upper edge is `None` if the range has no end.
-    /// An empty range has no edges.
-    fn edges(&self) -> Option<(Edge, Option<Edge>)> {
-        let before = |key: &Bytes| Edge { key: key.clone(), after: false };
+    fn is_empty(&self) -> bool {
+        matches!(self, Self::Range(first, Some(end)) if first >= end)
+    }
+
+    /// The keys at which the span needs a cut.
+    fn ends(&self) -> impl Iterator<Item = &Bytes> {
         match self {
-            Self::Key(key) => Some((before(key), Some(Edge { key: key.clone(), after: true }))),
-            Self::Range(first, None) => Some((before(first), None)),
-            Self::Range(first, Some(end)) => {
-                (first < end).then(|| (before(first), Some(before(end))))
-            }
+            Self::Key(key) => iter::once(key).chain(None),
+            Self::Range(first, end) => iter::once(first).chain(end.as_ref()),
         }
     }
 }
@@ -242,7 +240,7 @@ impl LockTable {
     #[must_use]
     pub fn new(locks_max: usize, waiting_max: usize) -> Self {
         Self {
-            cells: BTreeMap::from([(Edge::first(), Cell::default())]),
+            cuts: BTreeMap::from([(Bytes::new(), Cut::default())]),
             owners: BTreeMap::new(),
             tickets: BTreeMap::new(),
             last: 0,
@@ -270,10 +268,16 @@ impl LockTable {
         if self.locks + locks.len() > self.locks_max {
             return Err(LockError::Full);
         }
-        let wanted = locks.iter().filter_map(|lock| Some((lock.span.edges()?, lock.exclusive)));
-        let wanted: Vec<((Edge, Option<Edge>), bool)> = wanted.collect();
-        let free =
-            wanted.iter().all(|((from, to), exclusive)| self.admits(from, to.as_ref(), *exclusive));
+        let mut wanted: Vec<Lock> =
+            locks.iter().filter(|lock| !lock.span.is_empty()).cloned().collect();
+        let counted = wanted.len();
+        // Many transactions compare a key and then write it. One lock is enough for both.
+        wanted.dedup_by(|lock, earlier| {
+            let is_same = lock.span == earlier.span;
+            earlier.exclusive |= is_same && lock.exclusive;
+            is_same
+        });
+        let free = wanted.iter().all(|lock| self.is_free(lock));
         if !free {
             match patience {
                 Patience::None => return Err(LockError::Conflict),
@@ -286,37 +290,34 @@ impl LockTable {
         self.last += 1;
         let ticket = self.last;
         let mut blocked = 0;
-        // Split all cells before this transaction joins their queues. A split updates the `blocked`
-        // count of every queued transaction, but the count of this transaction is not stored yet.
-        for ((from, to), _) in &wanted {
-            self.cut(from);
-            to.iter().for_each(|to| self.cut(to));
+        // Make all cuts before this transaction joins a queue. A cut updates the `blocked` count of
+        // every queued transaction, but the count of this transaction is not stored yet.
+        for key in wanted.iter().flat_map(|lock| lock.span.ends()) {
+            self.cut(key);
         }
-        for ((from, to), exclusive) in &wanted {
-            for (_, cell) in between(&mut self.cells, from, to.as_ref()) {
-                let is_new = cell.join(ticket, *exclusive);
+        for lock in &wanted {
+            change_cells(&mut self.cuts, &lock.span, |cell| {
+                let is_new = cell.join(ticket, lock.exclusive);
                 if free {
                     // Nothing blocks any transaction in this cell.
                     cell.ready = cell.queue.len();
                 } else {
                     blocked += usize::from(is_new);
                 }
-            }
+            });
         }
-        self.locks += wanted.len();
-        let spans: Vec<_> = wanted.into_iter().map(|(span, _)| span).collect();
+        self.locks += counted;
         self.tickets.insert(txn, ticket);
         if free {
-            self.owners.insert(ticket, Owner { txn, spans, blocked: 0 });
+            self.owners.insert(ticket, Owner { txn, locks: wanted, counted, blocked: 0 });
             return Ok(Acquired::Granted);
         }
-        self.owners.insert(ticket, Owner { txn, spans: spans.clone(), blocked });
-        // Some of these parts of the key space can be free. The transaction waits only in the
-        // others.
-        for (from, to) in &spans {
-            for (_, cell) in between(&mut self.cells, from, to.as_ref()) {
+        self.owners.insert(ticket, Owner { txn, locks: wanted.clone(), counted, blocked });
+        // Some cells can be free. The transaction waits only in the other cells.
+        for lock in &wanted {
+            change_cells(&mut self.cuts, &lock.span, |cell| {
                 cell.advance(&mut self.owners, &mut Vec::new());
-            }
+            });
         }
         self.waiting += 1;
         Ok(Acquired::Waiting)
@@ -326,19 +327,21 @@ impl LockTable {
     /// transactions that now hold all of their locks.
     pub fn release(&mut self, txn: TxnId, granted: &mut Vec<TxnId>) {
         let Some(ticket) = self.tickets.remove(&txn) else { return };
-        let Some(Owner { spans, blocked, .. }) = self.owners.remove(&ticket) else { return };
+        let Some(Owner { locks, counted, blocked, .. }) = self.owners.remove(&ticket) else {
+            return;
+        };
         self.waiting -= usize::from(blocked > 0);
         let before = granted.len();
-        for (from, to) in &spans {
-            for (_, cell) in between(&mut self.cells, from, to.as_ref()) {
+        for lock in &locks {
+            change_cells(&mut self.cuts, &lock.span, |cell| {
                 cell.leave(ticket);
                 cell.advance(&mut self.owners, granted);
-            }
+            });
         }
         self.waiting -= granted.len() - before;
-        self.locks -= spans.len();
-        for (from, to) in &spans {
-            self.join_cells(from, to.as_ref());
+        self.locks -= counted;
+        for key in locks.iter().flat_map(|lock| lock.span.ends()) {
+            self.remove_unused_cut(key);
         }
     }
 
@@ -358,85 +361,85 @@ impl LockTable {
     /// Whether this lock is free: no transaction holds a conflicting lock or waits for one.
     #[must_use]
     pub fn is_free(&self, lock: &Lock) -> bool {
-        let edges = lock.span.edges();
-        edges.is_none_or(|(from, to)| self.admits(&from, to.as_ref(), lock.exclusive))
+        !self.any_cell(&lock.span, |cell| !cell.admits(lock.exclusive))
     }
 
     /// Whether a transaction holds a lock that conflicts with `lock`. Transactions that wait hold
     /// no lock.
     #[must_use]
     pub fn is_held(&self, lock: &Lock) -> bool {
-        let Some((from, to)) = lock.span.edges() else { return false };
-        let mut ready =
-            self.cells(&from, to.as_ref()).flat_map(|cell| cell.queue.range(..cell.ready));
-        ready.any(|place| {
-            // A transaction holds its locks only if it does not wait in any other part of the key
-            // space.
-            (place.exclusive || lock.exclusive)
-                && self.owners.get(&place.ticket).is_some_and(|owner| owner.blocked == 0)
+        self.any_cell(&lock.span, |cell| {
+            cell.queue.range(..cell.ready).any(|place| {
+                // A transaction holds its locks only if it waits in no other cell.
+                (place.exclusive || lock.exclusive)
+                    && self.owners.get(&place.ticket).is_some_and(|owner| owner.blocked == 0)
+            })
         })
     }
 
-    fn admits(&self, from: &Edge, to: Option<&Edge>, exclusive: bool) -> bool {
-        self.cells(from, to).all(|cell| cell.admits(exclusive))
+    /// Whether `test` is true for a cell that overlaps the span. The span needs no cuts.
+    fn any_cell(&self, span: &Span, test: impl Fn(&Cell) -> bool) -> bool {
+        match span {
+            Span::Key(key) => {
+                let below = self.cuts.range::<Bytes, _>(..=key).next_back();
+                below.is_some_and(|(at, cut)| test(if at == key { &cut.key } else { &cut.gap }))
+            }
+            Span::Range(..) if span.is_empty() => false,
+            Span::Range(first, end) => {
+                let end = end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+                for (at, cut) in self.cuts.range::<Bytes, _>((Bound::Unbounded, end)).rev() {
+                    if test(&cut.gap) || (at >= first && test(&cut.key)) {
+                        return true;
+                    }
+                    if at <= first {
+                        break;
+                    }
+                }
+                false
+            }
+        }
     }
 
-    /// The [`Cell`]s that overlap a span. The span does not have to begin or end at the edge of a
-    /// cell.
-    fn cells<'a>(&'a self, from: &Edge, to: Option<&'a Edge>) -> impl Iterator<Item = &'a Cell> {
-        let first = self.cells.range(..=from).next_back();
-        let rest = self.cells.range((Bound::Excluded(from), Bound::Unbounded));
-        let rest = rest.take_while(move |(edge, _)| to.is_none_or(|to| *edge < to));
-        first.into_iter().chain(rest).map(|(_, cell)| cell)
+    /// Cuts the gap that contains `key`. Both new cells get the queue of the gap. Does nothing if
+    /// the cut already exists.
+    fn cut(&mut self, key: &Bytes) {
+        let below = self.cuts.range::<Bytes, _>(..=key).next_back();
+        let Some((_, Cut { gap, .. })) = below.filter(|(at, _)| *at != key) else { return };
+        for ticket in gap.blocked() {
+            if let Some(owner) = self.owners.get_mut(&ticket) {
+                owner.blocked += 2;
+            }
+        }
+        let cut = Cut { key: gap.clone(), gap: gap.clone() };
+        self.cuts.insert(key.clone(), cut);
     }
 
-    /// Splits the [`Cell`] that contains the position `at` into two cells with the same queue. Does
-    /// nothing if a cell already begins there.
-    fn cut(&mut self, at: &Edge) {
-        let Some((edge, cell)) = self.cells.range(..=at).next_back() else { return };
-        if edge == at {
+    /// Removes the cut at `key` if both of its cells have the same queue as the gap before it.
+    fn remove_unused_cut(&mut self, key: &Bytes) {
+        let mut down = self.cuts.range::<Bytes, _>(..=key).rev();
+        let (Some((at, cut)), Some((_, below))) = (down.next(), down.next()) else { return };
+        if at != key || cut.key != below.gap || cut.gap != below.gap {
             return;
         }
-        let cell = cell.clone();
-        for ticket in cell.blocked() {
+        for ticket in below.gap.blocked() {
             if let Some(owner) = self.owners.get_mut(&ticket) {
-                owner.blocked += 1;
+                owner.blocked -= 2;
             }
         }
-        self.cells.insert(at.clone(), cell);
-    }
-
-    /// Merges neighbouring [`Cell`]s with equal queues, from the upper end of the span to the
-    /// lower.
-    fn join_cells(&mut self, from: &Edge, to: Option<&Edge>) {
-        let mut upper = to.cloned().map_or(Bound::Unbounded, Bound::Included);
-        loop {
-            let mut down = self.cells.range((Bound::Unbounded, upper.as_ref())).rev();
-            let (Some((edge, cell)), Some((below, lower))) = (down.next(), down.next()) else {
-                return;
-            };
-            if edge < from {
-                return;
-            }
-            upper = Bound::Included(below.clone());
-            if cell != lower {
-                continue;
-            }
-            let edge = edge.clone();
-            for ticket in self.cells.remove(&edge).iter().flat_map(Cell::blocked) {
-                if let Some(owner) = self.owners.get_mut(&ticket) {
-                    owner.blocked -= 1;
-                }
-            }
-        }
+        self.cuts.remove(key);
     }
 }
 
-/// The [`Cell`]s between two edges. A cell must begin at each of the two edges.
-fn between<'a>(
-    cells: &'a mut BTreeMap<Edge, Cell>,
-    from: &Edge,
-    to: Option<&'a Edge>,
-) -> impl Iterator<Item = (&'a Edge, &'a mut Cell)> {
-    cells.range_mut(from.clone()..).take_while(move |(edge, _)| to.is_none_or(|to| *edge < to))
+/// Calls `change` for each cell of a span, in ascending order. The span must have its cuts.
+fn change_cells(cuts: &mut BTreeMap<Bytes, Cut>, span: &Span, mut change: impl FnMut(&mut Cell)) {
+    match span {
+        Span::Key(key) => cuts.get_mut(key).into_iter().for_each(|cut| change(&mut cut.key)),
+        Span::Range(first, end) => {
+            let end = end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+            for (_, cut) in cuts.range_mut::<Bytes, _>((Bound::Included(first), end)) {
+                change(&mut cut.key);
+                change(&mut cut.gap);
+            }
+        }
+    }
 }

@@ -41,9 +41,15 @@ pub fn prepare_for(
     part: &TxnRequest,
     patience: Patience,
 ) -> Bytes {
+    prepare_encoded(coordinator, txn, part.encode_to_vec().into(), patience)
+}
+
+/// Like [`prepare_for`], for a part that is already encoded as a [`TxnRequest`].
+#[must_use]
+pub fn prepare_encoded(coordinator: NodeId, txn: TxnId, part: Bytes, patience: Patience) -> Bytes {
     step(Step::Prepare(PreparePart {
         txn: wire::from_txn(txn),
-        part: part.encode_to_vec().into(),
+        part,
         in_turn: patience == Patience::InTurn,
         coordinator: coordinator.0,
     }))
@@ -64,11 +70,17 @@ pub fn finish(txn: TxnId, outcome: &Outcome) -> Bytes {
 /// [`LogRefused`](super::Answer::LogRefused).
 #[must_use]
 pub fn decide(proposal: &Proposal, own: Option<&TxnRequest>) -> Bytes {
+    decide_encoded(proposal, own.map(TxnRequest::encode_to_vec).unwrap_or_default().into())
+}
+
+/// Like [`decide`], for a part that is already encoded as a [`TxnRequest`].
+#[must_use]
+pub fn decide_encoded(proposal: &Proposal, own: Bytes) -> Bytes {
     use decide_transaction::Verdict as Message;
     let verdict = match &proposal.verdict {
         Verdict::Outcome(outcome) => wire::from_outcome(outcome).map(Message::Outcome),
         Verdict::LastAgent { terms, votes, .. } => Some(Message::LastAgent(LastAgent {
-            part: own.map(TxnRequest::encode_to_vec).unwrap_or_default().into(),
+            part: own,
             terms: terms.clone(),
             votes: votes.clone(),
         })),

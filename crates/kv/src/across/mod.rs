@@ -82,7 +82,10 @@ pub(crate) use self::owners::{Across, Report, part_of};
 pub use self::{
     answer::Answer,
     branch::{Branch, refusal_in, rejection},
-    command::{decide, end_epoch, finish, forget, open_epoch, prepare, prepare_for, resolve},
+    command::{
+        decide, decide_encoded, end_epoch, finish, forget, open_epoch, prepare, prepare_encoded,
+        prepare_for, resolve,
+    },
     owners::{BYTES_MAX, PARTS_MAX, WAITING_MAX},
     reader::PreparedPart,
 };

@@ -210,8 +210,8 @@ impl Execution<'_> {
             Ok(part) => part,
             Err(refusal) => return refused(refusal),
         };
-        let locks = locks::of_txn(&part);
         let across = state.across();
+        let locks = if across.has_locks() { locks::of_txn(&part) } else { Vec::new() };
         if across.are_free(&locks) {
             return self.decide_with_part(state, txn, message, agent, &part).map(Some);
         }

@@ -31,8 +31,9 @@ pub(super) struct PartRecord {
     /// The number of the request that waits for the [`Answers`] of the stores.
     #[prost(uint64, tag = "1")]
     request: u64,
-    #[prost(message, required, tag = "2")]
-    txn: TxnRequest,
+    /// The encoded [`TxnRequest`]. The commands for the store contain these bytes unchanged.
+    #[prost(bytes = "bytes", tag = "2")]
+    txn: Bytes,
     #[prost(bytes = "bytes", optional, tag = "3")]
     token: Option<Bytes>,
     #[prost(string, optional, tag = "4")]
@@ -48,7 +49,7 @@ impl PartRecord {
             // request for a transaction.
             Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => (None, None),
         };
-        Self { request, txn: txn.clone(), token, certificate }.encode_to_vec().into()
+        Self { request, txn: txn.encode_to_vec().into(), token, certificate }.encode_to_vec().into()
     }
 
     fn user(&self) -> Credentials {
@@ -142,7 +143,7 @@ impl Store {
         let answer = match &part {
             Some(part) => {
                 self.answers.name(part.request, txn);
-                let command = across::decide(&proposal, Some(&part.txn));
+                let command = across::decide_encoded(&proposal, part.txn.clone());
                 self.decide_with_part(&part.user(), command).await
             }
             None => self.apply_as_member(across::decide(&proposal, None)).await,
@@ -216,7 +217,8 @@ impl Participant for Store {
             let part = PartRecord::decode(part)
                 .map_err(|error| ParticipantError::Unavailable(error.into()))?;
             self.answers.name(part.request, txn);
-            let command = across::prepare_for(self.coordinator, txn, &part.txn, patience);
+            let command =
+                across::prepare_encoded(self.coordinator, txn, part.txn.clone(), patience);
             match self.apply(&part.user(), command).await {
                 Ok(across::Answer::Prepared(vote)) => Ok(vote),
                 Ok(across::Answer::Refused(why)) => Err(why.into()),

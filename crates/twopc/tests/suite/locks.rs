@@ -46,10 +46,7 @@ fn a_first_attempt_gets_all_locks_or_is_refused() {
     for number in 1..=3 {
         assert!(release(&mut table, txn(1, number)).is_empty());
     }
-    assert!(
-        table.is_empty() && table == LockTable::new(1_000, 100).after(3),
-        "no extra cell is left"
-    );
+    assert!(table.is_empty() && table == LockTable::new(1_000, 100).after(3), "no cut is left");
 }
 
 /// A table counts its transactions, and two tables are equal only if their counts are equal. So
@@ -183,6 +180,7 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
     let key = |at: u8| Bytes::copy_from_slice(&[at]);
     for keys in [4, 12, 60] {
         let (mut table, mut dumb, mut granted) = (table(), Dumb::default(), Vec::new());
+        let mut accepted = 0;
         for number in 0..20_000 {
             if draw(2) == 0 && !dumb.0.is_empty() {
                 let (gone, _) = dumb.0.remove(usize::from(draw(dumb.0.len() as u64)));
@@ -227,6 +225,7 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
                 assert_eq!(table.acquire(txn, &locks, patience), expected);
                 if expected.is_ok() {
                     dumb.0.push((txn, spans));
+                    accepted += 1;
                 }
                 if free {
                     granted.push(txn);
@@ -237,5 +236,7 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
             holders.sort_unstable();
             assert_eq!(granted, holders, "after {number} steps");
         }
+        dumb.0.iter().for_each(|(txn, _)| table.release(*txn, &mut granted));
+        assert_eq!(table, self::table().after(accepted), "no cut is left");
     }
 }
