@@ -1,39 +1,38 @@
 //! Decides for the leader whether the store has reached its quota. If the store is full, the leader
-//! raises an alarm with a command in the log ([`alarms`](crate::alarms)). The replicas refuse
-//! commands only because of this alarm.
+//! raises an alarm with a command in the log ([`alarms`](crate::alarms)). The replicas never check
+//! the size themselves. They only check whether the alarm is active.
 //!
 //! # Which data the quota limits
 //!
-//! The *size* of a store is the space of its state in the engine, plus the changes that are in no
-//! checkpoint yet. The log does not count, because it has its own limit. The quota does not apply
-//! to replaced and removed data. But such data takes space until the engine has merged its files.
-//! So the [`QuotaKeeper`] first requests a merge ([`QuotaDuty::Reclaim`]), and then compares the
-//! size after the merge (the *merged size*) with the quota.
+//! The *size* of a store is the space that its state takes in the engine, plus the changes since
+//! the last checkpoint. The log does not count, because it has its own limit. Replaced and removed
+//! data should not count either, but it takes space until the engine has merged its files. So the
+//! [`QuotaKeeper`] first requests a merge ([`QuotaDuty::Reclaim`]). It then compares the size after
+//! the merge (the *merged size*) with the quota.
 //!
 //! # Rules
 //!
 //! 1. The alarm is raised if the merged size exceeds the quota.
-//! 2. The alarm ends if the merged size is at least a sixteenth below the quota. So the alarm of a
-//!    store near its quota does not start and end repeatedly.
-//! 3. A merge of all data is expensive. So without an alarm, the keeper requests the next merge
-//!    only after the store has grown by another sixteenth of the quota.
-//! 4. While the alarm is active, the merge is repeated, and each pause is longer than the one
-//!    before. A merge can leave much old data, because a snapshot still reads this data, or because
-//!    the disk is full.
-//! 5. While data is removed or merged, the store is allowed to grow by a quarter of the quota. If
-//!    the store grows more, the alarm is raised immediately.
+//! 2. The alarm ends if the merged size is at most 15/16 of the quota. Without this margin, a store
+//!    near its quota would raise and end the alarm repeatedly.
+//! 3. A merge of all data is expensive. So while there is no alarm, the store must grow by 1/16 of
+//!    the quota before the next merge.
+//! 4. While the alarm is active, the keeper repeats the merge, with longer and longer pauses. One
+//!    merge may not be enough: a snapshot may still read the old data, or the disk may be full.
+//! 5. During a removal or merge of data, the store may grow by a quarter of the quota. If the store
+//!    grows more, the alarm is raised immediately.
 //! 6. After a client has ended the alarm, the leader raises it again only after another write.
-//! 7. The default quota does not apply to a store that was already larger when this member started,
-//!    because such a store comes from a version without quotas. Exception: the default quota
-//!    applies if the quota has ever raised an alarm in this store.
-//! 8. The default quota also does not apply if a leader begins with a store that is more than 50%
-//!    larger than the quota and has no alarm. Such a store grew under a leader without a limit.
+//! 7. The default quota does not apply if the store already exceeded it when this member started.
+//!    The store then comes from a version without quotas. Exception: the default quota applies if
+//!    it has ever raised an alarm in this store.
+//! 8. The default quota does not apply if a new leader finds a store of more than 150% of the quota
+//!    without an alarm. The store has then grown under a leader that had no quota.
 //!
 //! # How to drive the keeper
 //!
 //! Create a keeper when a member starts to serve as leader, and drop it when the leader's ballot
-//! ends. Call [`next`](QuotaKeeper::next) several times a second, and do what it returns. If a duty
-//! fails, no special action is needed: the next call returns the duty again.
+//! ends. Call [`next`](QuotaKeeper::next) several times a second, and perform the duty that it
+//! returns. If a duty fails, no special action is needed: the next call returns the duty again.
 
 use conclave_api::etcdserverpb::AlarmType;
 
@@ -41,13 +40,12 @@ use crate::reader::Reader;
 
 /// Maximum growth of a store while data is removed or merged: the quota divided by this number.
 const EXCESS_SHARE: u64 = 4;
-/// Minimum free space at which the alarm ends: the quota divided by this number. After the store
-/// has grown by this space, its data is merged again.
+/// Minimum free space at which the alarm ends: `quota / ROOM_SHARE`. The store must also grow by
+/// this amount before the keeper requests another merge.
 const ROOM_SHARE: u64 = 16;
-/// While the alarm is active, the engine repeatedly merges all data of the store, to free space.
-/// This is the number of calls of [`next`](QuotaKeeper::next) between the first merge and the
-/// second merge. With ten calls a second, these are five minutes. Each further pause is twice as
-/// long as the one before.
+/// Length of the first pause between two merges while the alarm is active, in calls of
+/// [`next`](QuotaKeeper::next). At ten calls a second, the pause lasts five minutes. Each further
+/// pause is twice as long as the one before.
 const REPEAT_CALLS: u32 = 3_000;
 
 /// The next action of the leader to enforce the quota.
@@ -124,9 +122,9 @@ pub struct QuotaKeeper {
     /// Whether the store was larger than the quota when this member started. `None` if the member
     /// had no data then. In that case, the first call of `next` sets this value.
     began_above: Option<bool>,
-    /// Whether the store was much larger than the quota at the first call of `next`, and had no
-    /// alarm. `None` before this call. A leader that enforces the quota never lets a store grow
-    /// this far.
+    /// Whether the first call of `next` found a store of more than 150% of the quota without an
+    /// alarm. `None` before the first call. A store only grows so large under a leader that has no
+    /// quota.
     began_unlimited: Option<bool>,
     is_exempt: bool,
     /// Whether the keeper has requested a merge of all data and this merge has not ended yet.
@@ -143,8 +141,8 @@ pub struct QuotaKeeper {
     size_bytes: u64,
     /// Number of bytes by which the store has grown since the last request for a merge.
     grown_bytes: u64,
-    /// The size above which the alarm is raised immediately, although data is being removed or
-    /// merged.
+    /// The size limit during a removal or merge of data. Above this limit, the keeper raises the
+    /// alarm immediately.
     excess_bytes: Option<u64>,
     /// Whether the alarm was active at the last call of `next`.
     was_full: bool,
@@ -153,11 +151,13 @@ pub struct QuotaKeeper {
 }
 
 impl QuotaKeeper {
-    /// Creates a keeper for a leader that starts to serve. `is_default` tells whether the quota is
-    /// the default, so that rules 7 and 8 hold. Pass false if an operator has chosen the quota, or
-    /// if the store is known to be larger for another reason than a version without quotas.
-    /// `started_bytes` is the size of the store when this member started, or `None` if the member
-    /// had no data then.
+    /// Creates a keeper for a leader that starts to serve.
+    ///
+    /// - `is_default`: whether rules 7 and 8 can exempt the store from the quota. Pass false if an
+    ///   operator has set the quota. Also pass false if you know that the quota already applies to
+    ///   this store.
+    /// - `started_bytes`: the size of the store when this member started, or `None` if the member
+    ///   had no data then.
     #[must_use]
     pub fn new(quota_bytes: u64, is_default: bool, started_bytes: Option<u64>) -> Self {
         Self {
@@ -190,13 +190,13 @@ impl QuotaKeeper {
             self.full_at = Some(usage.revision);
         }
         if !std::mem::replace(&mut self.was_full, usage.is_full) && usage.is_full {
-            // The alarm has just become active. From now on, the replicas refuse new data, so no
-            // more data is replaced. Merge again, because some data may have been replaced during
-            // the last merge, which could not free the space of this data.
+            // The alarm has just become active, so request a new merge. Writes during the last
+            // merge may have replaced data whose space is not freed yet. The new merge can free
+            // this space, because the replicas now refuse writes.
             (self.awaits_merge, self.merged_bytes) = (false, None);
         }
-        // A client has raised the alarm. So the store refuses new data until a client ends the
-        // alarm, whatever the quota is.
+        // If a client has raised the alarm, only a client can end it. The quota does not matter in
+        // that case.
         if self.is_exempt || (usage.is_full && !usage.is_full_by_quota) {
             return QuotaDuty::Rest;
         }
@@ -206,8 +206,8 @@ impl QuotaKeeper {
         }
         if usage.is_removing || usage.is_merging {
             if usage.is_removing {
-                // Ignore a merge that has already begun. It does not free the data that checkpoints
-                // remove now.
+                // Forget the earlier merge, even if it is still running. It cannot free the data
+                // that checkpoints are removing now.
                 (self.awaits_merge, self.merged_bytes) = (false, None);
             }
             let is_excessive = size_bytes > self.excess_bytes(size_bytes);
@@ -262,7 +262,7 @@ impl QuotaKeeper {
         *self.excess_bytes.get_or_insert(size_bytes.max(quota_bytes).saturating_add(excess_bytes))
     }
 
-    /// Whether the default quota does not apply to the store, because of rule 7 or 8.
+    /// Whether rule 7 or 8 exempts the store from the default quota.
     #[must_use]
     pub fn is_exemption(&self, usage: &Usage) -> bool {
         let was_above = self.began_above == Some(true) && !usage.quota_in_force;

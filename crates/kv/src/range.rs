@@ -49,9 +49,9 @@ pub(crate) fn execute(
         return Ok(response);
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    // A sort needs the complete result. There is one exception, as in etcd. If a request has a sort
-    // target but no order, only the first `limit` + 1 keys are read and sorted. This exception does
-    // not apply to requests with revision filters. See `is_default_order`.
+    // Usually a sort needs all keys of the range. As in etcd, there is one exception: a request
+    // with a sort target, no sort order and no revision filters. It reads and sorts only the first
+    // `limit` + 1 keys. See `is_default_order`.
     let is_sorted = !is_default_order(request)
         || (request.sort_target() != SortTarget::Key && has_revision_filters(request));
     let keys_max = if limit == 0 || is_sorted { usize::MAX } else { limit.saturating_add(1) };
@@ -88,7 +88,7 @@ fn filter(request: &RangeRequest) -> Filter {
     }
 }
 
-/// Sorts keys that are in key order. Keys that compare as equal stay in key order.
+/// Sorts `kvs`, which must be ordered by key. Elements that compare as equal stay ordered by key.
 fn sort(kvs: &mut [KeyValue], target: SortTarget, order: SortOrder) {
     let compare: fn(&KeyValue, &KeyValue) -> Ordering = match target {
         SortTarget::Key if order == SortOrder::Descend => return kvs.reverse(),

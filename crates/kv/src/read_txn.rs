@@ -1,12 +1,11 @@
-//! Reads at a revision that the caller has already chosen, and evaluates transactions that only
-//! read.
+//! Reads at a revision that the caller has already chosen, and evaluates read-only transactions.
 //!
-//! A linearizable read first chooses its revision, and then reads the keys at this revision. In one
-//! step, the store chooses the newest revision and checks whether this revision has everything that
-//! the read must see.
+//! A linearizable read first chooses its revision, and then reads the keys at this revision. The
+//! store chooses the newest revision and checks that it is recent enough for the read. Both happen
+//! in one atomic step.
 //!
-//! A transaction that only reads needs no entry in the log. A reader evaluates it with the same
-//! code as a transaction from the log, so the answer is the same.
+//! A read-only transaction needs no entry in the log. A reader evaluates it with the same code as a
+//! transaction from the log, so the answer is the same.
 
 use conclave_api::{
     conclave::kv::v1::command::Operation,
@@ -52,10 +51,9 @@ impl Reader {
         View { revision: revision.min(newest.revision), ..newest }
     }
 
-    /// Whether a view can no longer be read, because its revision was compacted or a snapshot has
-    /// replaced the state. The methods that read at this view then fail with `Compacted`. If the
-    /// client has not asked for an old revision, the caller should choose a new view and read
-    /// again.
+    /// Whether `view` is no longer readable: its revision was compacted, or a snapshot has replaced
+    /// the state. Reads at an outdated view fail with `Compacted`. The caller should then retry
+    /// with a new view, unless the client asked for an old revision.
     #[must_use]
     pub fn is_outdated(&self, view: View) -> bool {
         let state = self.shared.state.peek();

@@ -44,9 +44,9 @@ pub struct Stats {
     pub keys: u64,
     /// Number of granted leases.
     pub leases: usize,
-    /// Memory of the changes that no completed checkpoint contains, in bytes.
+    /// Bytes of memory taken by the changes since the last completed checkpoint.
     pub pending_bytes: usize,
-    /// Bytes of the values that a checkpoint contains and that are also cached in memory.
+    /// Size in bytes of the cached values that a checkpoint has already written.
     pub cached_value_bytes: usize,
     /// Bytes that the state engine uses.
     pub engine_bytes: u64,
@@ -124,16 +124,15 @@ impl Reader {
         self.shared.state.peek().feature_level
     }
 
-    /// Whether the first released version can read this replica's state. That version cannot read
-    /// the state if the group uses a newer feature, or if the state has a newer layout.
+    /// Whether Conclave's first release can read this replica's state. False if the group uses a
+    /// newer feature, or if the state has a newer layout.
     #[must_use]
     pub fn is_readable_by_first_version(&self) -> bool {
         self.shared.state.peek().is_readable_by_first_version()
     }
 
-    /// Chooses whether checkpoints must keep the layout that the first released version can read.
-    /// This has no effect on a state that already has a newer layout. Returns whether the first
-    /// released version can read the state.
+    /// Sets whether checkpoints must keep the layout of Conclave's first release. Has no effect if
+    /// the state already has a newer layout. Returns whether the first release can read the state.
     pub fn keep_first_layout(&self, keep: bool) -> bool {
         let mut state = self.shared.state.write();
         let is_readable = state.is_readable_by_first_version();
@@ -151,8 +150,8 @@ impl Reader {
     /// missing or included.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseInfo> {
-        // Each new leader asks for the leases. If an unused store has no leases, this request must
-        // not load the keys of the store into memory.
+        // Every new leader calls this method, even for an idle store. Return early if there are no
+        // leases, to avoid loading the store's keys into memory.
         if self.shared.state.peek().lease_count() == 0 {
             return Vec::new();
         }

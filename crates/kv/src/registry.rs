@@ -32,10 +32,14 @@ pub trait StoreObserver: Send + Sync + fmt::Debug {
     /// nothing.
     fn stores_changed(&self) {}
 
-    /// The store calls this method when it gets a [prepared part](crate::Reader::prepared) or a
-    /// [commit](crate::Reader::commits) of a transaction across stores, and had no such data just
-    /// before. The store also calls this method if it already has such data when it is opened, or
-    /// after it has received a snapshot. By default, this does nothing.
+    /// Reports that the store has pending data of transactions across stores: a [prepared
+    /// part](crate::Reader::prepared) or a [commit](crate::Reader::commits). The store calls this
+    /// method:
+    ///
+    /// - when it goes from no pending data to some pending data,
+    /// - when it is opened or has received a snapshot, if it then has pending data.
+    ///
+    /// The default implementation does nothing.
     fn transactions_pending(&self) {}
 }
 
@@ -84,8 +88,8 @@ impl Registry {
         }
     }
 
-    /// Call this when this registry replaces an old one. The number of changes then continues from
-    /// the old number.
+    /// Continues the change counter (`version`) of `old`. Call this method when `self` replaces
+    /// `old`.
     pub(crate) fn succeed(&mut self, old: &Self) {
         self.version = old.version + u64::from(self.nodes != old.nodes);
     }

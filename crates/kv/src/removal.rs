@@ -1,18 +1,19 @@
 //! Removes compacted data from the engine: old *generations* (versions of keys), and blocks of the
 //! [`history`].
 //!
-//! Each checkpoint removes only a part of this data, so its time and memory do not depend on the
-//! amount of compacted data. While some of this data is left, the state machine asks for further
-//! checkpoints, even if no command is applied.
+//! Each checkpoint removes only a limited part of the compacted data. So a large compaction does
+//! not make a checkpoint slower or use more memory. Until all compacted data is gone, the state
+//! machine asks for further checkpoints, even if no command is applied.
 //!
-//! A removal scans all generations once, in the order of their keys. The record of each checkpoint
-//! says how far the scan has come (the *cursor*). So the removal continues after a restart, and
-//! also on a replica that fetches the checkpoint as a snapshot. The scan uses the compaction
-//! revision of the *last completed* checkpoint, because every generation that this revision affects
-//! is in the engine by then.
+//! A removal scans all generations once, in the order of their keys. Each checkpoint records the
+//! position of the scan (the *cursor*). So the removal continues after a restart, and also on a
+//! replica that fetches the checkpoint as a snapshot.
 //!
-//! The engine frees the space of removed pairs only when it merges them. So after the removal of
-//! much data, the store asks the engine to merge everything.
+//! The scan uses the compaction revision of the *last completed* checkpoint. That checkpoint has
+//! written all generations up to this revision to the engine, where the scan can find them.
+//!
+//! The engine frees the space of removed pairs only when it merges its files. So after a large
+//! removal, the store asks the engine to merge everything.
 
 use std::{
     ops::Bound,
@@ -30,16 +31,16 @@ use crate::{
     state::{NEVER_COMPACTED, read_record},
 };
 
-/// Minimum result of [`cost_max`], which limits the scan of a checkpoint. Each scanned pair costs
-/// 1, and 1 more for every [`COST_BYTES`] bytes of its size. So with this limit, a scan reads at
-/// most 128 Ki pairs or 32 MiB.
+/// Lower bound of [`cost_max`], the budget for one checkpoint's scan. Each scanned pair costs
+/// `1 + size / COST_BYTES` (see [`COST_BYTES`]). So this budget is enough for at most 128 Ki pairs
+/// or 32 MiB.
 const COST_MIN: usize = 128 << 10;
 const COST_BYTES: usize = 256;
-/// Minimum size of the removed pairs at which the engine merges everything: the engine's size
-/// divided by this number.
+/// Threshold for a merge of the whole engine: the removed pairs must take at least
+/// `engine size / GARBAGE_SHARE` bytes.
 const GARBAGE_SHARE: u64 = 4;
-/// The cursor of a removal that has scanned all generations, but has not removed all history blocks
-/// yet. The next scan starts here and finds almost nothing. Older versions accept this cursor too.
+/// A cursor at the end of the generations. It means that only history blocks are left to remove. A
+/// scan that starts here finds almost nothing. Older versions of Conclave accept this cursor too.
 const GENERATIONS_END: &[u8] = b"g\xff\xff\xff\xff\xff\xff\xff\xff";
 
 /// The pairs that a checkpoint removes.
@@ -53,17 +54,19 @@ pub(crate) struct Removed {
     pub(crate) bytes: u64,
 }
 
-/// The newest generation at or below the compaction revision, among those that a scan has found for
-/// the current key so far. A generation is the result of one change of a key.
+/// The generation (version of a key) that the scan may keep for the current key. It is the newest
+/// one found so far at or below the compaction revision.
 struct Candidate {
     key: Bytes,
     bytes: usize,
     is_deletion: bool,
 }
 
-/// Limits how much a checkpoint that writes these entries scans to find compacted data.
-/// [`COST_MIN`] explains the unit. The limit is at least twice the cost of the written entries. So
-/// the scan reaches the last key even if the store grows quickly.
+/// The budget for a checkpoint's scan for compacted data. `entries` are the changes that the
+/// checkpoint writes. [`COST_MIN`] explains the unit.
+///
+/// The budget is at least twice the cost of `entries`. So the scan advances faster than the store
+/// grows, and eventually reaches the last key.
 pub(crate) fn cost_max(entries: &[HeadEntry]) -> usize {
     let written: usize = entries.iter().map(|entry| cost(entry.payload.len())).sum();
     COST_MIN.max(2 * written)
@@ -138,8 +141,8 @@ impl Removed {
             if !is_same_key || modified > target {
                 self.keep(candidate.take());
             }
-            // A scan passes at least one generation before it stops here, so each scan makes
-            // progress.
+            // Stop when the budget is spent. `scanned > 1` ensures that the cursor advances by at
+            // least one generation.
             if spent >= cost_max && scanned > 1 {
                 return Ok(candidate.map_or(key, |candidate| candidate.key));
             }
@@ -157,9 +160,9 @@ impl Removed {
         Ok(Bytes::new())
     }
 
-    /// Decides whether to keep the newest generation of a key at or below the compaction revision.
-    /// A value is kept. A deletion is removed, because the key does not exist with or without it.
-    /// The blocks of the history still contain the deletion.
+    /// Keeps or removes `newest`, a key's newest generation at or below the compaction revision. A
+    /// value is kept. A deletion is removed, because a key without generations also counts as
+    /// missing. The blocks of the history still contain the deletion.
     fn keep(&mut self, newest: Option<Candidate>) {
         if let Some(deletion) = newest.filter(|newest| newest.is_deletion) {
             self.remove(&deletion);
@@ -184,9 +187,9 @@ pub(crate) struct Garbage {
 }
 
 impl Garbage {
-    /// Creates the counters of a store that is opened at this checkpoint. If a removal is still
-    /// incomplete at this checkpoint, the size of the removed pairs is unknown. In this case, the
-    /// engine merges everything when the removal ends.
+    /// Creates the counters for a store that is opened at the checkpoint `last`. If `last` was
+    /// taken in the middle of a removal, the size of the removed pairs is unknown. In this case,
+    /// the engine merges everything when the removal ends.
     pub(crate) fn of(last: Option<&CheckpointRecord>) -> Self {
         let is_unknown = last.is_some_and(|last| !last.compact_cursor.is_empty());
         Self {
@@ -203,8 +206,8 @@ impl Garbage {
         self.removing_to.fetch_max(record.compact_target, Ordering::SeqCst);
     }
 
-    /// Whether a checkpoint may already have removed the data that a compaction to `revision` makes
-    /// superfluous.
+    /// Whether the engine may lack data because a checkpoint has started to remove what was
+    /// compacted up to `revision`.
     pub(crate) fn may_lack(&self, revision: i64) -> bool {
         self.removing_to.load(Ordering::SeqCst) >= revision
     }
@@ -257,7 +260,7 @@ mod tests {
         store.ingest(checkpoint, &mut run.into_iter()).unwrap();
     }
 
-    /// A store with these keys. The numbers of a key are the revisions of its changes. A negative
+    /// Creates a store with `keys`. Each key comes with the revisions of its changes. A negative
     /// number is the revision of a deletion.
     fn store_of(keys: &[(&str, &[i64])]) -> Arc<dyn StateStore> {
         let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();

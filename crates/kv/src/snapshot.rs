@@ -17,7 +17,8 @@ use crate::{
     stores::Stores,
 };
 
-/// Maximum revision in a received snapshot. Because of this limit, later revisions cannot overflow.
+/// Maximum revision in a received snapshot. The limit leaves enough room that the revision counter
+/// cannot overflow later.
 const REVISION_MAX: i64 = 1 << 62;
 
 /// Prepares to send the checkpoint of a view. Returns `None` if the view has no checkpoint, or if

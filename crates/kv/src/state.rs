@@ -1,6 +1,8 @@
-//! Holds the state that readers and the apply thread share: the map with the newest *generation*
-//! (version) of each key, the head with recent generations, the store's revisions, leases and
-//! nodes.
+//! Holds the state that readers and the apply thread share:
+//!
+//! - the map with the newest *generation* (version) of each key,
+//! - the *head*, which keeps the recent changes in memory,
+//! - the store's revisions, leases and nodes.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -34,8 +36,8 @@ use crate::{
 
 /// The revision of an empty store.
 const FIRST_REVISION: i64 = 1;
-/// Maximum number of keys and leases of a store that can be unloaded from memory. Such a store is
-/// loaded again within a few milliseconds. A larger store stays in memory.
+/// Maximum number of keys plus leases at which a store can be unloaded from memory. A store of this
+/// size loads again within a few milliseconds. A larger store stays in memory.
 const UNLOADED_MAX: u64 = 10_000;
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
@@ -51,8 +53,8 @@ pub(crate) const NEVER_COMPACTED: i64 = -1;
 #[derive(Debug)]
 pub(crate) struct Newest {
     pub(crate) numbers: Numbers,
-    /// The number of generations that were added to the head before this generation. The number
-    /// never changes, even if the head drops generations.
+    /// The position of this generation in the `Head`, counted from the first generation ever added.
+    /// The position stays the same when the `Head` drops old generations.
     pub(crate) position: u64,
     /// Key and value. `None` if the map does not keep the value. In that case, the value is in the
     /// head (the changes since the last checkpoint) or in the state engine.
@@ -60,9 +62,8 @@ pub(crate) struct Newest {
 }
 
 impl Newest {
-    /// Number of bytes by which the value increases the size of the cache. The result is 0 while
-    /// the head (the latest changes) still has the value, because the map and the head share the
-    /// same memory.
+    /// Number of bytes that the value takes in the cache. The result is 0 while the value is still
+    /// in `head`, because the map then only shares the memory of `head`.
     fn cached_bytes(&self, head: &Head) -> usize {
         match &self.payload {
             Some(payload) if head.has_retired(self.position) => cost_bytes(payload),
@@ -127,11 +128,10 @@ impl Keys {
 pub(crate) struct State {
     keys: KeyMap<Newest>,
     pub(crate) head: Head,
-    /// Size, in bytes, of the values that stay in memory only as a cache, because they are no
-    /// longer in the head (the latest changes).
+    /// Size in bytes of the cached values. Values that are still in the `Head` do not count.
     cached_bytes: usize,
-    /// Maximum size, in bytes, of the cached values together with the changes that no completed
-    /// checkpoint contains.
+    /// Maximum size in bytes of the cached values plus the changes since the last completed
+    /// checkpoint.
     cached_bytes_max: usize,
     /// The key at which the next call of [`evict`](Self::evict) starts.
     evict_from: Box<[u8]>,
@@ -143,9 +143,9 @@ pub(crate) struct State {
     pub(crate) compacted: i64,
     /// The compaction revision up to which the state engine has removed all compacted data.
     pub(crate) removed_to: i64,
-    /// The newest revision that deleted a key which is no longer in the map. The map drops a
-    /// deleted key when the state engine has stored the deletion. Before this revision, the dropped
-    /// keys may have existed. So a read at an earlier revision must also search the state engine.
+    /// The revision of the newest deletion that the map has dropped. The map drops a deleted key
+    /// once the state engine has stored the deletion. A read below this revision must also search
+    /// the state engine, because a dropped key may still have existed then.
     pub(crate) forgotten: i64,
     /// The revision of the last deletion.
     pub(crate) last_deletion: i64,
@@ -155,8 +155,8 @@ pub(crate) struct State {
     pub(crate) alarms: Alarms,
     /// The data about the stores of the cluster.
     pub(crate) stores: Stores,
-    /// The last [`Mark`], at which replicas compare checksums, that was applied since the store was
-    /// opened or replaced by a snapshot.
+    /// The last applied [`Mark`] (a log position at which replicas compare checksums). `None` if no
+    /// mark was applied since the store was opened or replaced by a snapshot.
     pub(crate) mark: Option<Mark>,
     /// The level of the features that commands can use.
     pub(crate) feature_level: u32,
@@ -176,9 +176,9 @@ pub(crate) struct State {
     /// The number of installed snapshots. If this number changes during a read, the read must start
     /// again.
     pub(crate) incarnation: u64,
-    /// Pages of the history, checksums and backups share payloads (keys and values) with the
-    /// [`Head`]. Each of them holds a clone of this `Arc`, so that [`retire`](Self::retire) knows
-    /// whether payloads are shared.
+    /// Counts the readers that share payloads (keys and values) with the [`Head`]: history pages,
+    /// checksums and backups. Each reader holds a clone of this `Arc`. [`retire`](Self::retire)
+    /// checks the reference count to see whether any payloads are shared.
     pub(crate) pages: Arc<()>,
     /// Reusable buffer to join key and value.
     joint: Vec<u8>,
@@ -244,10 +244,13 @@ impl State {
         })
     }
 
-    /// Whether the keys and leases can be unloaded from memory. For this, the store must be small,
-    /// no compacted data must be left to remove, and the last checkpoint must contain all changes,
-    /// so that the head (the changes in memory) is empty. The caller must make sure that the last
-    /// checkpoint also contains all leases.
+    /// Whether the keys and leases can be unloaded from memory. All of these conditions must hold:
+    ///
+    /// - The store is small.
+    /// - No compacted data is left to remove.
+    /// - The last checkpoint contains all changes, so the `Head` is empty.
+    ///
+    /// The caller must make sure that the last checkpoint also contains all leases.
     pub(crate) fn may_unload(&mut self) -> bool {
         self.live_keys + self.leases.len() as u64 <= UNLOADED_MAX
             && !self.is_removing()
@@ -408,17 +411,18 @@ impl State {
         Seen::InEngine
     }
 
-    /// Removes changes from the [`Head`] if a completed checkpoint has written them to the state
-    /// engine, at most `entries_max` at a time. Returns whether there may be more changes to
-    /// remove.
+    /// Removes at most `entries_max` changes from the [`Head`]. Removes only changes that a
+    /// completed checkpoint has written to the state engine. Returns whether there may be more
+    /// changes to remove.
     pub(crate) fn retire(&mut self, entries_max: usize) -> bool {
         let shares_with_readers = Arc::get_mut(&mut self.pages).is_none();
         for _ in 0..entries_max {
             let Some((position, entry)) = self.head.retire() else { return false };
             let is_deletion = entry.numbers.is_deletion();
-            // This version is the newest one if `self.keys` still shares its payload. If readers
-            // share no payloads, the reference count shows this. That saves a lookup in
-            // `self.keys`, which takes about a third of the time to apply the entry.
+            // The entry is the newest version of its key if `self.keys` still shares its payload.
+            // If no reader holds payloads, a reference count above 1 proves this. The count is
+            // cheaper than a lookup in `self.keys`, which costs about a third as much as applying
+            // the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
                     newest.position == position && (is_deletion || newest.payload.is_some())
@@ -441,12 +445,12 @@ impl State {
         self.cached_bytes_max.saturating_sub(self.head.pending_bytes())
     }
 
-    /// Drops cached values until the remaining values fit into the limit, or until enough keys were
-    /// examined. Values that are still in the head (the latest changes) stay. Each call continues
-    /// in key order where the previous call stopped.
+    /// Drops cached values until the cache fits into its limit, or until `EVICT_KEYS_MAX` keys were
+    /// examined. Values that are still in the `Head` stay. Each call continues in key order where
+    /// the previous call stopped.
     ///
-    /// The order of the keys decides which values are dropped, not their age. To find the oldest
-    /// values, the store would need a lookup in the map for each value.
+    /// Values are dropped in key order, not oldest first. To drop the oldest first, the store would
+    /// need a lookup in the map for each value.
     pub(crate) fn evict(&mut self) {
         let room_bytes = self.room_bytes();
         // Do not evict anything if the map has only few cached values. In a large map, it takes too
@@ -542,8 +546,8 @@ pub(crate) fn read_record(record: &[u8]) -> Result<CheckpointRecord, StateError>
             "the checkpoint uses features that this version does not support",
         ));
     }
-    // Only compacted changes can be missing in the history. So the history must start at or before
-    // the compaction revision.
+    // The history must contain every change after the compaction revision. So it must start at or
+    // before that revision.
     if !(0..=record.compact_revision.max(0)).contains(&record.history_revision) {
         return Err(layout::damaged("the history begins after the oldest readable revision"));
     }

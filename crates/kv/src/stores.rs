@@ -72,9 +72,9 @@ impl Stores {
         Ok(())
     }
 
-    /// Seals the store, so that it refuses its clients, or ends the seal. Has no effect if `seal`
-    /// does not have a higher version than the current seal. Because of this condition, a seal from
-    /// an earlier deletion cannot seal a restored store again, even if it arrives late.
+    /// Seals the store, so that it refuses its clients, or removes the seal. Ignores `seal` unless
+    /// its version is higher than the current version. So a delayed seal from an earlier deletion
+    /// cannot seal a store that has been restored.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::OldSealWins.is_on() {
@@ -126,8 +126,8 @@ pub(crate) fn is_refusal(error: EtcdError) -> bool {
     error == SEALED
 }
 
-/// Whether the store is sealed, which means that it refuses clients because it was deleted. This
-/// value is for readers that do not take the lock of the state.
+/// Whether the store is sealed (deleted, so that it refuses clients). Readers can check this flag
+/// without locking the state.
 #[derive(Debug, Default)]
 pub(crate) struct SealFront(AtomicBool);
 
@@ -153,8 +153,8 @@ impl Reader {
         self.shared.seal.0.load(Ordering::Acquire)
     }
 
-    /// The last [`Seal`] that had an effect. It says whether the store is deleted, and so must
-    /// refuse its clients. `None` if the store was never deleted.
+    /// The store's current [`Seal`], which says whether the store is deleted and must refuse its
+    /// clients. `None` if the store was never deleted.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {
         self.shared.state.peek().stores.seal

@@ -151,8 +151,9 @@ impl<'a> Evaluation<'a> {
         Ok(response)
     }
 
-    /// Evaluates the comparisons of a part of a [transaction across stores](crate::across). Also
-    /// returns the errors with which the success and the failure operations would fail.
+    /// Evaluates the comparisons of `part`, this store's share of a [transaction across
+    /// stores](crate::across). Returns their result and, for each branch (success and failure), the
+    /// error that the branch would cause.
     pub(crate) fn judge(&self, part: &TxnRequest) -> Result<(bool, [Option<KvError>; 2]), KvError> {
         let error_of = |succeeds| {
             let mut path = Vec::new();
@@ -179,8 +180,8 @@ impl<'a> Evaluation<'a> {
         Ok(response)
     }
 
-    /// Evaluates the comparisons of a transaction, and then those of the transactions nested in the
-    /// chosen branch. Appends each result to `path`.
+    /// Evaluates the comparisons of a transaction, which choose a branch. Then does the same for
+    /// each transaction nested in this branch. Appends each result to `path`.
     fn choose(&self, request: &TxnRequest, path: &mut Vec<bool>) -> Result<(), KvError> {
         self.choose_nested(request, self.all_hold(request)?, path)
     }

@@ -26,7 +26,8 @@ use crate::{
     state::{Keys, Shared, State},
 };
 
-/// The lock of a store's state. It first loads the keys and leases if the caller needs them.
+/// The lock around a store's state. `read` and `write` first load the keys and leases if they are
+/// not in memory.
 #[derive(Debug)]
 pub(crate) struct StateLock {
     state: RwLock<State>,
@@ -83,7 +84,8 @@ impl StateLock {
         }
     }
 
-    /// The state. If the store is unloaded, the state has no keys and leases, but everything else.
+    /// Locks the state without loading it. If the store is unloaded, only the keys and leases are
+    /// missing.
     pub(crate) fn peek(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
     }
@@ -142,7 +144,8 @@ impl StateLock {
         true
     }
 
-    /// Calls `replace` to replace the whole state. The old state may have no keys in memory.
+    /// Calls `replace` to replace the whole state. Does not load the old state first, so its keys
+    /// may be missing.
     pub(crate) fn replace<T>(
         &self,
         replace: impl FnOnce(&mut State) -> Result<T, StateError>,

@@ -27,8 +27,8 @@ pub const KEY_BYTES_MAX: usize = 32_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of comparisons in a transaction, and of operations in each of its branches
-    /// (default 128). A nested transaction can use only the part of the limit that its parent
-    /// leaves.
+    /// (default 128). For a nested transaction, the limit is reduced by the length of its parent's
+    /// longest list (comparisons or either branch).
     pub txn_ops_max: usize,
     /// Maximum length of an encoded request in bytes. Default 1.5 MiB.
     pub request_bytes_max: usize,
@@ -96,9 +96,11 @@ pub fn validate_range_stream(request: &RangeRequest) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Whether a request has no sort order, or sorts by ascending key. The limit of such a request
-/// selects the first keys in key order. As in etcd, a request with a sort target but no order sorts
-/// only the first `limit` + 1 keys. If it also has revision filters, it sorts all keys.
+/// Whether a request has no sort order, or sorts by ascending key. If so, `limit` selects the first
+/// keys in key order.
+///
+/// As in etcd, a request with a sort target but no order sorts only the first `limit` + 1 keys. But
+/// if the request also has revision filters, it sorts all keys.
 pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order() == SortOrder::None
         || (request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend)
@@ -210,7 +212,7 @@ struct Writes<'a> {
     deletions: Deletions<'a>,
 }
 
-/// Ranges of keys, merged if they touch. Maps the first key of each range to the end of the range;
+/// Ranges of keys. Ranges that overlap or touch are merged. Maps each range's first key to its end;
 /// `None` means no end.
 #[derive(Default)]
 struct Deletions<'a>(BTreeMap<&'a [u8], Option<Edge<'a>>>);

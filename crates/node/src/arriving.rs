@@ -24,14 +24,15 @@ use crate::memory;
 /// Maximum pause between two parts of one message.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// All arriving requests together can use the machine's memory divided by this number. A much lower
-/// limit would refuse normal load: if a client sends 1,000 writes of 1 MB at the same time, the
-/// server receives a part of each write in turn. So it must hold about 1 GB before the first write
-/// is complete.
+/// Memory limit for all arriving requests together: the machine's memory divided by `SHARE`.
+///
+/// A much lower limit would refuse normal load. For example, a client sends 1,000 writes of 1 MB at
+/// once. Their bytes arrive interleaved, so the server holds about 1 GB before the first write is
+/// complete.
 const SHARE: usize = 4;
 
-/// Minimum of the memory limit for arriving requests, in bytes. This minimum applies to machines
-/// with little memory.
+/// Lower bound for the memory limit of arriving requests, in bytes. It matters on machines with
+/// little memory.
 const SHARE_BYTES_MIN: usize = 256 << 20;
 
 /// Number of bytes at the start of each message that do not count towards the memory limit. Most
@@ -184,9 +185,9 @@ impl<B> LimitedBody<B> {
     }
 }
 
-/// Finds the ends of gRPC messages in `data`. If the first message began before `data`,
-/// `received_bytes` is the number of its bytes that arrived earlier. Returns how many bytes of the
-/// last message have arrived, or 0 if this message is complete.
+/// Follows the boundaries of gRPC messages through `data`. Returns how many bytes of the last
+/// message have arrived, or 0 if that message is complete. `received_bytes` is the same count
+/// before `data`.
 fn after(mut data: &[u8], prefix: &mut [u8; PREFIX_BYTES], mut received_bytes: usize) -> usize {
     while !data.is_empty() {
         if let Some(missing) = prefix.get_mut(received_bytes..).filter(|rest| !rest.is_empty()) {

@@ -43,8 +43,8 @@ impl Waiting {
     /// the last call, or, for the first call, since the registration.
     pub async fn changed(&mut self) {
         if self.changed.changed().await.is_err() {
-            // The sender lives as long as the node, so an error means that the node is stopping.
-            // After that, no key changes, so this method never returns.
+            // An error means that the sender is dropped, which happens only when the node stops. No
+            // key changes after that, so wait forever.
             std::future::pending::<()>().await;
         }
     }

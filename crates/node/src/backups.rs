@@ -94,9 +94,9 @@ impl Backups {
             let Ok(pause) = pause else { return };
             sleep(pause).await;
             let (began, began_at) = (Instant::now(), utc::now().as_secs());
-            // After a restart, this member's state can be older than its last back-up. So the
-            // member first applies all acknowledged writes. If this takes too long, for example
-            // because there is no leader, the member saves its current state.
+            // Apply all acknowledged writes first. After a restart, this member's state can be
+            // older than its last back-up. If catching up takes too long (for example, without a
+            // leader), save the current state anyway.
             let _ = timeout(CATCH_UP_MAX, group.read_barrier()).await;
             match save(self.files.clone(), &group).await {
                 Ok((file, size_bytes)) => {
@@ -164,7 +164,8 @@ impl Files {
         Ok(self.find(self.ending)?.pop().map(|(saved_at, _)| saved_at))
     }
 
-    /// Records that the newest file still has the current data. Returns false if there is no file.
+    /// Sets the modification time of the newest file to now, to record that its data is still
+    /// current. Returns false if there is no file.
     pub(crate) fn renew(&self) -> Result<bool, BackupError> {
         let Some((_, path)) = self.find(self.ending)?.pop() else { return Ok(false) };
         let renewed = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
@@ -230,8 +231,8 @@ impl Files {
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
         older.retain(|(_, path)| *path != file);
-        // If the clock was set back, the names of some old files contain a later time than the name
-        // of the new file. Delete these old files first.
+        // Delete files whose names are dated after the new file first. They exist only if the clock
+        // was set back.
         older.sort_by_key(|(_, path)| *path < file);
         let surplus = (older.len() + 1).saturating_sub(self.keep as usize);
         for (_, old) in &older[..surplus] {

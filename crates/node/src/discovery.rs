@@ -1,10 +1,9 @@
-//! Finds the *founders* of a new cluster, which are its first members, by the service records of a
-//! domain (`--discovery-srv`).
+//! Finds the first members of a new cluster (the *founders*) in the DNS SRV records of a domain
+//! (`--discovery-srv`).
 //!
 //! As in etcd, `_etcd-server-ssl._tcp.DOMAIN` lists members with TLS, and
 //! `_etcd-server._tcp.DOMAIN` lists members without TLS. The records contain no member names. This
-//! member recognises its own record by the machine and port in the record. The other members get
-//! numbers as names.
+//! member recognises its own record by the host and port. The other members get numbers as names.
 
 use std::collections::BTreeSet;
 use std::io;

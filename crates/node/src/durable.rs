@@ -42,8 +42,8 @@ pub(crate) struct Durable {
     pub(crate) epoch: Epoch,
     engine: LsmEngine,
     node: NodeId,
-    /// The states of all groups that this node has opened. The data directory stays in use while
-    /// one of these states is open, even if the log is closed.
+    /// The states of all groups that this node has opened. While any state is open, the data
+    /// directory is in use, even if the log is closed.
     states: Mutex<Vec<Weak<dyn StateStore>>>,
     /// Number of groups that were opened since the start of the node.
     opened: AtomicU64,
@@ -112,9 +112,8 @@ impl Durable {
         Ok(DurableGroup { id, wal: Arc::clone(&self.wal), seed, state, generation, checkpoint })
     }
 
-    /// Returns a function that says whether the data directory is still in use. The directory is in
-    /// use until the log and all states are closed. The function also works after this value is
-    /// dropped.
+    /// Returns a closure that tells whether the data directory is still in use. The directory is in
+    /// use until the log and all states are closed. The closure can outlive `self`.
     pub(crate) fn in_use(&self) -> impl Fn() -> bool + Send + 'static {
         let (wal, states) = (Arc::downgrade(&self.wal), self.states.lock().clone());
         move || wal.strong_count() > 0 || states.iter().any(|state| state.strong_count() > 0)
@@ -156,9 +155,8 @@ impl DurableGroup {
         Ok(boot_group(log, self.id, replica, checkpoint, initial, boot_time(), self.seed)?)
     }
 
-    /// Creates the consensus engine of a replica from the data in `boot`. Returns the setup with
-    /// which this node can run the replica. The caller must first open `machine` with the data in
-    /// [`state`](Self::state).
+    /// Creates a replica's consensus engine from `boot`, and returns everything that the node needs
+    /// to run the replica. The caller must first open `machine` on [`state`](Self::state).
     pub(crate) fn setup(
         &self,
         boot: Boot,

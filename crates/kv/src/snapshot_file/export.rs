@@ -58,8 +58,8 @@ pub struct LogPosition {
 /// The contents of a store at one moment, ready to be written.
 pub struct Export {
     changes: Sorted,
-    /// The leases by id. The ids are unsigned here, because etcd's database has the leases in this
-    /// order.
+    /// The leases by id. The ids are `u64` here, because etcd's database sorts them as unsigned
+    /// numbers.
     leases: BTreeMap<u64, StoredLease>,
     auth: EtcdAuth,
     compacted: i64,
@@ -108,9 +108,9 @@ impl Reader {
             let Generation { key, numbers, index, value } = generation?;
             let is_newest = !matches!(history.peek(), Some(Ok(next)) if next.key == key);
             if is_newest && !numbers.is_deletion() && numbers.lease != 0 {
-                // The snapshot can contain keys of a lease that has just ended, because the keys
-                // are deleted a moment later. Add this lease with one second left. Without the
-                // lease, a restored store would keep these keys forever.
+                // The lease of this key may have just ended: the store deletes the keys a moment
+                // after the lease. In that case, export the lease with one second left. Without the
+                // lease, a restored store would keep its keys forever.
                 let id = numbers.lease;
                 let ending = StoredLease { id, ttl_seconds: 1, remaining_seconds: 0 };
                 leases.entry(id.cast_unsigned()).or_insert(ending);
@@ -204,8 +204,8 @@ impl Export {
                     writer.put(STORAGE_VERSION.as_bytes(), VERSION.as_bytes())?;
                     writer.put(LOG_TERM.as_bytes(), &self.log.term.to_be_bytes())?;
                 }
-                // Leave the other buckets empty. These buckets describe the cluster, and without
-                // this data, every version of etcd can start a new cluster from the file.
+                // Leave the other buckets empty. They would describe the old cluster. If they are
+                // empty, every version of etcd can start a new cluster from the file.
                 _ => {}
             }
         }

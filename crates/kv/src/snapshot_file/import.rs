@@ -95,12 +95,12 @@ pub struct Imported {
     pub feature_level: u32,
 }
 
-/// Fills a new store from a database of etcd. `meta` describes the store's first checkpoint, and
-/// its slot must be above 0.
+/// Fills a new store from a database of etcd. `meta` describes the store's first checkpoint. The
+/// slot in `meta` must be above 0.
 ///
-/// If `revision_bump` is not 0, the store's revision increases by this number, and all earlier
-/// revisions are compacted. A client may try to continue a watch from before the restore. If the
-/// number is large enough, this client gets an error, and not an incomplete history.
+/// If `revision_bump` is not 0, it is added to the store's revision, and all earlier revisions are
+/// compacted. A large enough bump protects clients that resume a watch from before the restore.
+/// They get an error instead of an incomplete history.
 ///
 /// Memory is bounded, except for the leases, the users, and the changes of a single revision.
 ///
@@ -146,8 +146,8 @@ pub fn import_at_level<R: Read + Seek>(
     source.each(KEY, true, &mut |key, value| parts.add(key, value))?;
 
     let mut compacted = numbers.compacted.unwrap_or(NEVER_COMPACTED);
-    // The newest changes can be deletions that a compaction has removed. In this case, the newest
-    // revision is the compaction revision.
+    // The compaction revision can be higher than the revision of the last change in the database.
+    // This happens if the newest changes were deletions and a compaction has removed them.
     let mut revision = parts.revision.max(compacted);
     if revision_bump > 0 {
         let bumped = i64::try_from(revision_bump).ok().and_then(|bump| revision.checked_add(bump));
@@ -173,8 +173,7 @@ pub fn import_at_level<R: Read + Seek>(
 pub struct LogState {
     /// The index of the last entry that the database contains.
     pub index: u64,
-    /// Whether an alarm is active. While an alarm is active, etcd refuses some of the later
-    /// entries.
+    /// Whether an alarm is active. If so, etcd would refuse some of the log entries after `index`.
     pub has_alarms: bool,
     /// Whether authentication is enabled.
     pub has_auth: bool,
@@ -373,7 +372,7 @@ impl Parts<'_> {
         Ok(())
     }
 
-    /// The record of a checkpoint up to a revision. The record says that nothing is compacted, so
+    /// Creates the checkpoint record for `revision`. The record says that nothing is compacted, so
     /// that the store removes no changes before the import is complete.
     fn record(&self, revision: i64) -> CheckpointRecord {
         CheckpointRecord {

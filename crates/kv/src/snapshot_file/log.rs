@@ -62,7 +62,7 @@ pub enum LogError {
         /// What is wrong with the record.
         why: &'static str,
     },
-    /// Entries between the end of the database and the start of the log are missing.
+    /// There is a gap between the database's last entry and the log's first entry.
     #[error("the database ends at entry {database}, but its log continues at entry {log}")]
     Gap {
         /// The index of the last entry in the database.
@@ -70,7 +70,7 @@ pub enum LogError {
         /// The index of the first entry in the log after the gap.
         log: u64,
     },
-    /// The entries that are in etcd's log but not in its database exceed the maximum total size.
+    /// The log entries that are missing from the database are too large in total.
     #[error("the log has more than {} MiB that the database lacks", TAIL_BYTES_MAX >> 20)]
     TooLong,
     /// The database lacks an entry of the log, and only etcd can apply this entry.
@@ -118,7 +118,7 @@ pub struct LogTail {
     after: u64,
     /// Whether authentication is enabled in the database.
     has_auth: bool,
-    /// The entries with the indexes after `after`, without a gap.
+    /// The consecutive entries from index `after + 1` on.
     entries: Vec<RaftEntry>,
     bytes: usize,
     checksum: u32,
@@ -205,8 +205,12 @@ struct RequestHeader {
 #[derive(Clone, PartialEq, prost::Message)]
 struct Other {}
 
-/// The numbers of the request fields that do not change the store: the request's id and header,
-/// reads, logins, the remaining times of leases, and the version and the members of the cluster.
+/// The protobuf field numbers of a request that do not change the store:
+///
+/// - the request's id and header,
+/// - reads and logins,
+/// - the remaining times of leases,
+/// - the version and the members of the cluster.
 const WITHOUT_EFFECT: [u32; 14] =
     [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
 
@@ -232,7 +236,7 @@ fn is_without_effect(mut request: &[u8]) -> bool {
     true
 }
 
-/// The first key that a transaction can write and that is too long for this store.
+/// Finds the first key that is too long for this store, among the keys that `txn` can write.
 fn long_key(txn: &TxnRequest) -> Option<&Bytes> {
     txn.success.iter().chain(&txn.failure).find_map(|op| match op.request.as_ref()? {
         Request::RequestPut(put) => Some(&put.key).filter(|key| key.len() > KEY_BYTES_MAX),
@@ -242,7 +246,8 @@ fn long_key(txn: &TxnRequest) -> Option<&Bytes> {
 }
 
 impl RaftRequest {
-    /// The first key that the request can write and that is too long for this store.
+    /// Finds the first key that is too long for this store, among the keys that the request can
+    /// write.
     fn long_key(&self) -> Option<&Bytes> {
         let put = self.put.as_ref().map(|put| &put.key);
         put.filter(|key| key.len() > KEY_BYTES_MAX).or_else(|| long_key(self.txn.as_ref()?))
@@ -296,9 +301,9 @@ impl LogTail {
         Self { after, has_auth: false, entries: Vec::new(), bytes: 0, checksum: 0 }
     }
 
-    /// Sets whether authentication is enabled in the database. If it is, requests that enable
-    /// authentication have no effect. etcd 3.4 executes such a request, but its database does not
-    /// record the index of this entry.
+    /// Sets whether authentication is enabled in the database. If so, `commands` skips log entries
+    /// that enable authentication. The database may already contain such an entry, because etcd 3.4
+    /// applies it without recording its index.
     #[must_use]
     pub fn with_auth(self, has_auth: bool) -> Self {
         Self { has_auth, ..self }
@@ -426,8 +431,8 @@ fn has_empty_sector(frame: &[u8], offset: usize) -> bool {
     parts.any(|part| !part.is_empty() && part.iter().all(|byte| *byte == 0))
 }
 
-/// Whether etcd can also return this error when it applies an entry of its log. etcd makes all
-/// other checks before it writes a request to its log.
+/// Whether etcd would also have returned `error` while it applied the entry. Other errors are
+/// unexpected, because etcd checks for them before it writes a request to its log.
 fn is_refused_by_etcd(error: &KvError) -> bool {
     use EtcdError::{
         Compacted, FutureRev, KeyNotFound, LeaseExist, LeaseNotFound, LeaseTtlTooLarge,
@@ -582,8 +587,8 @@ mod tests {
             tail.entries.iter().map(text).collect::<String>()
         };
         assert_eq!([(6, "a"), (7, "b")].map(|(index, data)| left_after(index, data)), ["a", "ab"]);
-        // Entry 5 replaces all later entries. The tail does not contain entry 5 itself, because the
-        // database already has it.
+        // A new entry 5 discards all entries after index 5. Entry 5 is already in the database, so
+        // the tail is now empty.
         assert_eq!(left_after(5, "c"), "");
         assert_eq!(left_after(6, "d"), "d");
     }
@@ -622,8 +627,8 @@ mod tests {
         tail.read(&log[..], true).unwrap();
         let last = tail.entries.len() as u64;
         assert!(last > 20 && tail.entries.iter().map(|entry| entry.index).eq(1..=last));
-        // Cut off the end of the last record, as in a copy that was made while etcd wrote this
-        // record.
+        // Cut off the end of the last record. This simulates a file that was copied while etcd was
+        // writing the record.
         let end = log.iter().rposition(|byte| *byte != 0).unwrap();
         let mut tail = LogTail::new(0);
         tail.read(&log[..end - 20], true).unwrap();

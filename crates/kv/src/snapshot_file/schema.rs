@@ -36,20 +36,21 @@ pub(super) const COMPACTION_SCHEDULED: &str = "scheduledCompactRev";
 pub(super) const STORAGE_VERSION: &str = "storageVersion";
 pub(super) const LOG_TERM: &str = "term";
 
-/// The version of etcd whose database format this module writes. etcd 3.7 reads this format too.
-/// But etcd 3.6 refuses a database of version 3.7.
+/// The etcd version whose database format this module writes. Both etcd 3.6 and 3.7 read the 3.6
+/// format, but etcd 3.6 refuses the 3.7 format.
 pub(super) const VERSION: &str = "3.6.0";
 
-/// Maximum revision in a database. A higher revision can only come from a damaged file, and later
-/// revisions could overflow.
+/// Maximum revision in a database. A higher revision means that the file is damaged. Accepting it
+/// could make the revision counter overflow later.
 const REVISION_MAX: i64 = 1 << 62;
 
 /// The length of a change's key, without the `t` that marks a deletion.
 const POSITION_BYTES: usize = 17;
 const DELETION_MARK: u8 = b't';
 
-/// A change's key in the bucket `key`: revision, `_`, the index of the change within the revision,
-/// and `t` for a deletion. Both numbers are big-endian.
+/// The key under which etcd stores a change in the bucket `key`. It consists of the revision, `_`,
+/// the index of the change within the revision, and `t` if the change is a deletion. Both numbers
+/// are big-endian.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ChangeKey(pub(super) [u8; POSITION_BYTES + 1]);
 

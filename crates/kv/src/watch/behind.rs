@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Debug, Default)]
 pub(super) struct Cohorts {
-    /// The watches of each cohort. The key is the next revision, which all watches of a cohort have
-    /// in common. An empty cohort stays until its turn.
+    /// The watches of each cohort. A cohort is the set of watches with the same next revision,
+    /// which is the key of this map. An empty cohort stays in the map until its turn comes.
     by_revision: BTreeMap<i64, BTreeSet<u32>>,
     /// The keys of `by_revision`, in the order in which the cohorts take turns to read the history.
     /// No revision occurs twice.
@@ -34,9 +34,9 @@ impl Cohorts {
         }
     }
 
-    /// Returns the revision at which the next page must start. This is the next revision of the
-    /// *cohort* (the watches with the same next revision) whose turn it is. The turn ends when
-    /// [`take`](Self::take) is called.
+    /// Returns the revision at which the next page must start. Watches with the same next revision
+    /// form a *cohort*, and the cohorts take turns. The result is the revision of the current
+    /// cohort. Its turn ends with the call of [`take`](Self::take).
     pub(super) fn turn(&mut self) -> Option<i64> {
         loop {
             let next = *self.turns.front()?;

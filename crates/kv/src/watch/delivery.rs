@@ -11,8 +11,7 @@ use crate::changes::{Change, Changes, Need};
 /// change. The pairs of one revision are always delivered together, even if they exceed this limit.
 const MATCHES_MAX: usize = 64 << 10;
 
-/// The data that watches need but that a page of changes lacks. This data must be read before the
-/// page can be delivered.
+/// The data that must still be read before a page of changes can be delivered to the watches.
 #[derive(Clone, Debug, Default)]
 pub struct Needs(pub(crate) Vec<Need>);
 
@@ -42,9 +41,9 @@ impl Hub {
         }
     }
 
-    /// Finds the data that watches need but that is missing in a page. The caller must read this
-    /// data before it calls [`advance`](Self::advance). A watch that is created between the two
-    /// calls can need more data. Such a watch gets the affected changes later, from the history.
+    /// Finds the data that the watches need and `page` lacks. The caller must read this data and
+    /// then call [`advance`](Self::advance). If a watch is created between the two calls, data for
+    /// it may be missing. That watch gets the affected changes later, from the history.
     #[must_use]
     pub fn needs(&self, work: Work, page: &Changes) -> Needs {
         let needs = (0..).zip(&page.changes).filter_map(|(at, change)| {
@@ -72,9 +71,9 @@ impl Hub {
     pub fn advance(&mut self, work: Work, mut page: Changes) {
         let cohort = match work {
             Work::Newest(from) => {
-                // The cursor is the revision up to which the newest changes are delivered. Ignore
-                // this page if the cursor has moved since the page was requested. This happens if
-                // no watch was up to date in the meantime. The hub then skipped these changes.
+                // Ignore the page unless it starts right after `cursor`, the last delivered
+                // revision. The cursor may have moved since the page was requested: while no watch
+                // is synced, the hub skips new changes.
                 if from != self.cursor + 1 || page.from != from {
                     return;
                 }

@@ -1,20 +1,20 @@
-//! Reads a page of the history that the [`Hub`], which manages the watches, has requested, and
-//! delivers it to the hub. The hub then sends the changes to the watches.
+//! Reads a page of the history for the [`Hub`], which manages the watches. The hub requests the
+//! page, and later sends its changes to the watches.
 //!
 //! ```text
 //!   hub.work ──> fetch (store) ──> ask (hub) ──> complete (store) ──> deliver (hub)
 //! ```
-//! These are separate steps, because the driver locks the hub only for short calls and never while
-//! it reads the store. Between two steps, the hub and the store can change, and a snapshot can even
-//! replace the store. Each step still works correctly after such a change.
+//! The steps are separate so that the caller can lock the hub briefly, and never while it reads the
+//! store. Between two steps, the hub and the store can change, and a snapshot can even replace the
+//! store. Each step still works correctly after such a change.
 
 use conclave_storage::StateError;
 
 use super::{Hub, Needs, Work};
 use crate::{Changes, HistoryError, Reader, changes::Span};
 
-/// A page of the history that the [`Hub`], which manages the watches, has requested. Also contains
-/// the state of the page's delivery.
+/// A page of the history on its way from the store to the [`Hub`], together with the progress of
+/// the delivery.
 #[derive(Debug)]
 pub struct Errand {
     work: Work,
@@ -38,8 +38,8 @@ impl Errand {
         }
     }
 
-    /// Asks the hub of the watches which missing data of the page must be read. Returns false if
-    /// the hub needs no further data.
+    /// Asks `hub` which data its watches need that the page lacks. Returns false if nothing is
+    /// missing.
     pub fn ask(&mut self, hub: &Hub) -> bool {
         if let Ok(page) = &self.page {
             self.needs = hub.needs(self.work, page);

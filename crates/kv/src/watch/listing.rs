@@ -22,9 +22,8 @@ pub struct OpenWatch {
 }
 
 impl Hub {
-    /// Lists at most `watches_max` watches, ordered by stream and id. `after` is the stream and the
-    /// id of the last watch in the previous part of the list. The list continues correctly even if
-    /// this watch has ended.
+    /// Lists at most `watches_max` watches, ordered by stream and id. To continue a list, pass the
+    /// stream and id of its last watch as `after`. This works even if that watch has ended.
     #[must_use]
     pub fn list(&self, after: Option<(usize, i64)>, watches_max: usize) -> Vec<OpenWatch> {
         let first = after.map_or(0, |(stream, _)| stream);

@@ -88,8 +88,8 @@ pub struct Options {
     pub queue_bytes_max: usize,
     /// Maximum size, in bytes, of a response that combines several revisions. Default 256 KiB.
     pub response_bytes_max: usize,
-    /// Maximum size, in bytes, of the events of one revision in one response. Larger events are
-    /// sent in several fragments, if the watch allows fragments. Default 2 MiB, as in etcd.
+    /// Maximum size in bytes of one revision's events in a single response. Above this size, the
+    /// events are split into fragments, if the watch allows fragments. Default 2 MiB, as in etcd.
     pub fragment_bytes_max: usize,
     /// Maximum size of a page of the history, in bytes. Default 256 KiB.
     pub page_bytes: usize,
@@ -174,8 +174,8 @@ enum WatchState {
 #[derive(Debug)]
 struct Watch {
     id: i64,
-    /// The watch needs no changes before this revision. If the watch is behind or parked, it
-    /// continues at this revision. If the watch is synced, it continues after the cursor.
+    /// The first revision that the watch can still need. A watch in the state `Behind` or `Parked`
+    /// continues here. A watch in the state `Synced` continues after the hub's `cursor`.
     next: i64,
     target: Target,
     stream: u32,
@@ -333,10 +333,9 @@ impl Hub {
         };
         let number = self.watches.insert(watch);
         of.watches.insert(id, number);
-        // A change at the oldest available revision has replaced an older state of its key. This
-        // older state is compacted, so a new watch must not get it as the previous value. Only
-        // pages of the history leave it out. So a watch that starts at this revision must first
-        // read the history.
+        // A watch that starts at the oldest available revision must first read the history. Its
+        // first events must have no previous value, because that value is compacted. Pages of the
+        // history omit the value, but pages of the newest changes do not.
         let place = if next <= now.revision.min(now.oldest) {
             WatchState::Behind
         } else {
@@ -367,9 +366,9 @@ impl Hub {
         self.answer_progress();
     }
 
-    /// Sends a progress message to each watch that has requested regular messages, and has received
-    /// no events since the last call for its stream. To spread the messages over time, a call
-    /// handles only every `parts`-th stream, starting at `part`.
+    /// Sends a progress message to each idle watch that has requested regular progress messages. A
+    /// watch is idle if it has received no events since the last call for its stream. To spread the
+    /// messages over time, a call handles only every `parts`-th stream, starting at `part`.
     pub fn tell_progress(&mut self, part: usize, parts: usize) {
         let due: Vec<u32> = self
             .streams
@@ -431,8 +430,8 @@ impl Hub {
         Some(frame)
     }
 
-    /// Whether a watch is behind and needs a page of the history. The next call of
-    /// [`work`](Self::work) can still request a page with the newest changes first.
+    /// Whether any watch needs a page of the history. Even if so, [`work`](Self::work) may first
+    /// request a page with the newest changes.
     pub fn has_history_to_read(&mut self) -> bool {
         self.cohorts.turn().is_some()
     }

@@ -1,5 +1,5 @@
-//! Manages one stream: its watches, and its queue of frames to send. The *hub* has all streams of a
-//! store.
+//! Manages one stream: its watches, and its queue of frames to send. The `Hub` owns all streams of
+//! a store.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +22,8 @@ pub struct Frame {
     pub body: Body,
 }
 
-/// The id in answers to progress requests and in refusals. The hub never chooses this id for a
-/// watch.
+/// The watch id that the hub sends when it answers a progress request or refuses a watch. The hub
+/// never assigns this id to a watch.
 pub const ALL_WATCHES: i64 = -1;
 
 /// The content of a response.

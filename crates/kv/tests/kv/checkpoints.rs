@@ -66,8 +66,8 @@ fn all(start_revision: i64, prev_kv: bool) -> WatchCreateRequest {
     }
 }
 
-/// The messages that a watch received: its events, and, if a compaction ended the watch, the oldest
-/// available revision.
+/// What a watch has received: its events, and the oldest available revision if a compaction ended
+/// the watch.
 #[derive(Debug, Default, PartialEq)]
 struct Told {
     events: Vec<Event>,

@@ -17,8 +17,8 @@ fn raise(store: &mut Replica, level: u32) {
     assert_eq!(store.command(command::raise_feature_level(level)).unwrap(), Reply::Registry);
 }
 
-/// The log as the first released version reads it. That version finds no operation in a command of
-/// a newer feature, and skips the entry.
+/// Converts a log to what Conclave's first release would see. That release skips commands of newer
+/// features, because it finds no known operation in them.
 fn read_by_first_version(log: &[Entry]) -> Vec<Entry> {
     let is_unknown =
         |entry: &Entry| Command::decode(entry.payload.clone()).unwrap().operation.is_none();

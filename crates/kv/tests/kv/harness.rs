@@ -38,14 +38,16 @@ impl Replica {
         Self::with_cache(1 << 20)
     }
 
-    /// A replica with a value cache of this size. Usually the state engine stores each small value
-    /// twice. But as soon as the store has three keys, it stores the value of a new key only once.
+    /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
+    /// three keys, the state engine stores each small value twice. After that, it stores the value
+    /// of a new key only once.
     pub(crate) fn with_cache(value_cache_bytes: usize) -> Self {
         Self::storing_once_from(3, value_cache_bytes)
     }
 
-    /// A replica with a value cache of this size. Usually the state engine stores each small value
-    /// twice. But as soon as the store has `keys` keys, it stores the value of a new key only once.
+    /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
+    /// `keys` keys, the state engine stores each small value twice. After that, it stores the value
+    /// of a new key only once.
     pub(crate) fn storing_once_from(keys: u64, value_cache_bytes: usize) -> Self {
         let options = Options { value_cache_bytes, ..Options::default() };
         let engine = MemoryEngine::new();

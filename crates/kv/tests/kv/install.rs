@@ -20,8 +20,8 @@ type Hook = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 /// Hooks for the moments when a change of the store could disturb a reader.
 #[derive(Default)]
 pub(crate) struct Hooks {
-    /// Called after the state engine has switched to the new state, and before the state machine
-    /// does.
+    /// Called when the state engine has switched to the new state, but the state machine has not
+    /// switched yet.
     switched: Hook,
     /// Called before a value is looked up.
     getting: Hook,
@@ -195,8 +195,8 @@ fn a_reader_sees_the_old_store_or_the_new_one_while_a_snapshot_is_installed() {
     let (seen, answered) = mpsc::channel();
     *hooks.switched.lock().unwrap() = Some(Box::new(move || {
         begin.send(()).unwrap();
-        // The reader may have to wait until the installation is complete, and the installation
-        // waits for this hook. So wait only a short time for the reader's answer.
+        // Wait only briefly for the reader's answer, to avoid a deadlock. The reader may be waiting
+        // for the installation, and the installation waits for this hook.
         let early = answers.recv_timeout(Duration::from_millis(100));
         seen.send((early.ok(), answers)).unwrap();
     }));

@@ -121,8 +121,8 @@ fn a_checkpointed_lease_is_renewed_only_after_its_remaining_time_is_reset() {
     assert_eq!(lessor.checkpoints_due(at(every - 1), 9), []);
     let told = lessor.checkpoints_due(at(every), 9);
     assert_eq!(told, [(lease(1, 1000).granted, 701)]);
-    // The log may already contain a checkpoint of this lease, which records the lease's remaining
-    // time. So a renewal must now wait until another checkpoint resets this time.
+    // The log may already contain a lease checkpoint, which records a shorter remaining time. So
+    // the renewal must wait until a new lease checkpoint resets the remaining time.
     assert_eq!(lessor.renew(at(every + 1), 1), Renewal::Later);
     lessor.checkpointed(&told);
     assert_eq!(lessor.renew(at(every + 2), 1), Renewal::Later);
@@ -326,9 +326,9 @@ fn run(steps: Vec<Step>) {
             }
         }
         assert_eq!(lessor.len(), world.leases.len());
-        // Every lease must have a deadline. After the `latest` time of a lease has passed, the
-        // lease must be due, or its end must already be proposed. Only a change of leader extends
-        // `latest` without a renewal.
+        // Every lease must have a deadline. Once its `latest` time has passed, the lease must be
+        // due, or its expiry must already be proposed. `latest` moves only with a renewal or a
+        // change of leader.
         let due = lessor.due(Time(u64::MAX), usize::MAX);
         assert_eq!(due.len(), world.leases.len(), "every lease expires");
         for (id, lease) in &world.leases {

@@ -16,15 +16,14 @@ use conclave_kv::{
 
 use crate::harness::{Replica, put};
 
-/// The checksum of all keys at the last mark, which is a position in the log.
+/// The checksum of all keys at the log position of the last `Mark`.
 pub(crate) fn checksum(replica: &Replica) -> Result<u64, KvError> {
     let Checksum { value, last_key } = checksum_of_part(replica, b"", usize::MAX)?;
     assert_eq!(last_key, None);
     Ok(value)
 }
 
-/// The checksum of a part of the keys at the last mark, calculated in small steps. A mark is a
-/// command that only marks a log position.
+/// Calculates the checksum of some keys in small steps, at the log position of the last `Mark`.
 fn checksum_of_part(replica: &Replica, after: &[u8], bytes: usize) -> Result<Checksum, KvError> {
     let mark = replica.reader.last_mark().expect("there is a mark");
     let mut running = replica.reader.checksum(mark, after, bytes)?;
@@ -187,7 +186,7 @@ fn values_shared_with_a_calculation_do_not_count_as_cached() {
     assert_eq!(cached_bytes, 26, "only the key's newest value and its overhead count");
 }
 
-/// The checksums of all parts of the data at the last mark, which is a position in the log.
+/// The checksum of each part of the data, at the log position of the last `Mark`.
 fn parts(replica: &Replica, bytes: usize) -> Vec<Checksum> {
     let mut parts = vec![checksum_of_part(replica, b"", bytes).unwrap()];
     while let Some(after) = parts.last().and_then(|part| part.last_key.clone()) {

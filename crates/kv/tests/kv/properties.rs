@@ -65,7 +65,7 @@ fn value() -> impl Strategy<Value = Bytes> {
         .prop_map(Bytes::from)
 }
 
-/// The difference between the newest revision and the requested one. A negative number requests a
+/// Generates the age of a requested revision: `newest - requested`. A negative age requests a
 /// future revision. With `i64::MAX`, the request has no revision.
 fn age() -> impl Strategy<Value = i64> {
     prop_oneof![4 => Just(i64::MAX), 6 => 0..12_i64, 1 => -2..0_i64]

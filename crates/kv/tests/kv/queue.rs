@@ -42,8 +42,8 @@ fn a_waiter_without_its_key_owns_nothing() {
     assert_eq!(waiters[1].look(&replica.reader).unwrap(), waits("lock/a"));
     replica.delete("lock/a", "");
     assert_eq!(waiters[1].look(&replica.reader).unwrap(), Turn::Confirm);
-    // Simulate that the lease of `lock/b` ends. In a cluster, a replica that lags behind sometimes
-    // learns this only during the read barrier that `Turn::Confirm` requires.
+    // Simulate that the lease of `lock/b` ends. In a cluster, a lagging replica may see the
+    // deletion only during the read barrier that follows `Turn::Confirm`.
     replica.delete("lock/b", "");
     assert_eq!(waiters[1].confirmed(&replica.reader).unwrap(), None);
     assert_eq!(waiters[1].look(&replica.reader).unwrap(), Turn::Lost);

@@ -214,8 +214,8 @@ fn the_default_quota_does_not_apply_to_a_store_that_was_larger_before() {
         (true, true, Some(above), above, QuotaDuty::Raise),
         // The store was not above the quota when this member started, so the quota applies.
         (true, false, Some(QUOTA), above, QuotaDuty::Raise),
-        // This member started without data, and received the store from other members later. So the
-        // size of the store when the member becomes the leader decides whether the quota applies.
+        // This member started without data and later received the store from other members. In this
+        // case, the keeper uses the size that the store has when the member becomes leader.
         (true, false, None, above, QuotaDuty::Exempt),
         (true, false, None, QUOTA, QuotaDuty::Raise),
         // The store is much larger than the quota, but has no alarm. So it grew under another

@@ -43,8 +43,8 @@ fn reading(txn: TxnRequest, newest: i64) -> TxnRequest {
     }
 }
 
-/// The answers of a reader, and of a replica that applies the transaction as a command: the bytes
-/// of each answer, or the text of the error.
+/// Runs `request` through a reader, and then as a command. Returns both answers, each as encoded
+/// bytes or as the text of the error.
 fn both(store: &mut Replica, request: &TxnRequest) -> [Result<Vec<u8>, String>; 2] {
     let read = store.reader.read_txn(request, store.reader.view());
     [read, store.txn(request)].map(|answer| {

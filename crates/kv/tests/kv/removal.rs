@@ -7,9 +7,9 @@ use conclave_storage::StateMachine;
 
 use crate::harness::{Replica, put, range};
 
-/// A store with ten keys. Each key was overwritten many times, so a single checkpoint cannot remove
-/// all old versions. All versions are in the state engine, and all but the newest ones are
-/// compacted.
+/// A store with ten keys, each overwritten many times. All versions are in the state engine, and
+/// all but the newest are compacted. There are too many old versions for a single checkpoint to
+/// remove.
 fn overwritten() -> Replica {
     let mut store = Replica::with_cache(0);
     for at in 0..1_000 {

@@ -348,9 +348,13 @@ fn entry(slot: u64, client: u128) -> Entry {
 
 #[test]
 fn all_replicas_drop_the_same_clients() {
-    // First, `CLIENTS_MAX` clients send one request each. The store remembers at most this number
-    // of clients. Then some of them send a second request. Then new clients follow, and finally
-    // clients that the store may have forgotten.
+    // Clients send requests in four phases:
+    //
+    // 1. `CLIENTS_MAX` clients send one request each. The store remembers at most this many
+    //    clients.
+    // 2. Some of these clients send a second request.
+    // 3. New clients send requests.
+    // 4. Old clients, which the store may have forgotten, send requests.
     let full = CLIENTS_MAX as u128;
     let clients = (0..full)
         .chain((0..60).step_by(7))

@@ -1,5 +1,5 @@
-//! Tests the way in which a large store saves space: the engine stores the value of a new key only
-//! once, although it usually stores each small value twice. Readers and other replicas must see no
+//! Tests an optimization for large stores. The engine usually stores each small value twice. In a
+//! large store, it stores the value of a new key only once. Readers and other replicas must see no
 //! difference.
 
 use std::ops::Bound;
@@ -103,9 +103,9 @@ fn a_snapshot_does_not_depend_on_how_values_are_stored() {
     assert_eq!(pieces(&once), pieces(&twice));
 }
 
-/// The engine stores some values in the index and nowhere else. A long read must not search the
-/// whole index for such values before it returns its first keys. In this test, there are no such
-/// values, because each key was written twice.
+/// The engine stores some values only in the index. A long read must return its first keys without
+/// scanning the whole index for these values. This test writes each key twice, so a scan would find
+/// none of them.
 #[test]
 fn a_long_read_begins_without_a_scan_of_the_whole_index() {
     let mut replica = Replica::storing_once_from(0, 0);

@@ -1,6 +1,7 @@
-//! Tests what a store records about its cluster: the first replicas of the catalog (the
-//! *founders*), and the *seal* of a deleted store, which makes all replicas refuse the commands of
-//! clients.
+//! Tests two things that a store records:
+//!
+//! - the *founders*, which are the first replicas of the catalog,
+//! - the *seal* of a deleted store, which makes all replicas refuse the commands of clients.
 
 use bytes::Bytes;
 use conclave_api::{
@@ -76,8 +77,8 @@ fn a_sealed_store_refuses_all_commands_of_clients() {
     assert!(store.reader.lease(7).is_none(), "leases of a sealed store can end");
 }
 
-/// A node can learn about the deletion of a store so late that another node has already restored
-/// the store.
+/// A store is deleted and then restored. A node can learn about the deletion only after the
+/// restore.
 #[test]
 fn a_late_seal_does_not_delete_a_restored_store() {
     let mut store = new_store();

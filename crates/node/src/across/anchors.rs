@@ -24,9 +24,9 @@ use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_M
 
 /// Time without a transaction after which a transaction manager ends.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Before a transaction manager ends, it waits until the stores have carried out all outcomes, but
-/// at most for this time. After that, the leader of the store that decided the outcomes finishes
-/// the remaining transactions.
+/// Maximum time that a stopping transaction manager waits for the stores to apply all outcomes.
+/// After this time, the leader of the anchor (the store that decided the outcomes) finishes the
+/// remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of transactions that one transaction manager runs at the same time. At this
 /// limit, the manager refuses further transactions.
@@ -78,8 +78,8 @@ impl Anchors {
 
     pub(super) fn store(&self, id: u64) -> Store {
         let (route, answers) = (Arc::clone(&self.route), Arc::clone(&self.answers));
-        // This time is enough for the store to elect a leader. If the store waits longer for locks,
-        // the manager repeats the request.
+        // `decide_max` gives the store enough time to elect a leader. If a wait for locks takes
+        // longer, the manager repeats the request.
         let decide_max = self.request_timeout / 3;
         Store { id, coordinator: self.node, decide_max, route, answers }
     }

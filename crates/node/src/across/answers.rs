@@ -22,7 +22,8 @@ const REPORTS_MAX: usize = 4 * PARTS_MAX;
 /// A report from a store to the request that waits for it.
 #[derive(Debug)]
 pub(super) enum Report {
-    /// The store has carried out its part. `None` if its answer is lost.
+    /// The store has applied its part. Contains the store's response, or `None` if the response is
+    /// lost.
     Finished(Option<TxnResponse>),
     /// The member that serves the store has refused the part, so the part did not reach the store.
     Refused(Status),
@@ -37,8 +38,8 @@ pub(super) struct Answers(Mutex<Waiting>);
 #[derive(Debug, Default)]
 struct Waiting {
     last: u64,
-    /// The requests. Each key is the number of a request. The transaction of a request is `None`
-    /// until the first store gets its part.
+    /// The waiting requests, by request number. The `TxnId` is `None` until the first store gets
+    /// its part of the transaction.
     requests: HashMap<u64, (Reports, Option<TxnId>)>,
     numbers: HashMap<TxnId, u64>,
 }
@@ -85,7 +86,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// If the member that serves the store `by` has refused the part, returns this member's error.
+    /// Returns the error if the member that serves the store `by` has refused its part.
     pub(super) fn refusal(&mut self, by: u64) -> Option<Status> {
         while let Ok((store, report)) = self.reports.try_recv() {
             if let Report::Refused(status) = report
@@ -97,8 +98,7 @@ impl Expected {
         None
     }
 
-    /// Waits until this number of stores have carried out their parts. Returns their answers. The
-    /// key of each answer is the id of the store.
+    /// Waits until `stores` stores have applied their parts. Returns their answers by store id.
     pub(super) async fn finished(&mut self, stores: usize) -> HashMap<u64, Option<TxnResponse>> {
         let mut finished = HashMap::new();
         while finished.len() < stores

@@ -15,8 +15,8 @@ pub(crate) struct Metrics {
     pub(crate) unknown: Counter,
     /// Repeated attempts of transactions. Usually, another transaction held the locks.
     pub(crate) repeated: Counter,
-    /// Number of times that a store had prepared a transaction, the coordinator was lost, and this
-    /// node found the outcome.
+    /// Number of times that this node resolved a prepared transaction after its coordinator was
+    /// lost.
     pub(crate) resolved: Counter,
     pub(crate) durations: Histogram,
 }

@@ -51,12 +51,13 @@ use crate::{auth::Credentials, backend::BoxFuture, config::Config};
 pub(crate) trait Route: Send + Sync {
     /// Applies a command to a store, and returns the reply of the state machine. For a user's
     /// command, the store checks the user's permissions. With [`Credentials::Member`], the command
-    /// also reaches a deleted store.
+    /// reaches the store even if the store is deleted.
     ///
     /// # Errors
-    /// After the error `NotFound`, the command had no effect. For a user's command, this error
-    /// means that the store is deleted. For a member's command, it means that the data of the store
-    /// is removed too.
+    /// `NotFound` means that the command had no effect. The cause depends on the sender:
+    ///
+    /// - For a user's command, the store is deleted. Its data may still exist.
+    /// - For a member's command, the store is deleted and its data is removed.
     fn apply<'a>(
         &'a self,
         store: u64,
@@ -64,14 +65,13 @@ pub(crate) trait Route: Send + Sync {
         command: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Status>>;
 
-    /// Like [`apply`](Self::apply), but for a step of the protocol, which the store carries out
-    /// only once. If a member does not answer, this call sends the step to the next member. An
-    /// empty command only prepares the store for its first transaction.
+    /// Like [`apply`](Self::apply), but for an idempotent step of two-phase commit. If a member
+    /// does not answer, this method sends the step to the next member. An empty command only
+    /// prepares the store for its first transaction.
     ///
-    /// The *anchor* is the store whose log decides a transaction. Do not use this method for a
-    /// command that decides a transaction and also carries out the anchor's part. This method can
-    /// send such a command to several members. If the last of these members refuses the command, an
-    /// earlier copy can still have an effect.
+    /// Do not use this method for a command that both decides a transaction and applies the
+    /// deciding store's own part. Several members can receive a copy of the command. So even if the
+    /// last member refuses it, an earlier copy can still take effect.
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
@@ -82,15 +82,15 @@ pub(crate) trait Route: Send + Sync {
         command: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Status>>;
 
-    /// Applies a member's command that always has the same answer, even if it is applied several
-    /// times. If there is no answer soon, this call asks all members with a replica at the same
-    /// time. So a silent member causes only a short delay.
+    /// Applies an idempotent command on behalf of this member. Repeating the command must give the
+    /// same answer. If no answer arrives soon, this method asks all members with a replica in
+    /// parallel. So an unresponsive member causes only a short delay.
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
     fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
-    /// Lists the parts of transactions that are prepared in the stores that another member leads.
+    /// Asks `member` for the prepared transaction parts of all stores that it leads.
     ///
     /// # Errors
     /// The member does not answer.
@@ -106,10 +106,9 @@ pub(crate) trait Route: Send + Sync {
 /// Transactions that a node still coordinates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Running {
-    /// As far as the node knows, the anchor (the store whose log decides the outcome) has not
-    /// decided these transactions yet.
+    /// Transactions for which the coordinator knows no outcome yet.
     pub(crate) undecided: Vec<TxnId>,
-    /// The node sends the outcome of these transactions to the stores.
+    /// Decided transactions. The coordinator is sending their outcomes to the stores.
     pub(crate) decided: Vec<TxnId>,
 }
 
@@ -161,8 +160,8 @@ impl Across {
         }
     }
 
-    /// Lists the parts of transactions that are prepared in the stores that another member leads.
-    /// See [`Route::parts_at`].
+    /// Asks `member` for the prepared transaction parts of all stores that it leads. See
+    /// [`Route::parts_at`].
     pub(crate) async fn parts_at(&self, member: u64) -> Result<ListTransactionsResponse, Status> {
         self.anchors.route.parts_at(member).await
     }
@@ -222,8 +221,8 @@ impl Across {
             let prepared = self.anchors.route.apply_step(*store, user, Bytes::new()).await;
             prepared.map_err(|why| Failure::Refused { store: *store, why })?;
             let mut ready = self.ready.lock();
-            // The set reaches `STORES_MAX` entries only if it contains deleted stores. In this
-            // case, remove all entries.
+            // Clear the set when it is full. It only reaches `STORES_MAX` entries if it still
+            // contains the ids of deleted stores.
             if ready.len() >= STORES_MAX {
                 ready.clear();
             }
@@ -258,9 +257,8 @@ impl Across {
         began: Instant,
     ) -> Result<Vec<TxnResponse>, Failure> {
         let end = began + self.request_timeout;
-        // Cancel the transaction some time before the request times out. The log that decides the
-        // transaction can then still record the abort, and the client learns that nothing has
-        // changed.
+        // Cancel the transaction before the request times out. This leaves time to record the
+        // abort, and to tell the client that nothing has changed.
         let patience = (end - self.request_timeout / 4).saturating_duration_since(Instant::now());
         let Some(anchor) = rules::anchor_of(parts.iter().map(|part| part.store)) else {
             return Ok(Vec::new());
@@ -314,9 +312,10 @@ fn has_new_permissions(why: &KvError) -> bool {
     matches!(why, KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty))
 }
 
-/// Converts the error of an attempt to a [`Failure`]. `voters` are the stores in the order of their
-/// votes. If the member that serves a store has refused the store's part, `reason` returns this
-/// member's error.
+/// Converts the error of an attempt to a [`Failure`].
+///
+/// - `voters`: the stores, in the order of their votes.
+/// - `reason`: for a given store, returns the error with which the serving member refused the part.
 fn judge(
     error: CommitError,
     voters: &[u64],

@@ -45,8 +45,8 @@ impl PartRecord {
         let (token, certificate) = match user {
             Credentials::Token(token) => (Some(Bytes::copy_from_slice(token.as_bytes())), None),
             Credentials::Certificate(name) => (None, Some(name.to_string())),
-            // An anonymous client has no credentials. The other two kinds never occur in a client's
-            // request for a transaction.
+            // An anonymous client has no credentials. `Login` and `Member` never occur in a
+            // client's request for a transaction.
             Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => (None, None),
         };
         Self { request, txn: txn.encode_to_vec().into(), token, certificate }.encode_to_vec().into()
@@ -86,7 +86,8 @@ enum Failure {
 }
 
 impl Store {
-    /// Applies a step of a transaction at this store, for a user or for the members themselves.
+    /// Applies a step of a transaction at this store, on behalf of a user or of the cluster
+    /// (`Credentials::Member`).
     async fn apply(&self, user: &Credentials, step: Bytes) -> Result<across::Answer, Failure> {
         read(self.route.apply_step(self.id, user, step).await, user)
     }
@@ -95,9 +96,9 @@ impl Store {
         self.apply(&Credentials::Member, step).await
     }
 
-    /// Asks the anchor, the store that decides a transaction, to decide and to carry out its own
-    /// part in the same step. If the anchor does not answer in time, the manager asks again. The
-    /// manager then takes into account that the earlier request may still have an effect.
+    /// Asks this store to decide a transaction and to apply its own part in one step. If the store
+    /// does not answer within `decide_max`, the transaction manager asks again. The manager knows
+    /// that the first request may still take effect.
     async fn decide_with_part(
         &self,
         user: &Credentials,
@@ -107,7 +108,8 @@ impl Store {
         read(decided.unwrap_or_else(|_| Err(Status::unavailable("no decision in time"))), user)
     }
 
-    /// Reports to the waiting request why the member that serves the store refuses the part.
+    /// Tells the waiting request that the part was refused, and why. `status` comes from the member
+    /// that serves the store.
     fn refuse(&self, txn: TxnId, status: Status) -> Refusal {
         self.answers.report(txn, self.id, Report::Refused(status));
         Refusal::Rejected(Bytes::new())
@@ -225,8 +227,8 @@ impl Participant for Store {
                 Ok(answer) => Err(ParticipantError::Unavailable(unexpected(&answer))),
                 Err(Failure::Refused(status)) => Err(self.refuse(txn, status).into()),
                 Err(Failure::Open(status)) => Err(ParticipantError::Unavailable(status.into())),
-                // This never happens: a part of a transaction always belongs to a user, and only
-                // the requests of members get this error.
+                // Unreachable: only commands of members get `Gone`, and a part of a transaction is
+                // always a user's command.
                 Err(Failure::Gone) => Err(Refusal::Late.into()),
             }
         })
@@ -241,9 +243,8 @@ impl Participant for Store {
         Box::pin(async move { self.carry_out(txn, &outcome).await })
     }
 
-    /// The manager would call this method if a participant were the only store of a transaction.
-    /// This never happens, because every transaction also has an anchor, which is the store that
-    /// decides it.
+    /// Never called. The manager uses one-phase commit only for a transaction with a single store.
+    /// Here, every transaction also has a second store, the anchor, which decides the outcome.
     fn commit_one_phase(
         &self,
         _: TxnId,
@@ -300,9 +301,9 @@ impl DecisionLog for Store {
         })
     }
 
-    /// Returns no transactions, because the managers do not take over the commits of lost
-    /// coordinators. The leader of the anchor, the store that decides a transaction, finishes these
-    /// commits (see [`recovery`](super::recovery)).
+    /// Always returns an empty list: a transaction manager does not take over the commits of a lost
+    /// coordinator. The leader of the deciding store finishes them instead (see
+    /// [`recovery`](super::recovery)).
     fn unfinished(
         &self,
         _: Epoch,
@@ -313,9 +314,8 @@ impl DecisionLog for Store {
     }
 }
 
-/// Returns the number that identifies an anchor, the store that decides a transaction, in the ids
-/// of its transactions. The catalog assigns the ids of stores one by one, so they never exceed 32
-/// bits.
+/// Converts the id of a deciding store (an anchor) to the log number that is part of each `TxnId`.
+/// Store ids fit into 32 bits, because the catalog assigns them consecutively.
 pub(super) fn log_of(store: u64) -> u32 {
     u32::try_from(store).unwrap_or(u32::MAX)
 }

@@ -4,22 +4,24 @@
 //! The *coordinator* of a transaction is the node that runs it for a client. The *anchor* is the
 //! store whose log decides the outcome. Each other store has one *part* of the transaction.
 //!
-//! - *Parts.* If a store has had a part for some time, the store's leader asks the coordinator
-//!   whether the coordinator still runs the transaction. If the answer is no, or if there is no
-//!   answer, the leader asks the anchor for the outcome. The store then carries out this outcome.
-//!   If the anchor has no outcome yet, it records an abort.
-//! - *Commits.* If an anchor has had an unfinished commit for [`COMMIT_OVERDUE`], the anchor's
-//!   leader sends the outcome to the other stores.
+//! There are two rules:
 //!
-//! The first rule also applies to parts that still wait for their locks. Without this, a part of a
-//! lost coordinator could get its locks later, and then block other transactions.
+//! - *Parts.* If a part is overdue, the store's leader asks the coordinator whether the transaction
+//!   is still running. If the answer is no, or if there is no answer, the leader asks the anchor
+//!   for the outcome. If the anchor has no outcome yet, it records an abort. The store then applies
+//!   the outcome.
+//! - *Commits.* If a commit stays unfinished for [`COMMIT_OVERDUE`], the anchor's leader sends the
+//!   outcome to the other stores.
 //!
-//! Both steps are safe even if the coordinator still runs: a store carries out each outcome only
-//! once, and the first decision of the anchor is final. So an unnecessary step only costs time.
+//! The rule for parts also covers parts that still wait for their locks. A forgotten part could get
+//! its locks later, and then block other transactions.
 //!
-//! Each node with a replica measures the ages of parts and commits with its own clock, even if it
-//! does not lead the store. So after an election, the new leader already knows the ages. Stores
-//! without unfinished transactions cost nothing.
+//! Both rules are safe even if the coordinator is still running: a store applies each outcome only
+//! once, and the anchor's first decision is final. So an unnecessary recovery only costs time.
+//!
+//! Every node with a replica tracks the ages of parts and commits with its own clock, even as a
+//! follower. So after an election, the new leader already knows the ages. Stores without unfinished
+//! transactions cost nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,8 +54,10 @@ const AT_ONCE: usize = 32;
 /// The id of a store, and a transaction in which the store takes part.
 type Work = (u64, TxnId);
 
-/// Remembers when this node first saw each unfinished transaction in its replicas: the parts that
-/// have no outcome yet, and the commits that some participants have not carried out.
+/// Remembers when this node first saw each piece of unfinished work in its replicas:
+///
+/// - parts of transactions that have no outcome yet,
+/// - commits that some participants have not applied yet.
 #[derive(Debug)]
 pub(super) struct Recovery {
     pace: Pace,
@@ -80,8 +84,8 @@ pub(crate) struct PreparedPart {
     pub(crate) first_key: Bytes,
 }
 
-/// Unfinished transactions that one task handles together. So a slow coordinator, or a slow anchor
-/// (the store that decides the outcome), delays only its own batch.
+/// Unfinished transactions that one task handles together. Batches are independent, so a slow
+/// coordinator or a slow deciding store delays only its own batch.
 enum Batch {
     /// Overdue parts of transactions with the same coordinator and the same anchor. The anchor is
     /// the store that decides the outcome.
@@ -107,8 +111,8 @@ impl Across {
         let mut tasks: FuturesUnordered<BoxFuture<'_, Vec<Work>>> = FuturesUnordered::new();
         let mut under_way = BTreeSet::new();
         loop {
-            // Release the replicas before the wait, because the node cannot destroy a replica in
-            // use.
+            // Drop the references to the replicas before waiting. The node cannot destroy a replica
+            // while a reference to it exists.
             let (batches, is_idle) = {
                 let busy = replicas.in_transactions();
                 (self.overdue(&busy, &under_way, Instant::now()), busy.is_empty())
@@ -212,8 +216,8 @@ impl Across {
                 stream::iter(commits)
                     .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(anchor, commit)))
                     .await;
-                // Count the age of these commits from now on. So if a store did not answer, the
-                // node repeats the work only after some time.
+                // Reset the ages of these commits. If a store did not answer, the next attempt then
+                // waits until the commits are overdue again.
                 self.recovery.commits.lock().renew(&work, Instant::now());
             }
         }
@@ -232,8 +236,8 @@ impl Across {
         }
     }
 
-    /// Returns the parts whose coordinator does not send the outcome. This node must request their
-    /// outcome from the anchor, which is the store that decides it.
+    /// Removes the parts that the coordinator is still handling, and returns the rest. For these
+    /// remaining parts, this node must ask the deciding store (the anchor) for the outcome.
     fn without_running(&self, mut parts: Vec<Work>, running: &Running, now: Instant) -> Vec<Work> {
         let Recovery { pace, parts: ages, .. } = &self.recovery;
         let ages = ages.lock();
@@ -276,9 +280,8 @@ impl Across {
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        // The floor of an epoch is a sequence number: transactions with lower numbers can no longer
-        // commit. Only the coordinator itself is allowed to raise the floor. Sequence 0 does not
-        // change it.
+        // Leave the floor unchanged by passing sequence 0. The floor is the sequence number below
+        // which transactions of an epoch can no longer commit. Only the coordinator may raise it.
         let floor = TxnId { epoch: txn.epoch, sequence: 0 };
         Ok(self.anchors.store(anchor).forget(vec![txn], floor).await?)
     }

@@ -8,29 +8,29 @@ use tokio::time::Instant;
 /// Maximum number of stores in a transaction.
 pub(crate) const PARTS_MAX: usize = 32;
 
-/// The *anchor* of a transaction is the store that decides the outcome. If a commit is unfinished
-/// for this time, the leader of the anchor sends the outcome to the other stores of the
-/// transaction. Usually, these stores have asked for the outcome much earlier, so they do not hold
-/// their locks for this whole time.
+/// Age at which an unfinished commit is overdue. The leader of the deciding store (the *anchor*)
+/// then sends the outcome to the other stores. Usually these stores ask for the outcome much
+/// earlier, so their locks are not held this long.
 pub(super) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
-/// The times that determine how soon the stores release the locks of a lost coordinator. All of
-/// them depend on the election timeout, because an operator chooses the election timeout to suit
-/// the slowest member and the slowest network.
+/// Timeouts that determine how soon the stores release the locks of a lost coordinator. They are
+/// derived from the election timeout, which the operator has already adapted to the slowest member
+/// and network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     /// Pause before the node looks again for unfinished transactions.
     pub(super) pause: Duration,
-    /// If a transaction stays prepared in a store for this time, the leader of the store asks
-    /// whether the coordinator is lost.
+    /// Age at which a prepared transaction is overdue. The store's leader then checks whether the
+    /// coordinator is lost.
     pub(super) part_overdue: Duration,
     /// A coordinator that does not answer within this time counts as lost.
     pub(super) answer_max: Duration,
-    /// If the coordinator has already decided, the leader of a store waits until the transaction
-    /// has been prepared for this time. Then it asks the *anchor*, the store that decides, for the
-    /// outcome. Until then, the coordinator can still send the outcome itself. The store's answer
-    /// for the client reaches the coordinator only in this way. The time is long enough for an
-    /// election.
+    /// Maximum time for a coordinator to deliver an outcome that it has already decided. The time
+    /// counts from the prepare, and is long enough for an election. After this time, the store's
+    /// leader asks the deciding store (the anchor) for the outcome.
+    ///
+    /// The leader waits because the client gets the store's response only if the coordinator
+    /// delivers the outcome itself.
     pub(super) delivery_max: Duration,
 }
 
@@ -45,7 +45,7 @@ impl Pace {
     }
 }
 
-/// The first attempts of a transaction, up to this number, never wait for locks.
+/// Number of initial attempts of a transaction that fail instead of waiting for locks.
 const PROMPT_ATTEMPTS: u32 = 3;
 
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all
@@ -55,15 +55,17 @@ pub(super) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
     stores.into_iter().max()
 }
 
-/// Whether an attempt waits for locks. `attempt` counts from 0. The first attempts do not wait:
-/// they fail if another transaction holds a lock. Later attempts ask one store after the other, and
-/// wait in the queue for each lock. This takes longer, but these attempts get their locks.
+/// Whether an attempt waits for locks. `attempt` counts from 0.
+///
+/// - The first `PROMPT_ATTEMPTS` attempts fail if another transaction holds a lock.
+/// - Later attempts ask one store after the other, and wait in the queue for each lock. This is
+///   slower, but the attempt eventually gets its locks.
 pub(super) fn patience(attempt: u32) -> Patience {
     if attempt < PROMPT_ATTEMPTS { Patience::None } else { Patience::InTurn }
 }
 
-/// Whether to repeat a transaction that a store has refused because the user's permissions have
-/// changed. The next attempt identifies the user again.
+/// Whether to retry a transaction that was refused because the user's permissions changed. The
+/// retry identifies the user again.
 pub(super) fn identifies_again(attempt: u32) -> bool {
     attempt < PROMPT_ATTEMPTS
 }
@@ -84,7 +86,8 @@ impl<K> Default for Ages<K> {
 }
 
 impl<K: Eq + Hash> Ages<K> {
-    /// Adds new work, and removes the earlier work that `work` does not contain.
+    /// Makes `work` the tracked set. New items start at `now`, known items keep their age, and all
+    /// other items are removed.
     pub(super) fn update(&mut self, work: impl IntoIterator<Item = K>, now: Instant) {
         let mut known = std::mem::take(&mut self.0);
         let since = |work: K| {

@@ -24,9 +24,8 @@ pub struct Secured {
     pub common_name: Option<Arc<str>>,
 }
 
-/// The data with which a request identifies its user. The member checks the credentials each time
-/// that it uses them, and not only once. So a long stream does not continue after its user is
-/// deleted.
+/// The data with which a request identifies its user. The member checks the credentials again at
+/// each use. So a long stream ends after its user is deleted.
 #[derive(Clone, Debug)]
 pub(crate) enum Credentials {
     /// The request names no user.

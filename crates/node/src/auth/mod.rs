@@ -28,8 +28,8 @@ use crate::config::{AuthTokens, Config};
 /// The SHA-256 of a secret or a token.
 type Fingerprint = [u8; 32];
 
-/// Identifies the user of each request from the data that this member has applied so far. This data
-/// can be older than the data of the leader.
+/// Identifies the user of each request. Uses this member's local copy of the users, which can lag
+/// behind the leader's.
 pub(crate) struct Authenticator {
     reader: Reader,
     tokens: Tokens,
@@ -130,17 +130,17 @@ impl Authenticator {
         }
     }
 
-    /// Returns the credentials for a call that can wait for hours, for example until it gets a
-    /// lock. The call's token can expire during this time, because waiting does not renew the
-    /// token. So these credentials stay valid until the user gets a new password or is deleted.
+    /// Returns credentials that do not expire, for a call that can wait for hours (for example, for
+    /// a lock). The call's token could expire during the wait. The returned credentials stay valid
+    /// until the user gets a new password or is deleted.
     pub(crate) fn long_lived(&self, credentials: &Credentials) -> Credentials {
         if matches!(credentials, Credentials::Token(_))
             && let Ok(Some(Caller { user, auth_revision })) = self.caller(credentials)
         {
             let now = self.reader.auth_status().revision;
-            // A signed token can have an older auth revision than the store. Do not convert such a
-            // token into a `Login` with the current revision: the store must refuse the outdated
-            // token, but it would accept the `Login`.
+            // Convert the token only if its auth revision is current. A signed token can be
+            // outdated, and the store must refuse it. A `Login` with the current revision would
+            // bypass this check.
             if auth_revision >= now {
                 return Credentials::Login(Caller { user, auth_revision: now });
             }
@@ -148,9 +148,8 @@ impl Authenticator {
         credentials.clone()
     }
 
-    /// Whether this member refuses a token only because it lags behind: the token may be valid
-    /// after this member has applied more of the log. `applied_slot` is the last slot that this
-    /// member has applied.
+    /// Whether a refused token may become valid after this member has applied more of the log.
+    /// `applied_slot` is the last slot that this member has applied.
     pub(crate) fn may_be_issued_later(&self, token: &HeaderValue, applied_slot: u64) -> bool {
         match &self.tokens {
             Tokens::Simple(tokens) => tokens.may_be_ahead(token.as_bytes(), applied_slot),

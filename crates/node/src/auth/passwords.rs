@@ -17,7 +17,7 @@ use crate::turns::Turns;
 
 /// The costs that bcrypt supports.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-/// The bcrypt cost that replaces an unsupported configured cost, as in etcd.
+/// The bcrypt cost to use if the configured cost is unsupported, as in etcd.
 const COST_DEFAULT: u32 = 10;
 
 /// Maximum length of a password in bytes. bcrypt ignores all later bytes.
@@ -31,8 +31,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Passwords {
     cost: u32,
     turns: Turns,
-    /// The hash for users that do not exist. [`verify`](Self::verify) checks the passwords of such
-    /// users against this hash.
+    /// A dummy hash. If a user does not exist, [`verify`](Self::verify) checks the password against
+    /// this hash, so that the check takes the usual time.
     decoy: Arc<OnceLock<String>>,
 }
 

@@ -33,9 +33,9 @@ const TOKENS_MAX: usize = 100_000;
 /// would overflow.
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// Maximum difference between the clocks of two members. With a larger difference, a member can
-/// refuse valid tokens. Even a single member needs this tolerance, because the log contains the
-/// issue time of a token only in whole seconds.
+/// Maximum tolerated difference between the clocks of two members. With a larger difference, a
+/// member can refuse valid tokens. The tolerance also covers rounding: the log records a token's
+/// issue time in whole seconds.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// A member with fewer tokens than this does not search for expired tokens.
@@ -52,7 +52,7 @@ struct Token {
 #[derive(Debug)]
 struct Known {
     tokens: BTreeMap<Fingerprint, Token>,
-    /// As soon as the member has this number of tokens, it removes the expired tokens.
+    /// The number of tokens at which the member next removes expired tokens.
     swept_at: usize,
 }
 
@@ -128,8 +128,8 @@ impl SimpleTokens {
         caller
     }
 
-    /// Whether a token that this member does not know may still be valid, because its digest comes
-    /// later in the log. This is possible only if the token's slot is higher than `applied_slot`.
+    /// Whether an unknown token may have been issued by a log entry that this member has not
+    /// applied yet. The token's slot must then be higher than `applied_slot`.
     pub(super) fn may_be_ahead(&self, token: &[u8], applied_slot: u64) -> bool {
         SimpleToken::parse(token).is_some_and(|SimpleToken { secret, slot }| {
             slot > applied_slot && !self.known.lock().tokens.contains_key(&fingerprint(secret))

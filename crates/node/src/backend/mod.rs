@@ -48,8 +48,7 @@ pub trait Backend: Send + Sync {
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>>;
 
     /// Waits until [`reader`](Self::reader) shows every write that any member acknowledged at least
-    /// `age` before this call. If `age` is zero, these are all writes that were acknowledged before
-    /// this call.
+    /// `age` before this call. With an `age` of zero, a read after the barrier is linearizable.
     ///
     /// # Errors
     /// See [`BarrierError`].
@@ -73,7 +72,7 @@ pub trait Backend: Send + Sync {
     /// be cheap: a few atomic loads, and no lock that is held for long.
     fn raft(&self) -> RaftStatus;
 
-    /// The error for a client whose command still has no result after the maximum time.
+    /// The error to send to a client whose command has timed out.
     fn late(&self, _waited: Duration) -> EtcdError {
         match self.raft().leader {
             Some(_) => EtcdError::Timeout,
@@ -185,9 +184,9 @@ pub trait Backend: Send + Sync {
         Room::Enough
     }
 
-    /// Whether the disks of so many other members are almost full that new data would soon find no
-    /// quorum. The services call this method for every command, so it must be cheap. By default,
-    /// there is always enough room.
+    /// Whether new data would soon fail to reach a quorum, because too many other members have
+    /// almost full disks. The services call this method for every command, so it must be cheap. The
+    /// default is false.
     fn others_are_full(&self) -> bool {
         false
     }
@@ -195,7 +194,7 @@ pub trait Backend: Send + Sync {
     /// The node's metrics for `/metrics`. The services add their own metrics.
     fn metrics(&self) -> BackendMetrics;
 
-    /// The metrics for `/metrics` that the first released version did not have. By default, there
+    /// The metrics for `/metrics` that were added after Conclave's first release. By default, there
     /// are none.
     fn newer_metrics(&self) -> NewerMetrics {
         NewerMetrics::default()

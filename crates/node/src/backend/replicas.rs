@@ -1,7 +1,7 @@
 //! Defines how transactions across stores reach the replicas of this node.
 //!
-//! These transactions identify stores by id and not by name. A deleted store must still learn the
-//! outcome of its transactions, although a new store can already have the same name.
+//! These transactions identify a store by id, not by name. A deleted store must still learn the
+//! outcomes of its transactions, and by then its name can belong to a new store.
 
 use std::sync::Arc;
 
@@ -13,20 +13,23 @@ use super::{Backend, BoxFuture};
 
 /// Finds the replicas of stores by the ids of the stores.
 pub trait Replicas: Send + Sync {
-    /// The name of a store, also if the store is deleted. `None` if this node knows no such store.
+    /// The name of a store, even if the store is deleted. `None` if this node does not know the
+    /// store.
     fn name(&self, store: u64) -> Option<String>;
 
-    /// This node's replica of a store, also if the store is deleted.
+    /// This node's replica of a store, even if the store is deleted.
     fn replica(&self, store: u64) -> Option<Arc<dyn Replica>>;
 
     /// The other members with a replica of a store, in the order in which this node should ask
     /// them.
     fn elsewhere(&self, store: u64) -> Vec<u64>;
 
-    /// Whether a store is deleted. Returns true only if the catalog is current.
+    /// Whether a store is deleted. Returns true only after a read barrier on the catalog has
+    /// confirmed the deletion.
     fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool>;
 
-    /// Whether the data of a deleted store is removed. Returns true only if the catalog is current.
+    /// Whether the data of a deleted store is removed. Returns true only after a read barrier on
+    /// the catalog has confirmed the removal.
     fn is_removed(&self, store: u64) -> BoxFuture<'_, bool>;
 
     /// This node's replicas whose stores may have unfinished transactions: parts that are prepared,
@@ -46,9 +49,8 @@ pub trait Replica: Send + Sync {
     /// example because the store is deleted.
     fn backend(&self) -> Option<Arc<dyn Backend>>;
 
-    /// Replicates a command that comes from a member and not from a client. Returns the reply of
-    /// the state machine. If it is certain that the command had no effect, the replica tries again,
-    /// for a limited time.
+    /// Replicates a command of a member (not of a client). Returns the reply of the state machine.
+    /// Retries for a limited time, but only after failures that certainly had no effect.
     ///
     /// # Errors
     /// The errors of etcd.

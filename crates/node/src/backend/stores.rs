@@ -76,10 +76,11 @@ pub trait Stores: Send + Sync + fmt::Debug {
         true
     }
 
-    /// Whether a client can use a store. `client` contains the names in the client's certificate.
-    /// `client` is empty if the client has no certificate. If this node does not know the store,
-    /// the result is true. The server calls this method for each request, so the method must be
-    /// cheap. By default, every client can use every store.
+    /// Whether a client can use a store. `client` lists the names in the client's certificate, and
+    /// is empty without a certificate. Returns true if this node does not know the store.
+    ///
+    /// The server calls this method for each request, so the method must be cheap. By default,
+    /// every client can use every store.
     fn admits(&self, _store: &str, _client: &[String]) -> bool {
         true
     }
@@ -202,7 +203,7 @@ pub struct NewStore {
     /// Maximum size of the store in bytes. 0 selects the quota that the nodes' flags set.
     pub quota_bytes: u64,
     /// Restricts the store to clients whose certificate has one of these names. If the list is
-    /// empty, the store serves every client, except clients with a name that another store lists.
+    /// empty, the store serves all clients except those listed by another store.
     pub client_names: Vec<String>,
     /// The number of replicas. 0 selects the default of three, or fewer in a smaller cluster.
     pub replica_count: u32,
@@ -235,8 +236,7 @@ pub struct NodeList {
 pub struct NodeState {
     /// The node's entry in the catalog.
     pub node: Node,
-    /// The number of replicas that the node has, and the numbers of replicas that the node must
-    /// still get or give up.
+    /// How many replicas the node has, and how many it must still gain or give up.
     pub share: Share,
     /// The number of stores that the node leads. `None` if the node does not answer.
     pub leads: Option<u32>,
@@ -293,8 +293,8 @@ pub enum StoreError {
     /// move to other nodes, so there is nothing to move.
     #[error("etcdserver: the cluster has only the store \"default\", so there is nothing to move")]
     NoStores,
-    /// An operator has stopped the moves of replicas. A store that is created from a snapshot
-    /// begins with one replica. While the moves are stopped, it could not get its other replicas.
+    /// A store cannot be created from a snapshot while an operator has stopped the moves of
+    /// replicas. The new store would begin with one replica and could not get more.
     #[error(
         "etcdserver: while the moves are stopped, the store would have only one replica: first run `conclave node resume-moves`"
     )]

@@ -44,9 +44,10 @@ impl Flag {
         format!("{short}--{}{value}{}", self.name, self.value)
     }
 
-    /// Removes invisible characters around a value. There are two exceptions. A prefix of keys
-    /// stays unchanged, because keys can contain any characters. A password loses only its line
-    /// break, because it can begin or end with spaces.
+    /// Trims invisible characters around a value, with two exceptions:
+    ///
+    /// - A key prefix stays unchanged, because keys can contain any characters.
+    /// - A password loses only its line break, because it can begin or end with spaces.
     fn clean<'a>(&self, value: &'a str) -> &'a str {
         match self.value {
             "PREFIX" => value,

@@ -130,7 +130,7 @@ impl Connection {
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
         let defaults = Config::of(endpoints);
-        // If the whole request has more time, each member gets more time to answer.
+        // Give each member at least a third of the request's time to answer.
         let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
         let config = Config { request_timeout, attempt_timeout, ..defaults };
         let mut client = Client::secured(config, &self.tls)?;

@@ -165,9 +165,9 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
     }
 }
 
-/// Asks each endpoint of the command line. This is necessary if the advertised URLs of a member can
-/// be reached only inside the cluster's network. If a member did not answer at its advertised URLs,
-/// uses the answer from its endpoint.
+/// Asks the endpoints from the command line for their status, to fill in missing `answers`. A
+/// member's advertised URLs may be reachable only inside the cluster's network, while its endpoint
+/// is reachable from here.
 async fn ask_endpoints(
     connection: &Connection,
     members: &[pb::Member],
@@ -220,8 +220,8 @@ async fn alarms(client: &Client) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// The errors that the member reports, without alarms and without the missing leader, because the
-/// command shows these separately.
+/// The errors that the member reports, except alarms and "no leader". The command shows those two
+/// separately.
 fn own_errors(status: &StatusResponse) -> Vec<String> {
     let is_alarm = |text: &str| {
         [AlarmType::Nospace, AlarmType::Corrupt]

@@ -20,8 +20,8 @@ use super::output::{Format, bytes, table};
 use super::{Command, Failure};
 use crate::utc;
 
-/// Maximum time to wait for the answer to a change. The first store of a cluster takes the longest
-/// time, because all members must answer before it is created.
+/// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
+/// longest, because it needs an answer from every member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const QUOTA: &str = "quota-bytes";
@@ -269,7 +269,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let upload = Upload { store: request, file: file.into(), bump_revision };
         let store = block_on(async {
             let client = client(arguments).await?;
-            // An upload has a long timeout. So first check with a short call that a member answers.
+            // Check with a short call that a member answers. The upload itself would fail only
+            // after its long timeout.
             all(&client).await?;
             upload.send(&client).await
         })?;

@@ -1,5 +1,5 @@
-//! `conclave txn`: lists the transactions across stores whose outcome some stores do not know
-//! yet.
+//! `conclave txn`: lists the unfinished transactions across stores. A transaction is unfinished
+//! while a store is still waiting for its outcome.
 
 use std::process::ExitCode;
 

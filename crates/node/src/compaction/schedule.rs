@@ -17,9 +17,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Time between two ticks, if the retention is a number of revisions.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The schedule of one member for automatic compactions. Followers also run their schedules, so a
-/// new leader already knows the revisions that the store had at the last ticks. If its schedule has
-/// run for a whole period, the leader can compact immediately.
+/// One member's schedule for automatic compactions. Followers run their schedules too, and record
+/// the store's revision at each tick. So a new leader can compact immediately if its schedule has
+/// already run for a whole period.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     retention: AutoCompaction,

@@ -1,10 +1,11 @@
 //! Calculates the checksum of a part of this member's data in the background.
 //!
 //! The calculation pauses after each step, so writes, checkpoints and other reads can continue. But
-//! until the calculation ends, the state engine cannot free space: it keeps the old values that
-//! clients replace, and the old files after a merge. So the calculation reads only a part of the
-//! data, which takes some seconds. The calculation also stops if the disk fills up, if the store
-//! approaches its quota, or if the engine begins to free space.
+//! while it runs, the state engine cannot free the space of replaced values and merged files. So
+//! each calculation reads only a part of the data, which takes some seconds.
+//!
+//! The calculation stops early if the disk fills up, if the store approaches its quota, or if the
+//! engine begins to free space.
 
 use std::{
     path::PathBuf,
@@ -35,7 +36,7 @@ const STEP_BYTES: usize = 1 << 20;
 /// Duration of the pause after each step, as a multiple of the step's duration. So the calculation
 /// uses at most a tenth of a processor, and of the disk.
 const REST: u32 = 9;
-/// The calculation stops if the free space falls below its initial value divided by this number.
+/// The calculation stops if the free space falls below `initial free space / FREE_SHARE`.
 const FREE_SHARE: u64 = 2;
 
 /// Calculates this member's checksums, one at a time. Each checksum belongs to a *mark*, which is a
@@ -65,10 +66,10 @@ impl Checksums {
         Self { group, data_dir, quota_bytes, turns, last: Mutex::default() }
     }
 
-    /// Returns the checksum that this member has at `mark`, a position in the log, or the progress
-    /// of the calculation. The checksum covers the part of the data that begins after the key
-    /// `after`. The first call starts the calculation. Returns `None` if this member cannot
-    /// calculate the checksum.
+    /// Returns this member's checksum at the log position `mark`, or the progress of its
+    /// calculation. The checksum covers one part of the data, starting after the key `after`. The
+    /// first call starts the calculation. Returns `None` if this member cannot calculate the
+    /// checksum.
     pub(super) fn at(&self, mark: Slot, after: &Bytes) -> Option<Progress> {
         // Call `applied` before `last_mark`. In the other order, a mark that this member applies
         // between the two calls would seem to be lost.
@@ -96,9 +97,11 @@ impl Checksums {
         }
     }
 
-    /// The last key of the part of the data that this member's checksum covers. `mark` is the log
-    /// position of the checksum. The inner `None` means that no keys follow this part. The outer
-    /// `None` means that this member has no checksum at this position.
+    /// The last key that this member's checksum at the log position `mark` covers:
+    ///
+    /// - `None`: this member has no checksum at `mark`.
+    /// - `Some(None)`: the checksum reaches the end of the data.
+    /// - `Some(Some(key))`: more keys follow `key`.
     pub(super) fn last_key(&self, mark: Slot) -> Option<Option<Bytes>> {
         let last = self.last.lock();
         let calculation = last.as_ref().filter(|last| last.mark == mark)?;
@@ -159,9 +162,9 @@ impl Drop for Calculation {
     }
 }
 
-/// Calculates the checksum at `mark`, the last marked position in the log. The checksum covers the
-/// part of the data that begins after the key `after`. Returns `None` if that is impossible, for
-/// example because the history was compacted after the mark.
+/// Calculates the checksum of one part of the data, starting after the key `after`. Reads the state
+/// at the log position `mark`. Returns `None` on failure, for example if the history was compacted
+/// after `mark`.
 async fn calculate(
     reader: Reader,
     mark: Slot,
@@ -183,10 +186,9 @@ async fn calculate(
         match outcome {
             Ok(None) => {
                 let before = std::mem::replace(&mut last, space());
-                // If a merge begins during the calculation, stop the calculation, so that the merge
-                // can also free the data that was replaced since the calculation began. A merge
-                // that began before the calculation frees only older data, so the calculation does
-                // not disturb this merge.
+                // Stop if a merge has just begun. The calculation keeps replaced data alive, and
+                // the new merge could not free this data. An earlier merge is no reason to stop,
+                // because it frees only data from before the calculation.
                 let begins_merge = last.is_merging && !before.is_merging;
                 if begins_merge || last.free_bytes < free_bytes_min {
                     return None;

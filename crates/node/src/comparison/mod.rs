@@ -1,25 +1,29 @@
 //! Compares the data of all members in the background.
 //!
-//! All members apply the same log, so they have the same data. But a bug, or a disk that changes
-//! bytes, can change the data of one member without any error. The clients of this member then get
-//! wrong answers.
+//! All members apply the same log, so they should have the same data. But a bug or a faulty disk
+//! can silently corrupt the data of one member. The clients of this member then get wrong answers.
 //!
-//! At regular times, the leader puts a *mark* into the log. Each member calculates a checksum of
-//! its data at this point ([`checksums`]). The leader collects the checksums, judges the members
-//! ([`verdict`]), and raises the alarm `CORRUPT` for each member that differs. If the other members
-//! prove that the data of this member is wrong, the alarm also *fences* the member: it stops, and
-//! starts again only with `--rejoin`, which replaces its data. The members compare a large store in
-//! several parts, with a new mark for each part ([`round`]).
+//! The leader regularly runs these steps:
+//!
+//! 1. The leader writes a *mark* to the log.
+//! 2. Each member calculates a checksum of its data at the mark ([`checksums`]).
+//! 3. The leader compares the checksums ([`verdict`]), and raises the alarm `CORRUPT` for each
+//!    member that differs.
+//!
+//! If the other members prove that a member's data is wrong, the alarm also *fences* that member. A
+//! fenced member stops. It starts again only with `--rejoin`, which replaces its data.
+//!
+//! A large store is compared in several parts, with a new mark for each part ([`round`]).
 //!
 //! # Invariants
-//! 1. The leader compares only checksums of the same mark and the same format. It does not judge a
-//!    member without such a checksum. This happens, for example, if the member has received a
-//!    snapshot since the mark, or if it runs an older version.
-//! 2. The leader raises an alarm only if two comparisons of the same data in a row have the same
+//! 1. The leader compares only checksums of the same mark and the same format. It skips a member
+//!    that has no matching checksum. For example, the member may have received a snapshot since the
+//!    mark, or it may run an older version.
+//! 2. The leader raises an alarm only if two consecutive comparisons of the same data have the same
 //!    result.
 //! 3. After the fenced members have stopped, the others can still elect a leader and commit writes.
-//!    So the leader ignores the checksums of members that it is not in contact with, because these
-//!    members may have failed.
+//!    To ensure this, the leader ignores the checksums of unreachable members, which may have
+//!    failed.
 //! 4. The alarm never fences the only voter of a cluster, because no other voter has the data.
 
 mod checksums;
@@ -84,10 +88,9 @@ pub(crate) struct Comparison {
     members: Arc<Members>,
     features: Arc<Features>,
     checksums: Checksums,
-    /// The last time at which a leader compared the data of this member with the other members.
-    /// Before the first comparison, this is the time at which the member started. A new leader
-    /// starts its first comparison one interval after this time. So frequent changes of the leader
-    /// do not prevent comparisons.
+    /// When any leader last compared this member's data. Before the first comparison, the member's
+    /// start time. If this member becomes leader, it starts its first comparison one interval after
+    /// this time. So frequent leader changes cannot postpone comparisons forever.
     last: Mutex<Instant>,
 }
 
@@ -139,8 +142,8 @@ impl Comparison {
     /// ballot.
     async fn lead(&self, ballot: Ballot) {
         if let Some(status) = self.group.status().await {
-            // After `--force-new-cluster`, this member is the only voter. Then no other member can
-            // show that the data of this member is wrong. So end this member's alarm `CORRUPT`.
+            // End this member's `CORRUPT` alarm if it is the only voter, as after
+            // `--force-new-cluster`. No other member is left to show that its data is wrong.
             self.change_alarms(ballot, &self.judge_alone(&status.config)).await;
         }
         let Some(interval) = self.interval else { return pending().await };
@@ -189,8 +192,8 @@ impl Comparison {
                 continue;
             };
             let Some(mut findings) = round.add(findings, last_key) else {
-                // The findings count only after a second attempt has the same result. The results
-                // may differ each time, so limit the number of attempts.
+                // The findings count only if two attempts agree. Limit the number of attempts,
+                // because they may never agree.
                 if round.add_failure() {
                     return None;
                 }
@@ -339,8 +342,8 @@ pub(crate) async fn fenced(group: &Group, own: NodeId) {
     let is_ours = |alarm: &Alarm| alarm.fences && alarm.member == own.0;
     let has_alarm = || group.reader.alarms().iter().any(is_ours);
     loop {
-        // After a restart, the member's state can contain an alarm that has already ended. So the
-        // member first applies all chosen commands.
+        // Apply all chosen commands before trusting the alarm. After a restart, the member's state
+        // can contain an alarm that has already ended.
         if has_alarm()
             && group.read_barrier().await.is_ok()
             && has_alarm()

@@ -38,11 +38,12 @@ impl Round {
         self.after.is_empty()
     }
 
-    /// Counts an attempt to compare the current part that gave no result, for example because the
-    /// leader cannot read the part. The next attempt compares the same part again. But after
-    /// [`FAILURES_MAX`] such attempts, this function returns true, and the comparison starts again
-    /// at the first part. The leader cannot skip the part, because it does not know where the part
-    /// ends.
+    /// Counts a failed attempt to compare the current part, for example because the leader cannot
+    /// read the part. Usually the next attempt compares the same part again.
+    ///
+    /// After [`FAILURES_MAX`] failures, this function returns true, and the comparison restarts at
+    /// the first part. The leader cannot skip the failing part, because it does not know where the
+    /// part ends.
     pub(super) fn add_failure(&mut self) -> bool {
         self.failures += 1;
         let has_ended = self.failures == FAILURES_MAX;
@@ -57,9 +58,11 @@ impl Round {
     /// the alarms, and moves to the next part. After the last part, the next comparison begins at
     /// the first part.
     ///
-    /// Returns `None` if the members must compare this part again. There are two possible reasons.
-    /// Either a member differs, and the previous attempt did not have the same result. Or a member
-    /// that agreed in all earlier parts has no checksum, and gets a second attempt.
+    /// Returns `None` if the members must compare this part again, for one of two reasons:
+    ///
+    /// - A member differs, but the previous attempt had another result.
+    /// - A member has no checksum, although it agreed in all earlier parts. It gets a second
+    ///   attempt.
     pub(super) fn add(
         &mut self,
         mut findings: Findings,

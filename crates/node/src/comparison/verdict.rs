@@ -22,10 +22,11 @@ pub(super) type Findings = BTreeMap<NodeId, Finding>;
 
 /// Judges the members by the checksums of their states at the same log position.
 ///
-/// Voters with the same checksum count as right if they can elect a leader and commit writes
-/// without the other voters. So the cluster continues even if all others must stop. At least two
-/// voters must agree to prove that another member is wrong. A single voter is as likely to be wrong
-/// as a learner that differs from it.
+/// A set of voters with the same checksum counts as right if it can elect a leader and commit
+/// writes alone. The cluster can then continue even if all other members must stop.
+///
+/// To prove another member wrong, at least two voters must agree. If a single voter differs from a
+/// learner, either of them can be wrong.
 ///
 /// The function ignores members for which `is_active` returns false. They may have failed since
 /// they sent their checksums, and a failed member cannot keep the cluster running.
@@ -63,8 +64,9 @@ pub(super) fn judge(
     members.iter().filter_map(|(node, checksum)| Some((*node, finding(*checksum)?))).collect()
 }
 
-/// Whether two comparisons in a row have the same findings about all members that differ. A single
-/// difference must not raise an alarm, because a memory error during the calculation can cause it.
+/// Whether the previous comparison (`before`) confirms every difference in `findings`. An
+/// unconfirmed difference must not raise an alarm, because a memory error during the calculation
+/// can cause it.
 pub(super) fn is_confirmed(findings: &Findings, before: &Findings) -> bool {
     findings
         .iter()

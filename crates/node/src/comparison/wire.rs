@@ -8,8 +8,8 @@ use bytes::Bytes;
 use conclave_consensus::{GroupId, Slot};
 use prost::Message as _;
 
-/// A request from one member to another. The members exchange several kinds of questions in the
-/// same message type. This struct has only the field for comparisons.
+/// A request from one member to another. All kinds of requests share one protobuf message, but this
+/// struct declares only the field for comparisons.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "11")]
@@ -65,7 +65,7 @@ pub(super) struct Answer {
     pub(super) progress: Option<Progress>,
 }
 
-/// How far a member is with the calculation of its checksum.
+/// The progress of a member's checksum calculation.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
 pub(super) enum Progress {
     /// The member has not applied the log up to the mark yet.

@@ -146,7 +146,7 @@ impl ResolvedHosts {
     }
 }
 
-/// Whether two lists certainly differ, no matter which IP addresses their host names have.
+/// Whether two lists of addresses must differ, however their host names resolve.
 pub(crate) fn certainly_differ(left: &[Url], right: &[Url]) -> bool {
     let hosts = ResolvedHosts::default();
     if hosts.are_same(left, right) {
@@ -200,8 +200,8 @@ mod tests {
 
     use super::*;
 
-    /// A resolver with fixed answers. For each name, it has the number of lookups that fail first,
-    /// and the IP addresses that all later lookups return.
+    /// A resolver with fixed answers. Each name maps to `(n, addresses)`: the first `n` lookups
+    /// fail, and later lookups return `addresses`.
     #[derive(Debug, Default)]
     struct Table(Mutex<BTreeMap<String, (u32, Vec<IpAddr>)>>);
 

@@ -199,10 +199,9 @@ impl Config {
     }
 }
 
-/// Returns the data directory. With the same settings, an earlier release may have used another
-/// directory. That release kept spaces and line ends around a value, and read `010` in a
-/// configuration file as 10. If only the directory of the earlier release exists, the node
-/// continues to use it. In a new directory, the node would start without its data.
+/// Returns the data directory. An earlier release may have derived a different path from the same
+/// settings: it did not trim whitespace, and it read `010` in a configuration file as 10. If only
+/// that older directory exists, this function returns it, so that the node keeps its data.
 fn existing_data_dir(settings: &Settings) -> PathBuf {
     let data_dir = settings.data_dir();
     match settings.former_data_dir() {

@@ -26,14 +26,13 @@ pub(crate) enum Conflict {
     /// private key.
     #[error("--{given} needs --{missing}: give both or neither")]
     HalfKeyPair { given: &'static str, missing: &'static str },
-    /// A flag requires that members check each other's certificates. This is impossible with
-    /// `--peer-auto-tls`, because each member signs its own certificate.
+    /// A flag that checks the certificates of members is combined with `--peer-auto-tls`. The check
+    /// is impossible, because each member then signs its own certificate.
     #[error(
         "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
     )]
     UncheckedMembers(&'static str),
-    /// Two flags restrict the names in certificates, but the configuration can have only one of
-    /// these flags.
+    /// Two mutually exclusive flags are set. Both restrict the names in certificates.
     #[error("--{0} and --{1} are mutually exclusive: remove one of them")]
     TwoKindsOfNames(&'static str, &'static str),
     /// The versions or cipher suites of TLS are invalid, or a file for TLS cannot be used.
@@ -48,8 +47,8 @@ pub(crate) enum Conflict {
         "--backup-dir {} is inside the data directory: choose a directory outside it, if possible on another disk", .0.display()
     )]
     BackupInDataDir(PathBuf),
-    /// Two settings contain the addresses of this member. The node cannot compare them, because a
-    /// host name does not resolve.
+    /// The node cannot compare the two settings with this member's addresses, because a host name
+    /// does not resolve.
     #[error(
         "cannot resolve {host:?}, so the addresses in --initial-cluster and --initial-advertise-peer-urls cannot be compared: \
          {source}; correct the name, or give the address in the same form in both flags"

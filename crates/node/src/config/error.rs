@@ -92,8 +92,8 @@ pub enum ConfigError {
         /// The error of the operating system.
         r#source: std::io::Error,
     },
-    /// The configuration file is not a YAML mapping of settings. The node also returns this error
-    /// if it cannot use a combination of settings, even if these settings do not come from a file.
+    /// The configuration file is not a YAML mapping of settings. This variant also reports an
+    /// invalid combination of settings from any source.
     #[error("{}{reason}", malformed_file(.path))]
     FileForm {
         /// The file. Empty if the problem is not the content of a file.
@@ -147,8 +147,8 @@ pub enum ConfigError {
     /// The cluster state is neither `new` nor `existing`.
     #[error("unexpected clusterState {0:?}: --initial-cluster-state must be new or existing")]
     ClusterState(String),
-    /// The member's name is empty, or contains characters that cannot be in a `name=url` list or in
-    /// the name of a directory.
+    /// The member's name is empty, or contains a character that is not allowed in a `name=url` list
+    /// or a directory name.
     #[error(
         "invalid --name {0:?}: it must not be empty or contain ',', '=', '/' or control characters"
     )]
@@ -194,8 +194,8 @@ pub enum ConfigError {
     /// Quorum sizes are set for Raft, which supports only majorities.
     #[error("--elect-quorum and --commit-quorum need --engine=paxos: raft always uses majorities")]
     QuorumsOfRaft,
-    /// Two quorums of these sizes would not always have a common member, or a quorum would be
-    /// larger than the cluster.
+    /// The quorum sizes are invalid: the two quorums might not overlap, or one is larger than the
+    /// cluster.
     #[error("--elect-quorum and --commit-quorum do not fit the members of --initial-cluster: {0}")]
     Quorums(QuorumsError),
     /// Quorum sizes are set for a member that joins a running cluster.

@@ -78,9 +78,9 @@ pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigErr
     }
 }
 
-/// Decodes the file's text from UTF-8 or UTF-16 of either byte order, with or without a byte order
-/// mark. Without a mark, the position of the first zero byte shows the encoding, because a YAML
-/// file begins with an ASCII character.
+/// Decodes the file's text from UTF-8 or UTF-16 (either byte order). A byte order mark is optional.
+/// A YAML file begins with an ASCII character, which has a zero byte in UTF-16. So without a mark,
+/// the position of this zero byte shows the encoding.
 fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();

@@ -95,9 +95,8 @@ impl Kind {
 pub enum Served {
     /// Conclave supports the flag.
     Yes,
-    /// The flag is not supported. The string names the feature that conclave lacks. Error messages
-    /// contain this string after the word "needs". If the string is empty, conclave accepts every
-    /// value of the flag and ignores it.
+    /// The flag is not supported. The string names the missing feature, and follows the word
+    /// "needs" in error messages. With an empty string, conclave accepts any value and ignores it.
     NotYet(&'static str),
 }
 
@@ -132,8 +131,8 @@ const V2_STAGES: [&str; 4] =
     ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
 impl Flag {
-    /// Returns the missing feature that this value needs. Returns `None` if conclave accepts the
-    /// value.
+    /// If `value` needs a feature that conclave lacks, returns the name of this feature. Returns
+    /// `None` if conclave accepts the value.
     #[must_use]
     pub fn refuses(&self, value: &str) -> Option<&'static str> {
         let what = match self.served {

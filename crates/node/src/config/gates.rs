@@ -21,7 +21,7 @@ const GATES: &[(&str, &str)] = &[
     ("TxnModeWriteWithSharedBuffer", ""),
 ];
 
-/// Returns the first feature that a list of gates enables but conclave lacks.
+/// Returns the first unsupported feature that the gates in `list` enable.
 ///
 /// # Errors
 /// Why the list cannot be parsed.

@@ -15,9 +15,8 @@ pub const API_VERSION: &str = "3.7.1";
 /// The cluster version that belongs to [`API_VERSION`].
 pub const CLUSTER_VERSION: &str = "3.7.0";
 
-/// The etcd version that members report as the version of the cluster while a downgrade is enabled.
-/// In requests and answers about downgrades, this number stands for the first released version of
-/// Conclave.
+/// The etcd version that stands for Conclave's first release in requests and answers about
+/// downgrades. While a downgrade is enabled, members report it as the cluster version.
 pub const DOWNGRADE_VERSION: &str = "3.6.0";
 
 /// The version of Conclave.

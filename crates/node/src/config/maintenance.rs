@@ -62,10 +62,11 @@ pub(super) fn quota(settings: &Settings) -> Result<Quota, ConfigError> {
     }
 }
 
-/// Reads which history automatic compaction keeps. As in etcd, zero turns compaction off, and a
-/// plain number means hours in the mode `periodic`. In the mode `revision`, etcd also accepts a
-/// duration such as `1h`, and uses its nanoseconds as the number of revisions. No user needs this,
-/// so conclave refuses a duration in this mode.
+/// Reads how much history automatic compaction keeps. As in etcd, zero turns compaction off, and a
+/// plain number means hours in the mode `periodic`.
+///
+/// Unlike etcd, conclave refuses a duration such as `1h` in the mode `revision`. etcd uses the
+/// duration's nanoseconds as the number of revisions, which is not useful.
 pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, ConfigError> {
     let flag = "auto-compaction-retention";
     let invalid = |expected| assemble::invalid(settings, flag, expected);

@@ -57,7 +57,7 @@ const REQUEST_OVERHEAD_BYTES: u32 = 512 * 1024;
 /// rate, the receiver would assume that the sender has failed.
 pub const SNAPSHOT_SERVE_MIN: u64 = 1024 * 1024;
 
-/// The task of the process, according to the command line.
+/// What the command line asks the process to do.
 #[derive(Debug)]
 pub enum Invocation {
     /// Run a node.
@@ -106,7 +106,7 @@ pub enum LogFormat {
 /// The target of log lines.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogOutput {
-    /// Standard error. As in etcd, `default` is another name of this target in flags.
+    /// Standard error. As in etcd, the flag value `default` also selects this target.
     Stderr,
     /// Standard output.
     Stdout,
@@ -127,7 +127,7 @@ pub struct LogConfig {
     pub outputs: Vec<LogOutput>,
 }
 
-/// The configuration of a node. Later versions have more fields, so end a literal with
+/// The configuration of a node. Later versions may add fields, so end each struct literal with
 /// `..Config::default()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -170,17 +170,17 @@ pub struct Config {
     pub initial_cluster: Members,
     /// Whether the member starts a new cluster or joins an existing one. Default: new.
     pub initial_cluster_state: ClusterState,
-    /// Whether a member that has lost its data returns to its cluster. If true, a new replica
-    /// replaces the replica whose data is lost. If false, a member without data starts a new
-    /// cluster or joins one as a new member. Default: false.
+    /// Whether a member that has lost its data returns to its cluster. If true, the member gets a
+    /// new replica in place of its lost one. If false, a member without data starts a new cluster
+    /// or joins one as a new member. Default: false.
     pub rejoin: bool,
     /// Whether this member leaves a cluster that has lost its quorum, and continues alone with its
     /// data. Default: false.
     pub force_new_cluster: bool,
     /// Distinguishes clusters that start with the same addresses. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
-    /// Whether to refuse a membership change after which the cluster could lose its quorum, because
-    /// too few members are running or connected. Default: true.
+    /// Whether to refuse a membership change that could leave too few running and connected members
+    /// for a quorum. Default: true.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners. Default: 1.
     pub max_learners: u32,
@@ -196,8 +196,8 @@ pub struct Config {
     /// Number of applied entries between two checkpoints. Default: 250,000, which keeps the cost
     /// per entry low; etcd's default is 10,000.
     pub snapshot_count: u64,
-    /// Number of entries that the log keeps for members that lag behind, although a checkpoint
-    /// already contains these entries. Default: 5,000.
+    /// Number of entries before the last checkpoint that the log keeps for lagging members.
+    /// Default: 5,000.
     pub snapshot_catchup_entries: u64,
     /// Maximum rate at which this member sends snapshots, in bytes per second for all receivers
     /// together. The minimum is [`SNAPSHOT_SERVE_MIN`]. `None` means that there is no maximum rate.

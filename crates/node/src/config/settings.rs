@@ -108,9 +108,9 @@ impl Settings {
         Ok(())
     }
 
-    /// Turns an error into a warning if etcd 3.7 ignores the setting. `name` is the name of the
-    /// setting in the environment or in the configuration file. Returns every other `outcome`
-    /// unchanged.
+    /// Turns an error in `outcome` into a warning if etcd 3.7 ignores the setting. In all other
+    /// cases, returns `outcome` unchanged. `name` is the setting as written in the environment or
+    /// the configuration file.
     pub(super) fn warn_if_removed(
         &mut self,
         name: &str,

@@ -39,7 +39,7 @@ const fn served(
     Flag { name, group, kind, default, served: Served::Yes, help }
 }
 
-/// Creates a flag that needs a feature that conclave lacks.
+/// Creates a flag whose feature conclave does not support.
 const fn not_yet(
     name: &'static str,
     group: Group,
@@ -50,8 +50,11 @@ const fn not_yet(
     Flag { name, group, kind, default, served: Served::NotYet(what), help: "" }
 }
 
-/// A flag that accepts any value and has no effect. Such a flag tunes a part that conclave does not
-/// have, adds details to an unsupported flag, or enables something that conclave always does.
+/// Creates a flag that accepts any value and has no effect. Use this for a flag that:
+///
+/// - tunes a component that conclave does not have,
+/// - adds details to an unsupported flag, or
+/// - enables something that conclave always does.
 const fn ignored(name: &'static str, group: Group, kind: Kind, default: &'static str) -> Flag {
     without_effect(name, group, kind, default, "")
 }

@@ -34,8 +34,8 @@ pub struct Tls {
     pub allowed_names: Names,
     /// Whether to make a certificate if `cert_file` is not set. Default: false.
     pub auto: bool,
-    /// Whether to accept another member if its certificate does not name the address from which it
-    /// connects. Has no effect on clients. Default: false.
+    /// Whether to skip the check that a connecting member's certificate names its address. Has no
+    /// effect on clients. Default: false.
     pub skip_client_san_verification: bool,
 }
 
@@ -139,13 +139,16 @@ fn certificate_setting(peers: &Tls) -> Option<&'static str> {
     settings.into_iter().find_map(|(is_set, flag)| is_set.then_some(flag))
 }
 
-/// Checks three rules. Each address with TLS has a certificate. Each certificate has a private key.
-/// No flag requires checks of certificates that the members signed themselves.
+/// Checks three rules:
+///
+/// - Each address with TLS has a certificate.
+/// - Each certificate has a private key.
+/// - With self-signed peer certificates, no flag asks to verify them.
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
-    // Members that sign their own certificates cannot check the certificates of other members. So
-    // refuse every flag that asks for such checks. etcd accepts these flags but does not check
-    // anything, so any machine can join such a cluster.
+    // Refuse flags that verify peer certificates if the members sign their own. A self-signed
+    // certificate cannot be verified. etcd accepts these flags but verifies nothing, so any machine
+    // can join its cluster.
     if let Some(flag) = certificate_setting(peers).filter(|_| peers.is_made()) {
         return Err(Conflict::UncheckedMembers(flag).into());
     }

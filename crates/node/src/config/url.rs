@@ -246,7 +246,7 @@ impl fmt::Display for Url {
         if self.scheme.is_socket() {
             return write!(f, "{scheme}://{}", self.host);
         }
-        // An IPv6 address can contain a percent sign before the zone. A URL must escape this sign.
+        // Escape the `%` that precedes the zone of an IPv6 address, as a URL requires.
         write!(f, "{scheme}://{}", self.authority().replace('%', "%25"))
     }
 }

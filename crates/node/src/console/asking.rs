@@ -1,8 +1,8 @@
 //! The questions that members ask each other for the console. Each question and each answer
 //! contains a message of the public API.
 //!
-//! A member trusts the member that asks, and answers without a check of permissions. The member
-//! that asks removes what its client is not allowed to see.
+//! The answering member does not check permissions. The asking member removes what its client is
+//! not allowed to see.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) enum Topic {
     Watches = 3,
     /// Which stores the member leads.
     Leads = 4,
-    /// What the member has seen of the clients of some leases.
+    /// Asks which clients the member has seen for the given leases.
     LeaseClients = 5,
 }
 
@@ -81,7 +81,7 @@ fn invalid<E>(_: E) -> Status {
 }
 
 impl Console {
-    /// Asks a member, which can be this member itself. `here` answers for this member.
+    /// Asks a member. If that member is the local one, `here` gives the answer.
     pub(super) async fn ask<Q, A, F>(
         &self,
         member: u64,

@@ -19,7 +19,7 @@ use crate::load::Rates;
 /// Maximum number of prefixes, of clients and of stores in an answer.
 const ROWS_MAX: usize = 50;
 
-/// Adds the rates of the same key, and returns the busiest keys.
+/// Sums the rates for each key, and returns the busiest keys.
 fn busiest<K: Hash + Eq + Ord>(all: impl Iterator<Item = (K, Rates)>) -> Vec<(K, Rates)> {
     let mut sums: HashMap<K, Rates> = HashMap::new();
     for (key, rates) in all {

@@ -18,8 +18,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Certificates {
     files: Vec<PathBuf>,
-    /// The time at which the node last read the files, and the time at which the first of the
-    /// certificates expires, in milliseconds since 1970.
+    /// When the node last read the files, and the earliest expiry time of the certificates in
+    /// milliseconds since 1970.
     last: Mutex<Option<(Instant, u64)>>,
 }
 
@@ -35,8 +35,8 @@ impl Certificates {
         Self { files: files.into_iter().flatten().collect(), last: Mutex::default() }
     }
 
-    /// Returns the time at which the first certificate expires, in milliseconds since 1970. Returns
-    /// 0 if there is no certificate.
+    /// Returns the earliest expiry time of the certificates, in milliseconds since 1970. Returns 0
+    /// if there is no certificate.
     pub(super) async fn expires_ms(&self) -> u64 {
         if self.files.is_empty() {
             return 0;

@@ -26,9 +26,9 @@ fn check_length(name: &str, bytes: &Bytes) -> Result<(), Status> {
     Ok(())
 }
 
-/// Lists keys at a revision. 0 selects the newest revision. If a compaction has removed the
-/// revision, and the client has not chosen it (`is_chosen`), lists the newest revision instead.
-/// Also returns the revision that was used.
+/// Lists keys at a revision (0 means the newest), and returns the revision that was used. If the
+/// revision is compacted, lists the newest revision instead, unless the client chose the revision
+/// itself (`is_chosen`).
 fn list(
     reader: &Reader,
     listing: &Listing,

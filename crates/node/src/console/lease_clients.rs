@@ -10,8 +10,8 @@ use conclave_kv::auth::Caller;
 use super::asking::Topic;
 use super::{Console, ConsoleService};
 
-/// Maximum number of leases in a question. Further leases get no client. The question must stay
-/// below the maximum size that members accept.
+/// Maximum number of leases in one question to another member. The limit keeps the message below
+/// the maximum size. For further leases, the console shows no client.
 const LEASES_MAX: usize = 5_000;
 
 /// A question about the clients of these leases.
@@ -66,7 +66,8 @@ impl ConsoleService {
             self.node.ask(member.id, (Topic::LeaseClients, store), asked, here).await
         };
         let (answers, _) = self.node.ask_all(ask).await;
-        // Every user can see a lease without keys. This must not reveal the names of other users.
+        // Every user can see a lease without keys. The client details of such a lease must not
+        // reveal the names of other users.
         let sees_all = self.serving.may_read_all(caller);
         for (id, mut client) in answers.into_iter().flat_map(|seen| seen.clients) {
             if !sees_all {

@@ -1,4 +1,4 @@
-//! Lists leases, and the keys that the end of each lease would delete.
+//! Lists leases with their keys, which are deleted when the lease ends.
 
 use std::time::Duration;
 

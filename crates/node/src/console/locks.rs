@@ -70,7 +70,8 @@ impl ConsoleService {
             Ok((queues, folders.next().cloned()))
         };
         let (queues, next) = self.serving.blocking(search).await?;
-        // Without this record, the newest changes would have no time for up to a second.
+        // Add the current revision to the timeline now. Without this, the newest changes would have
+        // no timestamp for up to a second.
         self.serving.timeline.record(now_ms(), self.serving.backend.reader().revision());
         let entries = queues.iter().flat_map(|(_, queue, _)| &queue.kvs);
         let leases: Vec<i64> = entries.map(|kv| kv.lease).collect();

@@ -93,8 +93,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts a count to the type of an answer's field. A higher count becomes the highest value of
-/// this type.
+/// Converts a count to `u32` for an answer. Saturates at `u32::MAX`.
 fn count(value: impl TryInto<u32>) -> u32 {
     value.try_into().unwrap_or(u32::MAX)
 }

@@ -1,4 +1,4 @@
-//! Shows whether the cluster is well: asks every member for its state, and lists the problems.
+//! Shows the health of the cluster: asks every member for its state, and lists the problems.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::config::CONCLAVE_VERSION;
 use crate::metrics::{BackupMetrics, StoresMetrics};
 use crate::service::DISK_FULL;
 
-/// Maximum age of the state that a member sends. If many pages are open, the member does not have
-/// to collect its state for each of them.
+/// Time for which a member caches its own state. So the member does not collect its state again for
+/// each open console page.
 const CACHED_FOR: Duration = Duration::from_millis(500);
 
 /// The last state of this member, and the time at which the member collected it.
@@ -78,8 +78,8 @@ impl Console {
             _ if self.is_connected(member.id) => format!("is connected, but {UNREPORTED}"),
             _ => status.message().trim_start_matches("etcdserver: ").to_owned(),
         })?;
-        // `clock_ahead_ms` contains the time of the other member's clock, about half a round trip
-        // ago. Subtract the time that this member's clock showed at that moment.
+        // Turn `clock_ahead_ms` into a difference. It arrives as the other member's clock reading
+        // from about half a round trip ago. Subtract this member's clock reading at that moment.
         let here = i64::try_from(now_ms().saturating_sub(millis(asked.elapsed() / 2)));
         state.clock_ahead_ms -= here.unwrap_or_default();
         Ok(state)
@@ -90,8 +90,9 @@ impl Console {
         peers.iter().any(|peer| peer.id == member && peer.connected)
     }
 
-    /// Returns the state of this member. `clock_ahead_ms` contains the time of this member's clock.
-    /// The requesting member then subtracts the time of its clock.
+    /// Returns the state of this member. Here, `clock_ahead_ms` holds the absolute time of this
+    /// member's clock. The requesting member turns it into a difference by subtracting its own
+    /// time.
     pub(super) async fn own_state(&self) -> pb::MemberState {
         let cached = self.state.lock().clone().filter(|(at, _)| at.elapsed() < CACHED_FOR);
         let state = match cached {

@@ -1,9 +1,9 @@
 //! Serves the files of the console, which is a web page. The files are part of the binary, and the
 //! browser gets them unchanged.
 //!
-//! The headers forbid the page to load data from other servers, or to send data to them. The
-//! browser runs scripts only from the files, never from text in the page. So even if the page
-//! showed a value of a key as markup, the browser would not run the scripts in this value.
+//! The response headers forbid the page to exchange data with other servers. They also forbid
+//! inline scripts. So a script in the value of a key cannot run, even if the page renders the value
+//! as HTML by mistake.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
@@ -113,9 +113,8 @@ fn content_type(name: &str) -> &'static str {
     }
 }
 
-/// Whether the addresses for metrics also serve this path. More people can often reach these
-/// addresses than the client port. So at these addresses, the console shows only the state of the
-/// cluster.
+/// Whether the metrics addresses also serve `path`. These addresses are often less protected than
+/// the client port. So the console shows only the state of the cluster there.
 pub(crate) fn is_served_with_metrics(path: &str) -> bool {
     let calls =
         ["/v3/console/caller", "/v3/console/now", "/v3/console/series", "/v3/auth/authenticate"];

@@ -32,7 +32,7 @@ pub(super) fn details_max(name: &str, limit: u32) -> Result<usize, Status> {
     checked(name, limit, ROWS_MAX)
 }
 
-/// Returns the maximum number of bytes that the answer contains of each value.
+/// Returns the number of bytes at which the answer cuts off each value.
 pub(super) fn excerpt_bytes_max(limit: u32) -> Result<usize, Status> {
     checked("value_limit", limit, EXCERPT_BYTES_MAX)
 }

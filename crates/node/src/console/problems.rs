@@ -10,18 +10,18 @@ use super::now::{OLDER, UNREPORTED};
 use crate::service::DISK_FULL;
 use crate::utc::{CLOCK_DIFFERENCE_MAX, timestamp};
 
-/// Maximum number of entries by which a member can lag behind before this is a problem. A small lag
-/// is normal, because the members answer at slightly different times.
+/// Maximum lag of a member, in log entries. A larger lag is reported as a problem. A small lag is
+/// normal, because the members answer at slightly different times.
 const LAG_MAX: u64 = 10_000;
-/// Maximum part of the quota, in percent, that a member can use before this is a problem.
+/// Maximum use of the quota, in percent. Higher use is reported as a problem.
 const QUOTA_USED_PERCENT_MAX: u64 = 80;
-/// The duration, in microseconds, that 99 % of the syncs must not exceed. Above this limit, the
-/// disk delays all writes, and can even cause elections.
+/// Limit for the 99th percentile of sync durations, in microseconds. Above this limit, the disk
+/// delays all writes, and can even cause elections.
 const SYNC_US_MAX: u32 = 512_000;
 /// A certificate that expires within this time is a problem.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-/// Time for which a prepared part of a transaction can wait before this is a problem. Usually the
-/// members finish such a part within a few seconds.
+/// Maximum time that a part of a transaction should stay prepared. A longer time is reported as a
+/// problem. Usually the members finish a part within a few seconds.
 const PREPARED_MAX: Duration = Duration::from_secs(30);
 
 /// The problem needs an operator now.
@@ -106,8 +106,8 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
             name => name.to_owned(),
         };
         let names: Vec<_> = silent.iter().map(name).collect();
-        // The members that do not answer can have a leader if only the network between the members
-        // is broken.
+        // The message speaks only of the members that answer. The other members may still have a
+        // leader, if the cause is a network partition.
         (
             "The members that answer have no leader, so they accept no writes.",
             format!(
@@ -172,8 +172,8 @@ fn of_data(
             "Look again in a minute. If the lag grows, check the member's disk and network.",
         );
     }
-    // A member that has used its whole quota has an alarm. The alarm is already reported as a
-    // problem, so do not report the quota too.
+    // Do not report a full quota here. A member with a full quota has an alarm, and the alarm is
+    // already reported.
     if let Some(quota) = state.quota_bytes
         && state.in_use_bytes > quota / 100 * QUOTA_USED_PERCENT_MAX
         && member.alarms.is_empty()

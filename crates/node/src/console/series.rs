@@ -16,9 +16,10 @@ use crate::service::Serving;
 
 /// Maximum number of measurements (points) in memory: one per second for the last ten minutes.
 const POINTS_MAX: usize = 600;
-/// Number of seconds from which the node computes the percentiles of its log's sync durations.
+/// Length of the window for the percentiles of log sync durations, in seconds.
 const SYNCS_MAX: usize = 60;
-/// Interval of the timer that shows for how long this node was unable to run.
+/// Interval of the timer that detects pauses of this process. A late tick shows how long the node
+/// could not run.
 const TICK: Duration = Duration::from_millis(100);
 /// Number of ticks in a second.
 const TICKS: usize = 10;

@@ -31,8 +31,8 @@ impl ConsoleService {
         Ok(self.serving.auth.caller(&Credentials::of(request))?)
     }
 
-    /// Refuses a question about the whole cluster if the client has not sent it to the store
-    /// `default`. The users of other stores are not allowed to see the whole cluster.
+    /// Refuses a request about the whole cluster unless it was sent to the store `default`. The
+    /// users of other stores are not allowed to see the whole cluster.
     fn check_default(&self) -> Result<(), Status> {
         if self.serving.backend.store_id() == DEFAULT.0 {
             return Ok(());

@@ -46,8 +46,8 @@ pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), 
         return Ok(());
     }
     if path.join(UNFINISHED_RESTORE).exists() {
-        // An interrupted restore can leave several files. The error names the file
-        // `UNFINISHED_RESTORE`, because the name of this file explains the problem.
+        // An interrupted restore can leave several files. Name `UNFINISHED_RESTORE` in the error,
+        // because that file name explains the problem.
         let found = UNFINISHED_RESTORE.to_owned();
         return Err(DataDirError::Foreign { path: path.to_owned(), found });
     }

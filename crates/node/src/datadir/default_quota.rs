@@ -1,15 +1,17 @@
 //! Remembers that the default quota applies to the store `default`.
 //!
-//! The default quota does not apply to a store that is already larger when the member starts,
-//! because such a store usually comes from a version without quotas. But a store can also exceed
-//! the quota because a member is down: the leader can raise the first alarm only after all members
-//! have answered. So in this case, the members remember that the quota applies.
+//! Usually a store is exempt from the default quota if it already exceeds the quota when the member
+//! starts. Such a store probably comes from a version without quotas.
+//!
+//! But a store can also outgrow the quota while a member is down, because the first alarm needs an
+//! answer from every member. The members then record that the quota applies, so that a restart does
+//! not exempt the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{error::DataDirError, record::SharedRecord};
 
-/// The part of an open data directory's identity file that concerns the default quota.
+/// Gives access to the default quota flag in the identity file of an open data directory.
 #[derive(Debug)]
 pub(crate) struct DefaultQuota {
     shared: SharedRecord,

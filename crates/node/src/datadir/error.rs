@@ -45,7 +45,7 @@ pub enum DataDirError {
     Foreign {
         /// The path of the data directory.
         path: PathBuf,
-        /// The name of a file in the directory that no node wrote.
+        /// The name of a file in the directory that does not belong to Conclave.
         found: String,
     },
     /// The identity file cannot be read.
@@ -130,7 +130,8 @@ pub enum DataDirError {
     },
 }
 
-/// Why a member cannot use a directory. The first released version did not have these errors.
+/// Further reasons why a member cannot use a directory. They were added after Conclave's first
+/// release.
 #[derive(Debug, Error)]
 pub(crate) enum Unusable {
     /// The member is new, but the log's directory is not empty.
@@ -168,9 +169,9 @@ pub(crate) enum Unusable {
          and --rejoin, which replaces the data"
     )]
     WrongData,
-    /// The data of this member differs from that of the majority, and `--rejoin` was already set
-    /// when the members found the difference. In this case, the flag does not delete the data. An
-    /// operator must decide, because the majority can also be wrong.
+    /// This member's data differs from the majority's, and `--rejoin` was set before the difference
+    /// was found. The flag does not delete the data in this case. The majority can also be wrong,
+    /// so an operator must decide.
     #[error(
         "the data of this member is wrong, because it differs from that of the other members (alarm CORRUPT); --rejoin was already set, so it does not \
          replace the data: copy the data if you want to check it later, empty the data directory, and start this member again with --rejoin"
@@ -179,7 +180,7 @@ pub(crate) enum Unusable {
 }
 
 impl Unusable {
-    /// Converts this error to one that says that the log directory `path` cannot be used.
+    /// Wraps this error in a `DataDirError` about the log directory `path`.
     pub(super) fn for_log_dir(self, path: PathBuf) -> DataDirError {
         let source = io::Error::other(self);
         DataDirError::Io { action: "use the log directory", path, source }

@@ -67,9 +67,9 @@ pub(super) fn find(
         (Some(found), false) => {
             Err(Unusable::LogElsewhere { log_dir: log_dir.clone(), found }.for_log_dir(log_dir))
         }
-        // There is no log. If the member has run before, do not create a new log: the old log is
-        // lost, or its disk is not mounted. If the member has not run before, its first start was
-        // interrupted, so a new log is correct.
+        // There is no log. If the member has run before, its log is lost or the disk is not
+        // mounted, so fail. If the member has never run, its first start was interrupted, so create
+        // a new log.
         (None, false) if has_run(data_dir) => Err(Unusable::LogGone.for_log_dir(log_dir)),
         (None, false) => Ok(wanted),
     }
@@ -121,8 +121,8 @@ fn log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files.filter(|path| path.extension().is_some_and(|kind| kind == "wal")).collect())
 }
 
-/// The first file that prevents a new log in this directory. The lock file does not count, and
-/// neither do files of file managers and similar programs.
+/// Returns the first file that makes the directory count as not empty. Ignores the lock file, and
+/// files created by file managers and similar programs.
 fn first_file(directory: &Path) -> Result<Option<String>, DataDirError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -54,8 +54,8 @@ const FORMAT_MOVED: u32 = 3;
 /// The newest format that this version reads.
 pub const FORMAT_MAX: u32 = format_at(feature::LEVEL);
 
-/// Returns the format of a directory that requires this feature level. Versions that do not support
-/// the level do not know the format either, so they refuse the directory.
+/// Returns the directory format for `feature_level`. A version of Conclave without this level does
+/// not know the format, and so refuses the directory.
 const fn format_at(feature_level: u32) -> u32 {
     feature_level + 2
 }
@@ -67,9 +67,9 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// The temporary name of a subdirectory that [`DataDir::clear`] is about to delete.
 const REMOVED: &str = "removed";
-/// The files of a node, in the order in which [`DataDir::clear`] removes them. If the node crashes
-/// in the meantime, the next start must accept the remaining files as the data directory of a
-/// member that has no data.
+/// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
+/// the node crashes halfway: the next start must accept the remaining files as a member without
+/// data.
 const CONTENTS: [&str; 8] =
     [REMOVED, PEERS, PEERS_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
 
@@ -127,16 +127,15 @@ impl StoredMember {
         Ok(Some(Self { bootstrap, record }))
     }
 
-    /// Whether the member must replace its data before it can run again, because the other members
-    /// have proved that the data is wrong. A member that leaves its cluster and continues alone
-    /// (`--force-new-cluster`) keeps its data, because it has no other member to copy from.
+    /// Whether the member must replace its data before it can run again. This is the case after the
+    /// other members have proved that the data is wrong. Exception: with `--force-new-cluster` the
+    /// member keeps its data, because it has no other member to copy from.
     pub(crate) fn must_rebuild(&self, config: &Config) -> bool {
         self.record.fenced && !self.must_leave_cluster(config)
     }
 
-    /// Whether `--rejoin` was already set when the other members proved that this member's data is
-    /// wrong. In this case, the flag must not delete the data, because the operator did not know of
-    /// the proof when setting the flag.
+    /// Whether `--rejoin` was already set when this member's data was proved wrong. If so, the flag
+    /// must not delete the data, because the operator set it without knowing about the wrong data.
     pub(crate) fn was_fenced_with_rejoin(&self) -> bool {
         self.record.fenced_with_rejoin
     }
@@ -146,9 +145,10 @@ impl StoredMember {
         self.record.ignored(&self.bootstrap, config)
     }
 
-    /// Whether this member must leave its cluster and continue alone. After `--force-new-cluster`
-    /// has taken effect, later starts ignore the flag until the member has started once without it.
-    /// If a crash interrupted the change, the next start completes it, even without the flag.
+    /// Whether this member must leave its cluster and continue alone (`--force-new-cluster`).
+    ///
+    /// - The flag takes effect only once. To use it again, first start the member without it.
+    /// - If a crash interrupted the change, the next start completes it, even without the flag.
     pub(crate) fn must_leave_cluster(&self, config: &Config) -> bool {
         match self.record.forced {
             None => config.force_new_cluster,
@@ -222,9 +222,11 @@ impl DataDir {
         Ok(claimed)
     }
 
-    /// Updates the identity file after the member has started. Stores the current directory of the
-    /// log. If this start was without `--force-new-cluster`, the flag can take effect again at a
-    /// later start.
+    /// Updates the identity file after the member has started:
+    ///
+    /// - Stores the current directory of the log.
+    /// - If `--force-new-cluster` is not set now, allows this flag to take effect again at a later
+    ///   start.
     pub(crate) fn record_start(&mut self, config: &Config) -> Result<(), DataDirError> {
         let Some(mut record) = self.record.as_ref().map(|record| record.lock()) else {
             return Ok(());
@@ -309,8 +311,9 @@ impl DataDir {
             }
             let mut path = self.path.join(name);
             if path.is_dir() && name != REMOVED {
-                // A rename takes effect in one step. Without the rename, a crash could leave a
-                // partly deleted directory, which the next start could not use.
+                // Rename the directory before deleting it, because a rename is atomic. A crash
+                // during a direct deletion could leave a partial directory, which the next start
+                // could not use.
                 let moved = self.path.join(REMOVED);
                 fs::rename(&path, &moved).map_err(failed("remove", &path))?;
                 sync_directory(&self.path)?;
@@ -357,8 +360,8 @@ fn create(path: &Path) -> Result<bool, DataDirError> {
     Ok(true)
 }
 
-/// Locks the directory. Retries for a short time, because a process that is stopping, or an
-/// unfinished write to the identity file, can still hold the lock.
+/// Locks the directory. Retries for a short time, because the lock may be about to be released: by
+/// a stopping process, or by an unfinished write to the identity file.
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let file = path.join(LOCK);
     let lock = OpenOptions::new()

@@ -195,7 +195,7 @@ impl Record {
         (elect > 0 && commit > 0).then_some(Quorums { elect, commit })
     }
 
-    /// Checks that the configured consensus engine has written the data.
+    /// Checks that the data was written by the same consensus engine that `config` selects.
     pub(super) fn check(&self, path: &Path, config: &Config) -> Result<(), DataDirError> {
         let engine = Engine::named(&self.engine).ok_or_else(|| DataDirError::Damaged {
             path: path.join(IDENTITY),
@@ -268,9 +268,10 @@ impl Record {
 
     /// Writes the record. After a crash, the file has either its old or its new contents.
     pub(super) fn write(&mut self, path: &Path) -> Result<(), DataDirError> {
-        // If the log is in another directory, older versions would not find it. If the member has
-        // left its cluster, older versions would return to that cluster. A newer format prevents
-        // both.
+        // Use a newer format to lock out older versions in two cases:
+        //
+        // - The log is in another directory, where older versions would not find it.
+        // - The member has left its cluster, and older versions would return to that cluster.
         if self.required_level() == LEVEL_FIRST {
             let is_plain = self.wal_dir.is_none() && self.former_clusters.is_empty();
             self.format = if is_plain { FORMAT } else { FORMAT_MOVED };
@@ -287,8 +288,8 @@ impl Record {
 pub(super) struct SharedRecord {
     pub(super) record: Arc<Mutex<Record>>,
     path: PathBuf,
-    /// The lock of the directory. As soon as the node has released this lock, nothing must change
-    /// the directory.
+    /// The lock of the directory. After the node has released the lock, all changes of the
+    /// directory are forbidden.
     lock: Weak<File>,
 }
 

@@ -85,7 +85,7 @@ mod tests {
         required.raise(2).unwrap();
         assert_eq!((required.get(), format(path)), (2, 4));
         assert!(!required.is_readable_by_first_version());
-        // Changes of the identity file that do not concern the level keep the directory's format.
+        // Other changes of the identity file must not change the directory's format.
         open.leave_cluster(7).unwrap();
         open.record_recovery().unwrap();
         assert_eq!(format(path), 4);

@@ -64,9 +64,8 @@ impl Features {
                 None => Err(EtcdError::NoInflightDowngrade.into()),
             };
         }
-        // A restart disables the downgrade on the restarted member, and an operator must be able to
-        // enable it there again. So refuse the request only if the downgrade is still enabled on
-        // all members.
+        // Refuse the request only if the downgrade is enabled on all members. A restarted member
+        // has forgotten the downgrade, and the operator must be able to enable it again.
         if enabled.all(|enabled| enabled) {
             return Err(EtcdError::DowngradeInProcess.into());
         }
@@ -82,9 +81,10 @@ impl Features {
         Ok(())
     }
 
-    /// Checks that the first released version can read the data of all members. All members must
-    /// answer, because a member that is down may have promised to refuse that version. When such a
-    /// member returns, all other members make the same promise, and the first released version can
+    /// Checks that Conclave's first release can read the data of all members.
+    ///
+    /// Every member must answer. A member that is down may have promised to refuse the first
+    /// release. When it returns, all other members make the same promise, and the first release can
     /// no longer run.
     fn check_data(&self, statuses: &Statuses) -> Result<(), FeatureError> {
         // Level 0 means that the member already runs the first released version.

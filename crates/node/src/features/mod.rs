@@ -5,23 +5,22 @@
 //!
 //! 1. The leader asks every member which level it supports. If a member runs an older version or
 //!    does not answer, the request fails, and nothing changes.
-//! 2. Each member *promises* to refuse older versions. For this promise, the member raises the
-//!    [`RequiredLevel`] of its data directory. Older versions then refuse the directory, and this
-//!    member refuses new connections of older versions.
+//! 2. Each member *promises* to refuse older versions: it raises the [`RequiredLevel`] of its data
+//!    directory. Older versions then cannot open the directory, and the member refuses new
+//!    connections from them.
 //! 3. The leader proposes the new level.
 //!
-//! Before the first promise, each member can return to the older version. If a member stops during
-//! step 2, some members have promised although the level did not rise. The next request for a
-//! feature continues from there.
+//! Until the first promise, every member can return to the older version. If a member stops during
+//! step 2, the level does not rise, but some members have already promised. The next request for a
+//! feature completes the remaining steps.
 //!
 //! # Invariants
-//! 1. The level rises only if every member of the configuration, including learners, has promised.
-//!    If the level rose before the promises, a quorum of members could restart with the older
-//!    version. These members would skip the newer commands in their logs. The leader reads the
-//!    configuration and proposes the new level during one leadership (*ballot*), so that no other
-//!    leader can change the configuration in between.
-//! 2. If only one of two connecting members has promised, the other one promises during the
-//!    handshake. So members that join later have promised before they hold any data. Existing
+//! 1. The level rises only after every member has promised, including learners. Without the
+//!    promises, a quorum could restart with the older version and skip the newer commands in the
+//!    log. The leader reads the membership and proposes the new level in the same *ballot* (one
+//!    period of leadership). So no other leader can change the membership in between.
+//! 2. When a member that has promised connects to one that has not, the second member promises
+//!    during the handshake. So a member that joins later promises before it gets any data. Existing
 //!    connections stay open.
 //! 3. While a downgrade is enabled on a member, the member refuses requests to promise.
 
@@ -112,15 +111,15 @@ impl Features {
         })
     }
 
-    /// The feature level that this member has promised to require. The member refuses versions that
-    /// do not support this level.
+    /// The feature level that this member has promised. The member refuses versions of Conclave
+    /// that do not support this level.
     pub(crate) fn promised_level(&self) -> u32 {
         self.required_level.get()
     }
 
-    /// Whether the [default quota](DefaultQuota) applies even if the store `default` was already
-    /// larger when this member started. Also asks the other members, because this member may have
-    /// been down when the others recorded that the quota applies.
+    /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the
+    /// store `default`, whatever its size at startup. Also asks the other members, because this
+    /// member may have been down when they made the record.
     pub(crate) async fn has_default_quota(&self) -> bool {
         self.default_quota.applies()
             || self.ask_members(None).await.values().flatten().any(|status| status.default_quota)
@@ -158,8 +157,8 @@ impl Features {
             {
                 let required_level = Arc::clone(&self.required_level);
                 let raised = tokio::task::spawn_blocking(move || {
-                    // The write continues even if the caller stops waiting. So the closure holds
-                    // the lock until the write ends.
+                    // Move the lock into the closure. The write continues even if the caller stops
+                    // waiting, and the lock must be held until the write ends.
                     let _one_at_a_time = one_at_a_time;
                     required_level.raise(level)
                 });

@@ -23,8 +23,8 @@ use crate::{backend::FeatureError, group::Group};
 const REQUEST_MAX: Duration = Duration::from_secs(4);
 /// Maximum time of one attempt to raise the level.
 const ATTEMPT_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum time for which the leader repeats its request if a member does not answer. Such a member
-/// may be restarting.
+/// Maximum time for which the leader retries a member that does not answer. The member may only be
+/// restarting.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Pause before the next request to the members or the leader.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
@@ -96,8 +96,8 @@ impl Features {
     }
 
     /// Joins the current attempt to raise the level, or starts one. So this member sends only one
-    /// request to the leader, even if many clients need the feature. With one request per client,
-    /// no room would be left for other requests to the leader, such as lease renewals.
+    /// request to the leader, however many clients need the feature. One request per client could
+    /// crowd out other requests to the leader, such as lease renewals.
     fn share_attempt(self: &Arc<Self>, level: u32) -> Shared<BoxFuture<'static, Raised>> {
         let mut current = self.attempt.lock();
         if let Some(attempt) = current.as_ref().and_then(WeakShared::upgrade) {
@@ -133,8 +133,8 @@ impl Features {
         };
         match Answer::decode_or_empty(answer.ok_or(EtcdError::TooManyRequests)?).outcome {
             Some(outcome) => outcome.result(),
-            // The leader runs an older version. The error of `check_support` names all members with
-            // an older version.
+            // The leader runs an older version. Call `check_support` to get an error that names all
+            // members with an older version.
             None => {
                 self.check_support(level, &self.ask_members(None).await)?;
                 Err(EtcdError::LeaderChanged.into())
@@ -152,9 +152,8 @@ impl Features {
             let others: BTreeSet<NodeId> =
                 config.nodes.into_values().filter(|node| !promised.contains(node)).collect();
             if others.is_empty() {
-                // Propose the command only in the ballot in which the leader read this
-                // configuration. In a later ballot, the configuration could already contain a new
-                // member that has not promised.
+                // Propose only in `ballot`, in which the leader read the membership. A later ballot
+                // could have a new member that has not promised.
                 let command = command::raise_feature_level(level);
                 self.group.propose_in(ballot, command).await.map_err(error_of)?;
                 tracing::info!(level, "newer features are in use; older versions are refused");
@@ -169,9 +168,8 @@ impl Features {
         Ok(())
     }
 
-    /// Asks members to promise that they refuse versions without support for this level. Before
-    /// that, checks that all these members support the level. Returns the members that have
-    /// promised.
+    /// Checks that all given members support `level`. Then asks them to promise to refuse older
+    /// versions, which lack this level. Returns the members that have promised.
     async fn ask_for_promises(
         &self,
         level: u32,

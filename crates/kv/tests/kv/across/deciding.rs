@@ -1,5 +1,5 @@
-//! Tests how the log of a store decides transactions. The store whose log decides a transaction is
-//! the *anchor* of the transaction. In some of these tests, the anchor also has its own part in the
+//! Tests how the *anchor* of a transaction decides the outcome. The anchor is the store that
+//! records the decision in its log. In some tests, the anchor also has its own part in the
 //! transaction.
 
 use bytes::Bytes;
@@ -102,9 +102,9 @@ fn the_first_decision_stands() {
     assert_eq!(store.texts(), ["b=1"]);
 }
 
-/// The anchor of a transaction is the store whose log decides the outcome. This store can be an
-/// ordinary participant of another transaction, whose anchor has a higher id. So the other
-/// transaction can hold the locks that the anchor needs for its decision.
+/// A store can be the anchor (the deciding store) of transaction A and an ordinary participant of
+/// transaction B. So B can hold locks that the store needs to decide A. The anchor of B is then a
+/// store with a higher id.
 #[test]
 fn a_decision_waits_for_the_locks_of_its_part() {
     let (mut store, first, _) = anchor();
@@ -141,9 +141,9 @@ fn an_abort_ends_the_wait_of_a_decision() {
     assert_eq!(store.texts(), ["a=4"]);
 }
 
-/// Every log counts its epochs from 1. If the id of a transaction did not contain the number of the
-/// log, two logs would use the same id for different transactions. Then the vote for one of these
-/// transactions would count for the other one.
+/// A transaction id must contain the number of its log, because every log counts its epochs from 1.
+/// Without this number, two transactions could get the same id. A vote for one would then also
+/// count for the other.
 #[test]
 fn transactions_of_two_anchors_have_different_ids() {
     let (mut other, mut participant) = (Store::new(), Store::new());

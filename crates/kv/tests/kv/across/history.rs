@@ -27,9 +27,9 @@ pub(crate) struct Operation {
 /// The values of all keys, by store.
 pub(crate) type Model = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 
-/// One store's part of an operation, after the store has carried it out. Its place in the history
-/// of the store is the revision of its changes. A part without changes comes directly after the
-/// changes that it has read.
+/// One store's part of an operation, after the store has applied it. A part that writes is ordered
+/// by the revision of its changes. A read-only part is ordered directly after the changes that it
+/// has read.
 struct AppliedPart<'a> {
     operation: usize,
     revision: i64,
@@ -38,9 +38,11 @@ struct AppliedPart<'a> {
     writes: BTreeSet<&'a [u8]>,
 }
 
-/// Checks that the operations are strictly serializable. This means that all responses are right
-/// for some order of the operations. In this order, each operation must also come after all
-/// operations that ended before it began. Returns the final state.
+/// Checks that the operations are strictly serializable, and returns the final state. There must be
+/// an order of the operations with two properties:
+///
+/// - Running the operations in this order gives the recorded responses.
+/// - If A ended before B began, A comes before B.
 pub(crate) fn check(operations: &[Operation]) -> Model {
     let applied: Vec<usize> =
         (0..operations.len()).filter(|at| !operations[*at].responses.is_empty()).collect();
@@ -74,8 +76,8 @@ pub(crate) fn check(operations: &[Operation]) -> Model {
     model
 }
 
-/// For each operation, the operations that must come earlier, because they changed or read the same
-/// keys before.
+/// Maps each operation to the operations that must come before it, because they changed or read the
+/// same keys earlier.
 fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTreeSet<usize>> {
     let mut stores: BTreeMap<usize, Vec<AppliedPart<'_>>> = BTreeMap::new();
     let mut revisions: BTreeSet<(usize, i64)> = BTreeSet::new();
@@ -128,8 +130,7 @@ fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTr
     before
 }
 
-/// The operations that the store has run (those for success or those for failure), with their
-/// responses.
+/// The operations of the branch that the store has run (success or failure), with their responses.
 fn done<'a>(
     part: &'a TxnRequest,
     response: &'a TxnResponse,

@@ -8,7 +8,7 @@ use conclave_kv::{
 
 use super::store::{CONFLICT, Store, part, put_leased, reads, txn, writes};
 
-/// A store with the lease 7, and the grant of this lease.
+/// Creates a store with lease 7. Returns the store and the lease.
 fn leasing() -> (Store, Granted) {
     let mut store = Store::new();
     let grant = command::lease_grant(&LeaseGrantRequest { id: 7, ttl: 60 });
@@ -94,9 +94,9 @@ fn a_revocation_also_waits_for_keys_that_the_lease_gets_meanwhile() {
     assert!(store.outcome(waiting).unwrap().is_ok() && store.texts().is_empty());
 }
 
-/// A part of a transaction attaches a key to a lease that does not exist, and the store's vote says
-/// so. The transaction may abort for this reason. So the lease must not be granted before the
-/// outcome.
+/// A transaction attaches a key to a lease that does not exist. The store reports this error in its
+/// vote, and the transaction may abort because of it. So the lease must stay missing until the
+/// outcome is known.
 #[test]
 fn a_lease_that_a_part_misses_is_granted_only_after_the_outcome() {
     let mut store = Store::new();

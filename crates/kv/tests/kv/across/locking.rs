@@ -25,8 +25,8 @@ fn revision(reply: Option<Result<Reply, KvError>>) -> i64 {
     }
 }
 
-/// Without locks, a write could change the data that a prepared transaction has compared, before
-/// the store carries out the transaction.
+/// Between the prepare and the commit, a write must not change the data that the transaction has
+/// compared. The locks prevent this.
 #[test]
 fn a_write_waits_for_a_part_that_has_compared_its_key() {
     let mut store = Store::new();
@@ -60,9 +60,8 @@ fn commands_that_wait_run_in_the_order_of_their_arrival() {
     assert_eq!(store.texts(), ["b=3", "c=1"]);
 }
 
-/// T1 reads `a` and writes `b`, and T2 reads `b` and writes `a`. If the store released the locks of
-/// a transaction right after its reads, both transactions could commit without the changes of the
-/// other transaction.
+/// T1 reads `a` and writes `b`. T2 reads `b` and writes `a`. If the store released read locks right
+/// after the reads, both could commit, and neither would see the other's write.
 #[test]
 fn shared_locks_stay_until_the_outcome() {
     let mut store = Store::new();
@@ -177,8 +176,8 @@ fn clients_that_wait_at_the_same_time_keep_their_outcomes_after_a_restart() {
     assert_eq!(store.replica.reader.revision(), revision + 1);
 }
 
-/// While a command waits for its locks, the store can be sealed (after its deletion) or full, and
-/// the client can lose its permissions.
+/// Three things can change while a command waits for its locks: the store is deleted (sealed), the
+/// store becomes full, or the client loses its permissions.
 #[test]
 fn seal_quota_and_permissions_are_checked_again_after_the_wait() {
     let alarm = Alarm { member: 1, kind: AlarmType::Nospace.into(), ..Alarm::default() };

@@ -1,5 +1,5 @@
-//! Tests what a single store does in transactions across stores. For each rule of
-//! [`conclave_kv::across`], a test has an order of events that breaks a store without this rule.
+//! Tests what a single store does in transactions across stores. Each rule of
+//! [`conclave_kv::across`] has a test that would fail without the rule.
 
 mod bad_input;
 mod deciding;

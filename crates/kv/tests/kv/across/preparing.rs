@@ -72,8 +72,8 @@ fn a_repeated_request_to_prepare_gets_the_same_vote() {
     assert_eq!(prepared[0].first_key, "a");
 }
 
-/// If a store found out only after the decision that its operations fail, the other stores would
-/// carry out the transaction without it.
+/// A store must report its errors before the decision. If it found an error later, the other stores
+/// would apply their parts, but this store would not.
 #[test]
 fn the_vote_contains_the_errors_of_both_branches() {
     let mut store = Store::new();
@@ -130,8 +130,8 @@ fn a_part_that_only_reads_needs_no_delivery_but_still_gets_its_answer() {
     }
 }
 
-/// The other stores of a transaction carry out its outcome, even if this store was deleted in the
-/// meantime. So this store must carry out the outcome too.
+/// A store is deleted after it has prepared a transaction. The other stores still apply the
+/// outcome, so the deleted store must apply it too.
 #[test]
 fn a_sealed_store_prepares_nothing_but_carries_out_outcomes() {
     let mut store = Store::new();

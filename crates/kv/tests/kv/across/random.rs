@@ -77,8 +77,8 @@ struct World {
     now: u64,
     stores: Vec<Store>,
     waiting: BTreeMap<(usize, ProposalId), ((usize, u64), Asking)>,
-    /// For each store that decides transactions, the coordinator of these transactions, and the
-    /// number of the coordinator's restarts.
+    /// Maps each anchor (a store that decides transactions) to its coordinator and the
+    /// coordinator's restart count.
     coordinators: BTreeMap<usize, (Coordinator, u64)>,
     messages: Vec<Message>,
     operations: Vec<Operation>,

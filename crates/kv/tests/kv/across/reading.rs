@@ -15,8 +15,8 @@ fn is_readable(store: &Store, key: &str, range_end: &str) -> bool {
     store.replica.reader.unlocked_view(&[(bytes(key), bytes(range_end))]).is_some()
 }
 
-/// Another store may already show the transaction. A client that has seen it there must not read
-/// the old value here.
+/// Another store may already have applied the transaction. A client that has read the new data
+/// there must not read old data from this store.
 #[test]
 fn a_read_waits_for_a_part_that_may_write_its_keys() {
     let mut store = Store::new();
@@ -44,8 +44,8 @@ fn a_read_waits_for_a_part_that_may_write_its_keys() {
     assert!(is_readable(&store, "\0", "\0"));
 }
 
-/// While a part of a transaction waits for its locks, the store has not promised anything. So the
-/// transaction is not committed, and no other store can show it.
+/// While a part of a transaction waits for its locks, the store has not voted yet. So the
+/// transaction cannot be committed, and its writes are not visible in any other store.
 #[test]
 fn a_read_does_not_wait_for_commands_that_wait() {
     let mut store = Store::new();

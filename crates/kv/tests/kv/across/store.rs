@@ -21,8 +21,7 @@ use conclave_twopc::{Epoch, Outcome, Patience, Refusal, TxnId};
 
 use crate::harness::{Replica, bytes};
 
-/// A store whose feature level allows transactions across stores, with the replies that the tests
-/// have not taken yet.
+/// A store with transactions across stores enabled. It keeps each reply until the test takes it.
 pub(crate) struct Store {
     pub(crate) replica: Replica,
     replies: BTreeMap<ProposalId, Bytes>,
@@ -73,8 +72,8 @@ impl Store {
         self.reply(id).map(|reply| Answer::decode(&reply).unwrap())
     }
 
-    /// The outcome of a command that is no step of a transaction across stores. `None` while the
-    /// command waits.
+    /// The outcome of an ordinary command (one that does not belong to a transaction across
+    /// stores). `None` while the command waits.
     pub(crate) fn outcome(&mut self, id: ProposalId) -> Option<Result<Reply, KvError>> {
         self.reply(id).map(Reply::decode)
     }
@@ -88,7 +87,7 @@ impl Store {
         self.step(across::prepare(txn, part, Patience::None))
     }
 
-    /// Prepares the store's part of a transaction, which must get its locks at once.
+    /// Prepares the store's part of a transaction. Panics if the part has to wait for locks.
     pub(crate) fn prepared(&mut self, txn: TxnId, part: &TxnRequest) -> Bytes {
         match self.prepare(txn, part) {
             Answer::Prepared(vote) => vote.value,
@@ -178,7 +177,7 @@ pub(crate) fn is(key: &str, value: &str) -> Compare {
     }
 }
 
-/// The value of the key that the first operation of a response has read.
+/// The value that the first operation in `response` has read.
 pub(crate) fn value_read(response: &TxnResponse) -> Option<&[u8]> {
     match &response.responses.first()?.response {
         Some(Response::ResponseRange(range)) => Some(&range.kvs.first()?.value),

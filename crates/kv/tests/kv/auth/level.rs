@@ -19,8 +19,8 @@ use prost::Message;
 use super::{DISABLE, ENABLE, add_role, add_user, outcome};
 use crate::harness::{Replica, put};
 
-/// The log as the first released version of Conclave reads it. That version skips commands that
-/// change users, and ignores the callers of all other commands.
+/// Converts a log to what Conclave's first release would see. That release skips commands that
+/// change users, and ignores the caller of every other command.
 fn read_by_first_version(log: &[Entry]) -> Vec<Entry> {
     let read = |entry: &Entry| {
         let command = Command::decode(entry.payload.clone()).unwrap();
@@ -70,8 +70,8 @@ fn only_the_first_user_or_role_changes_a_new_store() {
     assert_eq!(changes_new_store(&add_user("")), Err(UserEmpty));
 }
 
-/// In a new store, all these changes fail, because each of them needs an existing user or role. The
-/// list must contain every kind of change that needs one.
+/// The list contains changes that need an existing user or role, so they all fail in a new store.
+/// Every kind of change with this need must be in the list.
 #[test]
 fn every_other_change_needs_a_user_or_role() {
     use conclave_api::authpb::permission::Type;

@@ -11,7 +11,7 @@ use crate::open_files;
 /// Minimum free space for an empty node. The node needs space for checkpoints and for the log,
 /// which keeps entries for members that lag behind.
 const SPACE_MIN: u64 = 2 << 30;
-/// Free space that a new member needs, as a multiple of the size of the cluster's data. While a
+/// Free space that a new member needs: `COPIES` times the size of the cluster's data. While a
 /// member receives a snapshot or merges tables, it stores both the old and the new files.
 const COPIES: u64 = 2;
 

@@ -62,8 +62,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The directory, or its nearest parent that exists. The node later creates the missing directories
-/// on the same disk.
+/// Returns `directory` if it exists, or else its nearest existing parent. The node later creates
+/// the missing directories on the same disk.
 fn existing(directory: &Path) -> &Path {
     let found = directory.ancestors().find(|path| path.is_dir());
     found.unwrap_or(Path::new("."))

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use conclave_client::{Compare, Delete, Event, EventKind, Is, KeyValue, Op, Put};
 
-/// Maximum number of changes in a transaction. By default, a server accepts 128 operations, and one
-/// operation writes the record of the import's position.
+/// Maximum number of changes in a transaction. A server accepts 128 operations by default. The
+/// import needs one of them to record its position.
 const CHANGES_MAX: usize = 127;
-/// Maximum size of the changes in a transaction, in bytes. By default, a server accepts 1.5 MiB.
-/// The import uses all but 8 KiB of this for changes, and the rest for the record of its position.
+/// Maximum size of the changes in a transaction, in bytes. A server accepts 1.5 MiB by default. The
+/// import reserves 8 KiB to record its position.
 const BYTES_MAX: usize = (3 << 19) - (8 << 10);
 /// Maximum number of bytes that an encoded operation needs in addition to its key and value.
 const OPERATION_BYTES: usize = 48;
@@ -56,8 +56,7 @@ impl Changes {
         self.keys.is_empty()
     }
 
-    /// Whether one transaction has room for these changes, the `later` changes, and the record of
-    /// the import's position.
+    /// Whether `self`, `later` and the import's position record fit into one transaction.
     pub(super) fn fit_with(&self, later: &Self) -> bool {
         self.len() + later.len() <= CHANGES_MAX && self.size_bytes + later.size_bytes <= BYTES_MAX
     }

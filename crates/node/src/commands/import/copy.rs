@@ -1,10 +1,12 @@
 //! Compares all keys of the source with the target, and corrects the target where it differs.
 //!
-//! The import reads each page in the newest state of the source, so the pages have different
-//! revisions. Meanwhile, the source can change keys. If a change concerns a key that the import has
-//! already compared, the import applies this change separately. If the change concerns a later key,
-//! a later page contains the change. The target is consistent as soon as it has all changes up to
-//! the revision of the last page.
+//! The import reads the keys in pages, each at the source's newest revision. So the pages have
+//! different revisions, and keys can change during the copy:
+//!
+//! - If the import has already compared the key, it applies the change separately.
+//! - If not, a later page contains the change.
+//!
+//! The target is consistent as soon as it has all changes up to the revision of the last page.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +31,8 @@ impl Import {
         self.expect_keys().await?;
         let mut position = self.source_revision().await?;
         let mut events = Events::after(&self.source, position, &self.options.prefix);
-        // The import's record at the target says which revision of the source the target has
-        // reached. Remove this revision from the record. During the copy, no single revision is
-        // correct, because the target's keys come from different revisions of the source.
+        // Clear the source revision in the import's position record. During the copy, the target
+        // mixes keys from different revisions, so it matches no single revision of the source.
         self.target.commit(&Changes::default(), None).await?;
         self.progress.copying();
         let mut pages = Pages::all(&self.source, &self.options.prefix, Revision(0));
@@ -40,8 +41,8 @@ impl Import {
             self.progress.remaining(page.count);
             consistent_at = page.revision;
             self.correct(&page).await?;
-            // Apply only changes up to the revision of the page here. Without this limit, the copy
-            // would never reach the next page if the source always has new changes.
+            // Apply changes only up to `page.revision`. Without this limit, a busy source could
+            // keep the copy from ever reaching the next page.
             while position < page.revision
                 && let Some(mut batch) = events.ready().map_err(|error| self.lost(&error))?
             {

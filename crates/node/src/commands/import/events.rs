@@ -21,8 +21,8 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Watches all keys, so that every revision of the source arrives. The returned value skips
-    /// changes of keys without the prefix.
+    /// Watches all keys, not only `prefix`, so that every revision of the source arrives. The
+    /// returned reader skips changes outside `prefix`.
     pub(super) fn after(source: &Client, revision: Revision, prefix: &str) -> Self {
         let mut watcher = source.watch(Watch::new(Keys::all()).after(revision));
         let (sender, batches) = mpsc::channel(BATCHES_MAX);

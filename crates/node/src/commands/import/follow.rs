@@ -89,12 +89,11 @@ impl Import {
         Stop::of_watch(error)
     }
 
-    /// Applies changes. Also records the position, but only from the revision `consistent_at` on,
-    /// because the target is not consistent before.
+    /// Applies a batch of changes. Records the position only from revision `consistent_at` on,
+    /// because the target is not consistent before that revision.
     ///
-    /// One transaction of the target can apply several revisions of the source, so the target can
-    /// catch up with a busy source. The import divides a revision only if it is too large for one
-    /// transaction.
+    /// To catch up with a busy source, the import combines several source revisions in one
+    /// transaction. It splits a revision only if the revision is too large for one transaction.
     pub(super) async fn apply(&self, batch: &Batch, consistent_at: Revision) -> Result<(), Stop> {
         let leases = batch.events.iter().filter_map(|event| event.kv.lease);
         self.leases.ensure(leases, batch.revision).await?;

@@ -25,8 +25,8 @@ const LOOK: Duration = Duration::from_millis(300);
 const RENEWALS_MAX: usize = 500;
 /// Maximum number of leases that are created or revoked at the same time.
 const REQUESTS_MAX: usize = 64;
-/// The target's TTL for a lease that has already ended at the source. The target needs such a lease
-/// only for a short time: the import soon applies the changes that delete the keys of the lease.
+/// The TTL at the target for a lease that has already ended at the source. A short TTL is enough,
+/// because the import soon deletes the lease's keys.
 const ENDED_TTL: Duration = Duration::from_secs(60);
 /// Maximum size of a list of leases. The list of a million leases has about 12 MB.
 const LIST_BYTES_MAX: usize = 64 << 20;
@@ -120,9 +120,14 @@ impl Leases {
         Ok(())
     }
 
-    /// Creates the source's new leases at the target. Also revokes leases that the source no longer
-    /// has, but only after the target has all changes up to the end of the lease. `applied` is the
-    /// source's revision up to which the target has all changes, or `None` during the copy.
+    /// Compares the leases of both clusters, and updates the target:
+    ///
+    /// - Creates the leases that are new at the source.
+    /// - Revokes each lease that has ended at the source, once the target has all changes up to
+    ///   that end.
+    ///
+    /// `applied` is the last source revision that the target has applied, or `None` during the
+    /// copy.
     pub(super) async fn compare(&self, applied: Option<Revision>) -> Result<(), Stop> {
         let list = self.source.ask(LeaseLeasesRequest {}, |channel, request| async move {
             let mut client = LeaseClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX);
@@ -133,8 +138,8 @@ impl Leases {
         let leases: BTreeSet<_> = list.leases.iter().map(|lease| LeaseId(lease.id)).collect();
         let mut ended = Vec::new();
         self.held.borrow_mut().retain(|lease, held| {
-            // A member that lags behind can send an old list. So a lease that is missing in the
-            // list has ended only if the list is not older than `seen`.
+            // A lagging member can send an old list. So a missing lease counts as ended only if the
+            // list's revision is at least `held.seen`.
             if !leases.contains(lease) && revision >= held.seen {
                 held.ended.get_or_insert(revision);
             }
@@ -169,8 +174,8 @@ impl Leases {
         self.held.borrow_mut().remove(&lease);
     }
 
-    /// Renews each lease before it expires. Returns only if this fails, because a lease no longer
-    /// exists at the target, or because the target refuses the renewal.
+    /// Renews each lease before it expires. Returns only on failure: a lease no longer exists at
+    /// the target, or the target refuses a renewal.
     pub(super) async fn keep(&self) -> Stop {
         loop {
             sleep(LOOK).await;

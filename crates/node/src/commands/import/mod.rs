@@ -224,8 +224,8 @@ impl Import {
                 stop = self.leases.keep() => Err(stop),
                 stop = self.report() => Err(stop),
             };
-            // `end` removes the record of the position. Without the record, a new attempt could not
-            // continue. So do not interrupt `end`.
+            // Do not interrupt `end`. It removes the position record, which a new attempt would
+            // need to resume the import.
             let ended = match followed {
                 Ok(position) => self.end(position).await,
                 Err(stop) => Err(stop),
@@ -280,8 +280,8 @@ impl Import {
     }
 }
 
-/// Asks a cluster for its id. This is the first request to the cluster. If it fails, the cause is
-/// probably a wrong address, so the error names the flag with the address.
+/// Asks a cluster for its id. This is the first request to the cluster, so a failure probably means
+/// a wrong address. The error therefore names `flag`, which sets the address.
 async fn cluster_id(client: &Client, name: &str, flag: &str) -> Result<u64, Failure> {
     let request = MemberListRequest { linearizable: false };
     let client = client.with_timeout(ANSWER_TIMEOUT);

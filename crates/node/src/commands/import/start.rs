@@ -1,5 +1,5 @@
-//! Decides whether an attempt to import copies all keys or only the newest changes, and whether the
-//! import is allowed to change the target's data.
+//! Decides how an import attempt starts: copy all keys, or apply only the newest changes. Also
+//! checks that the import may change the target's data.
 
 use bytes::Bytes;
 use conclave_client::{EtcdError, KeyValue, Revision};
@@ -11,9 +11,9 @@ use super::target::Seen;
 
 /// How an attempt to import begins.
 pub(super) enum Start {
-    /// This attempt to import compares all keys, and copies those that differ.
+    /// Compare all keys, and copy those that differ.
     Copy,
-    /// This attempt to import applies only the changes after this revision of the source.
+    /// Apply only the changes after this revision of the source.
     Follow(Revision),
 }
 
@@ -72,10 +72,9 @@ impl Import {
         self.copy_or_follow(None).await
     }
 
-    /// Whether the target's data comes from another source. The cluster id is not enough to decide
-    /// this, because all clusters with default addresses have the same id. So this function also
-    /// compares the source at this revision with the target: the number of keys, and the first page
-    /// of keys.
+    /// Whether the target's data comes from another source. The cluster id cannot prove this,
+    /// because all clusters with default addresses have the same id. So this function compares the
+    /// data: the number of keys and the first page of keys. It reads the source at `revision`.
     async fn is_other_source(&self, revision: Revision) -> Result<bool, Stop> {
         let prefix = &self.options.prefix;
         let there = match Pages::all(&self.source, prefix, revision).next().await {
@@ -93,8 +92,8 @@ impl Import {
         let is_equal = |(a, b): (&KeyValue, &KeyValue)| {
             (&a.key, &a.value, a.lease) == (&b.key, &b.value, b.lease)
         };
-        // A difference of one key is normal, because the record of an import can exist in only one
-        // of the clusters.
+        // The counts may differ by one, because only one cluster may contain the key with the
+        // import's position record.
         Ok(there.count.abs_diff(here.count) > 1 || !there.kvs.iter().zip(&here.kvs).all(is_equal))
     }
 
@@ -116,9 +115,9 @@ impl Import {
         })
     }
 
-    /// Describes the first difference between the target's data and the source's data of the same
-    /// revision. A different revision of a key is also a difference. `None` if the data is equal,
-    /// for example because the target was restored from a snapshot of the source.
+    /// Describes the first difference between the target and the source, both read at the same
+    /// revision. The revisions of each key must match too. Returns `None` if the data is equal, for
+    /// example because the target was restored from a snapshot of the source.
     async fn difference_from_twin(&self, seen: &Seen) -> Result<Option<String>, Stop> {
         if !self.options.follows || !self.options.prefix.is_empty() {
             return Ok(Some(String::new()));
@@ -156,8 +155,8 @@ impl Import {
         Ok(None)
     }
 
-    /// The first key whose data or revisions differ between this page of the source's keys and the
-    /// target.
+    /// Compares `page` of the source with the target. Returns the first key whose data or revisions
+    /// differ.
     async fn first_difference(&self, page: &Page) -> Result<Option<Bytes>, Stop> {
         let mut expected = page.kvs.iter();
         let mut pages = Pages::beside(page, &self.target.client, "");

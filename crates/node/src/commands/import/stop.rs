@@ -9,7 +9,7 @@ use crate::commands::output::first_cause;
 pub(super) const SOURCE: &str = "source";
 pub(super) const TARGET: &str = "target";
 
-/// If the operator can continue the import, the message about it ends with this text.
+/// The end of each error message after which the import can be resumed.
 pub(super) const CONTINUE: &str = "run the same command again to continue";
 
 /// Why an attempt stops. Contains one line for the operator.

@@ -5,15 +5,13 @@
 //!    position.
 //! 2. Each transaction requires that the record is unchanged. So if two imports run, only the one
 //!    that started last continues.
-//! 3. Before each transaction, the import calculates which revision of the target the transaction
-//!    will create, and stores this revision in the record. If the transaction created another
-//!    revision, or if the target has later revisions, there are two possible causes: a lease has
-//!    expired at the target, or a client has written there.
-//! 4. Some transactions are so large that they leave no room for the record. Before such a
-//!    transaction, the import announces the transaction in the record.
+//! 3. The record contains the target revision that the import expects the transaction to create. If
+//!    the target has any other revision, a lease has expired there or a client has written there.
+//! 4. A very large transaction leaves no room for the record. So the import first updates the
+//!    record to announce this transaction.
 //!
-//! Some targets have the same revisions as the source (*twins*). They have no record, because each
-//! write of the record would create a revision that the source does not have.
+//! A *twin* is a target with the same revisions as the source. A twin has no record, because
+//! writing the record would create revisions that the source does not have.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -30,9 +28,9 @@ use super::stop::{CONTINUE, Stop, TARGET, is_too_large};
 /// The key of the record.
 pub(super) const RECORD: &str = "conclave-import/position";
 
-/// Maximum number of new records of other processes that an import may find. Two such records are
-/// normal after another import was killed: its last record, and a record in a transaction that
-/// arrives late. More records show that another import is still running.
+/// Maximum number of times that an import may find a new record from another process. A killed
+/// import can leave two: its last record, and one in a delayed transaction. More than two mean that
+/// another import is still running.
 const FOREIGN_RECORDS_MAX: u32 = 2;
 
 /// The position of an import, which the import writes to a key of the target. The value of this key
@@ -47,7 +45,7 @@ pub(super) struct Record {
     pub(super) revision: Option<i64>,
     /// The revision of the target that the import expected to create when it wrote this record.
     creates: i64,
-    /// Whether this record announces a transaction that is too large to contain the record itself.
+    /// Whether the next transaction is so large that it is written without a record.
     announces: bool,
     /// A random number that identifies the process.
     process: u64,
@@ -151,15 +149,13 @@ impl Target {
 
     /// Whether only the import has changed the target since it wrote this record.
     pub(super) fn is_untouched(&self, seen: &Seen, record: &Record, written: Revision) -> bool {
-        // If the target has a later revision, there are two possible causes: the transaction that
-        // the record announces, or the end of a lease. This function cannot distinguish them, so it
-        // returns false.
+        // Any later revision counts as a foreign change, even if the record announces a
+        // transaction. This function cannot tell that transaction from the expiry of a lease.
         record.creates == written.0 && seen.revision == written
     }
 
-    /// Finds a key that another client has put. The client may have written just before the import
-    /// wrote the record. So the search begins at the revision that the import expected to create
-    /// with this record.
+    /// Finds a key that another client has put. The search begins at `record.creates`, not at
+    /// `written`, because the client may have written just before the import wrote the record.
     pub(super) async fn foreign_key(
         &self,
         record: &Record,
@@ -190,7 +186,7 @@ impl Target {
         Ok(None)
     }
 
-    /// Makes each later write fail if it does not create the same revision as at the source.
+    /// From now on, a write fails unless it creates the same revision as it did at the source.
     pub(super) fn require_same_revisions(&self) {
         self.is_twin.set(true);
     }
@@ -222,8 +218,8 @@ impl Target {
         self.commit(&Changes::default(), Some(position)).await
     }
 
-    /// Announces in the import's record that the next transaction changes the target, but does not
-    /// update the record.
+    /// Sets `announces` in the import's record. The flag says that the next transaction will change
+    /// the target without writing the record.
     pub(super) async fn announce(&self) -> Result<(), Stop> {
         self.write_record(&Changes::default(), self.recorded.get(), true).await
     }
@@ -278,9 +274,8 @@ impl Target {
     ) -> Result<Result<(), Stop>, Error> {
         let txn = operations.into_iter().fold(Txn::new().when(condition), Txn::then);
         let answer = self.client.txn(txn).await?;
-        // The transaction's condition is false if the target has already applied this transaction,
-        // or if another import has started. The next attempt finds out which of the two has
-        // happened.
+        // A failed condition has two possible causes: the target has already applied this
+        // transaction, or another import has started. The next attempt finds out which.
         Ok(match answer.succeeded {
             true => self.expect_next(answer.revision),
             false => Err(Stop::Again("the target is not in the expected state".to_owned())),
@@ -326,9 +321,8 @@ impl Target {
 }
 
 impl Record {
-    /// The last revision of the target that the import itself can have created. `written` is the
-    /// revision at which this record was written. If the record announces a transaction, that
-    /// transaction can have created the next revision.
+    /// The highest target revision that the import itself may have created. This is `written`, the
+    /// revision of the record, or `written` + 1 if the record announces a transaction.
     fn last(&self, written: Revision) -> Revision {
         if self.announces { written.next() } else { written }
     }

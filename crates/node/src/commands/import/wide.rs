@@ -1,11 +1,13 @@
 //! Writes changes to the target, even if they exceed the limits of a transaction.
 //!
-//! By default, a transaction has at most 128 operations. But a single deletion, or the end of a
-//! lease, can delete any number of keys at the source. The import sees one event for each key, so
-//! it would need one operation for each key. If the changes exceed the limits of the target, the
-//! import tries, in this order: one transaction without the record of the import's position, one
-//! transaction that deletes ranges of keys, the revocation of the lease that has ended at the
-//! source, and finally several transactions.
+//! By default, a transaction has at most 128 operations. But one range deletion or one lease expiry
+//! at the source can delete any number of keys, and the import gets one event for each key. If the
+//! changes exceed the target's limits, the import tries these methods in order:
+//!
+//! 1. One transaction without the import's position record.
+//! 2. One transaction that deletes ranges of keys.
+//! 3. Revoking the lease that has ended at the source.
+//! 4. Several transactions.
 
 use bytes::Bytes;
 use conclave_client::{Delete, Get, Keys, Op, Revision};
@@ -50,7 +52,8 @@ impl Import {
         self.target.commit(&Changes::default(), position).await
     }
 
-    /// Checks that the target, a *twin* of the source, still has the same revision as the source.
+    /// Checks that the target still has the same revision as the source. Only applies to a *twin*:
+    /// a target that began with the same data and revisions as the source.
     fn check_twin(
         &self,
         changes: &Changes,
@@ -155,8 +158,8 @@ impl Import {
                 "revision {revision} of the source changes {count} keys, more than the target accepts at once: for a moment, its clients see only a part of them"
             ));
         }
-        // The target stores the revision of the source that it has reached. Clear this revision
-        // first: until all parts are written, the target matches no revision of the source.
+        // First clear the source revision in the import's position record. Until all parts are
+        // written, the target matches no revision of the source.
         self.target.commit(&Changes::default(), None).await?;
         for part in parts {
             if part.fit_with(&Changes::default()) {

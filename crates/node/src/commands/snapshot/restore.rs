@@ -96,7 +96,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The configuration that a node would have with the same flags. So this command has the same
+/// Builds the configuration by parsing the flags as a node would. This gives the command the same
 /// defaults and errors as a node.
 fn configuration(arguments: &Arguments) -> Result<Config, Failure> {
     let given = FLAGS[OWN_FLAGS..].iter().filter_map(|flag| {

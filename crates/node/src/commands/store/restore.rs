@@ -75,9 +75,8 @@ fn at(path: &Path, error: impl Into<io::Error>) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Finds the newest file with this prefix and this suffix. Any member can have written the file.
-/// Also returns the time in the name of the file. Only this time counts, because a copied file can
-/// have a new timestamp.
+/// Finds the newest file with `prefix` and `ending`, from any member. Returns the time in its name,
+/// and its path. The modification time is ignored, because copying a file can change it.
 fn newest(directory: &Path, prefix: &str, ending: &str) -> io::Result<Option<(String, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).map_err(|error| at(directory, error))? {
@@ -93,15 +92,15 @@ fn newest(directory: &Path, prefix: &str, ending: &str) -> io::Result<Option<(St
 
 /// Finds the domain of the stores, and the newest back-up of each store.
 ///
-/// If a store has back-ups, but is missing in the list, there are two possible causes: the store
-/// was deleted before the list was saved, or it was created later. A store that was created later
-/// has a back-up that is newer than the list. So the result contains only the stores that are in
-/// the list, and the stores with such a newer back-up.
+/// The result contains the stores in the newest list (`catalog-*.json`). For a store that has
+/// back-ups but is not in the list, the time of its newest back-up decides:
 ///
-/// The back-ups of a store are in a directory with the store's name and id. To find the store in
-/// the list, compare both. The id alone is not enough: a store that got another name has two
-/// directories with the same id. The directories can also come from an earlier cluster, in which
-/// other stores had the same ids.
+/// - If the back-up is newer than the list, the store was created later. It is included.
+/// - If not, the store was deleted. It is left out.
+///
+/// A directory `NAME.ID` belongs to a listed store only if both name and id match. The id alone is
+/// not enough. A renamed store has two directories with the same id, and an earlier cluster may
+/// have used the id for another store.
 ///
 /// # Errors
 /// A file or a directory cannot be read. The kind of the error is `NotFound` if there are no
@@ -165,9 +164,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     })?;
     let connection = Connection::of(arguments)?;
     let outcomes = block_on(async {
-        // A restored store begins with one replica, on the member that receives the back-up. Each
-        // client begins with a different endpoint, so that these replicas are spread over all
-        // members.
+        // Give each client a different first endpoint, to spread the restored stores over all
+        // members. A restored store begins with one replica, on the member that receives the
+        // back-up.
         let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
         for _ in 0..endpoints.len() {
             let client = connection.client_of(endpoints.clone(), CHANGE_TIMEOUT).await?;

@@ -1,6 +1,6 @@
-//! `conclave top`: shows whether a cluster is well, and what is busy. In a terminal, the command
-//! refreshes the view until the user presses `q`. If the output goes to a file or to another
-//! program, the command prints the view once.
+//! `conclave top`: shows the health and the load of a cluster. In a terminal, the command refreshes
+//! the view until the user presses `q`. If the output goes to a file or to another program, the
+//! command prints the view once.
 
 mod screen;
 mod view;

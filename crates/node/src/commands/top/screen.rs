@@ -100,9 +100,9 @@ mod keys {
         before: Option<Termios>,
         pressed: Receiver<()>,
         signals: [Signal; 2],
-        /// Set only if the input is not a terminal. In this case, no thread reads keys, and only a
-        /// signal ends the command. This sender keeps the channel open, because `pressed` would end
-        /// the command as soon as the channel is closed.
+        /// Keeps the channel `pressed` open, because a closed channel would end the command. Set
+        /// only if the input is not a terminal. No thread reads keys then, and only a signal ends
+        /// the command.
         _press: Option<Sender<()>>,
     }
 
@@ -113,8 +113,8 @@ mod keys {
             if io::stdin().is_terminal() {
                 let before = tcgetattr(io::stdin())?;
                 let mut raw = before.clone();
-                // Read each key at once, do not show it, and also read Ctrl-C as a key. So the
-                // command can restore the terminal before it ends.
+                // Use raw mode: no line buffering, no echo, and Ctrl-C arrives as a key instead of
+                // a signal. The command can then restore the terminal before it ends.
                 raw.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
                 tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
                 // This thread ends with the process.
