@@ -99,7 +99,7 @@ impl Side<'_> {
         self.quorums.map_or(self.majority(), |sizes| usize::from(sizes.commit))
     }
 
-    /// The number of voters that is enough to intersect every elect quorum.
+    /// The minimum size of a set of voters that always intersects every elect quorum.
     fn meets_elect(self) -> usize {
         self.quorums.map_or(self.majority(), |sizes| {
             (self.voters.len() + 1).saturating_sub(usize::from(sizes.elect))
@@ -119,8 +119,8 @@ impl Side<'_> {
             *value = at(*replica);
         }
         values.sort_unstable();
-        // The values are in ascending order, so at least `size` voters have reached the value at
-        // `place`.
+        // The values are in ascending order. So the last `size` values are all at least as high as
+        // the value at index `len - size`.
         values.len().checked_sub(size).and_then(|place| values.get(place).copied())
     }
 
@@ -134,7 +134,7 @@ impl Side<'_> {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "crate::checked::Unchecked"))]
 pub struct Membership {
-    /// The voters in force. In a joint configuration, the incoming voters.
+    /// The current voters. In a joint configuration, these are the new (incoming) voters.
     pub voters: BTreeSet<ReplicaId>,
     /// The outgoing voters of a joint configuration. Empty if the configuration is not joint.
     pub outgoing: BTreeSet<ReplicaId>,
@@ -183,9 +183,9 @@ impl Membership {
         Self { voters: nodes.keys().copied().collect(), nodes, next_replica, ..Self::default() }
     }
 
-    /// The configuration that makes this replica the only member, for the recovery from a lost
-    /// quorum. Its quorums are majorities. Replicas that are added later get ids that the group has
-    /// never used.
+    /// A configuration in which `replica` is the only member. It is used to recover after the group
+    /// has lost its quorum. Its quorums are majorities. Replicas that join later get ids that the
+    /// group has never used.
     #[must_use]
     pub fn sole_member(&self, replica: ReplicaId, node: NodeId) -> Self {
         let alone = Self::of_voters([(replica, node)]);
@@ -254,9 +254,9 @@ impl Membership {
         self.has_voters() && self.sides().all(|side| side.has(side.commit(), &has))
     }
 
-    /// Whether the replicas for which `has` is true intersect every elect quorum. If they do, no
-    /// replica can become leader without the vote of at least one of them. Read barriers and leases
-    /// rely on this.
+    /// Whether every elect quorum contains at least one replica for which `has` is true. In that
+    /// case, no replica can become leader without a vote from one of these replicas. Read barriers
+    /// and leases rely on this guarantee.
     #[must_use]
     pub fn meets_every_elect_quorum(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
         #[cfg(feature = "mutants")]
@@ -273,9 +273,11 @@ impl Membership {
         self.reached(at, |side| side.commit())
     }
 
-    /// Returns the latest time `t` with this property: the replicas whose last contact was at `t`
-    /// or later intersect every elect quorum. `at` gives the time of the leader's last contact with
-    /// each replica. `None` if too few replicas were ever in contact.
+    /// Returns the latest time `t` such that the leader has heard from enough replicas at `t` or
+    /// later. "Enough" means that the replicas intersect every elect quorum.
+    ///
+    /// `at` gives the time of the leader's last contact with each replica. Returns `None` if too
+    /// few replicas were ever in contact.
     #[must_use]
     pub fn heard_since(&self, at: impl Fn(ReplicaId) -> Option<Time>) -> Option<Time> {
         self.reached(at, |side| side.meets_elect()).flatten()
@@ -310,8 +312,8 @@ impl Membership {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(2 + self.nodes.len() * 17 + 8 + 12);
-        // Only format 2 has these three fields. If none of them is set, write format 1, because
-        // every version of Conclave can read it.
+        // Use format 1 if possible, because every version of Conclave can read it. Format 2 is
+        // needed only if `number`, `quorums` or `outgoing_quorums` is set.
         let plain = self.number == 0 && self.quorums.is_none() && self.outgoing_quorums.is_none();
         out.put_u8(if plain { 1 } else { 2 });
         out.put_u64(self.next_replica.0);
@@ -340,7 +342,7 @@ impl Membership {
     /// Decodes a record that [`encode`](Self::encode) wrote.
     ///
     /// # Errors
-    /// If `encode` cannot have written the bytes.
+    /// If the bytes are not a valid output of `encode`.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         if bytes.len() < 10 {
             return Err(MembershipError::Length);

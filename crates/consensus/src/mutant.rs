@@ -44,11 +44,10 @@ mutants! {
     CommittedBeforeOwnDurable = "committed-before-own-durable",
     /// A vote is sent and counted before it is durable.
     VoteBeforeDurable = "vote-before-durable",
-    /// A replica writes entries in one batch. It writes the term and the vote that these entries
-    /// depend on in a later batch.
+    /// A replica writes entries first, and their term and its vote only in a later batch.
     MetaAfterEntries = "meta-after-entries",
-    /// A write completes after its entries were truncated. The replica then treats the new entries
-    /// at these slots as durable.
+    /// A write completes after its entries were truncated and replaced. The replica wrongly treats
+    /// the replacement entries as durable.
     LateDurableOfOldTerm = "late-durable-of-old-term",
     /// Entries are delivered to the state machine although the replica's log can still lose them.
     AppliedBeyondLog = "applied-beyond-log",
@@ -57,8 +56,8 @@ mutants! {
 
     // Bugs of the host of the groups: forwarded commands.
 
-    /// A host immediately forwards a command to the next leader, although the copy that it sent to
-    /// the previous leader can still be chosen.
+    /// When the leader changes, a host immediately forwards a command again, to the new leader. But
+    /// the copy that went to the old leader can still be chosen.
     ForwardedAgainAtOnce = "forwarded-again-at-once",
     /// A leader proposes every forwarded command that arrives, even a late or duplicate command.
     ForwardTakenTwice = "forward-taken-twice",
@@ -70,15 +69,15 @@ mutants! {
     PreVoteWithoutCheckQuorum = "pre-vote-without-check-quorum",
     /// Replicas do not tell a leader or candidate of an earlier term that its term has ended.
     StaleTermNotTold = "stale-term-not-told",
-    /// A replica that grants a pre-vote counts this as contact with a leader.
+    /// A replica treats a pre-vote that it grants as contact with a leader.
     PreVoteRefreshesContact = "pre-vote-refreshes-contact",
     /// A replica votes immediately after a reboot, although it may have promised its leader not to
     /// vote.
     BootedReplicaVotes = "booted-replica-votes",
     /// A leader with a hanging disk continues to lead.
     HangingDiskKeepsLeadership = "hanging-disk-keeps-leadership",
-    /// A transfer target asks for pre-votes first. Replicas that hear from the leader do not grant
-    /// them.
+    /// The target of a leadership transfer asks for pre-votes first. The transfer fails, because
+    /// replicas that still hear from the old leader refuse pre-votes.
     TransferBlockedByPreVote = "transfer-blocked-by-pre-vote",
     /// A leader transfers leadership to a replica without a vote, and this replica becomes the
     /// leader.
@@ -90,8 +89,8 @@ mutants! {
 
     // Bugs of the consensus engines: membership changes.
 
-    /// A replica uses a new configuration only after it is committed, not as soon as its log has
-    /// it.
+    /// A replica starts to use a new configuration only when it is committed. The correct time is
+    /// when the configuration enters the replica's log.
     ConfigActiveOnApply = "config-active-on-apply",
     /// A leader accepts a membership change before an entry of its term is committed.
     ChangeBeforeOwnTerm = "change-before-own-term",
@@ -106,8 +105,8 @@ mutants! {
 
     // Bugs that only Paxos can have.
 
-    /// A new leader also recovers the slots after a membership change, although only the next
-    /// configuration is allowed to decide them.
+    /// A new Paxos leader also recovers the slots that follow a membership change in the log. But
+    /// only the next configuration may decide these slots.
     RecoveredBeyondStop = "recovered-beyond-stop",
     /// A new leader fills every gap of its own log with a no-op, even if other replicas accepted an
     /// entry there.
@@ -124,14 +123,14 @@ mutants! {
     LeaseIgnoresDrift = "lease-ignores-drift",
     /// A leader keeps its lease although it has told a transfer target to start an election.
     LeaseKeptInTransfer = "lease-kept-in-transfer",
-    /// A replica accepts the delayed election request from the target of an earlier transfer,
-    /// although the replica has promised a lease to a newer leader.
+    /// The target of an old leadership transfer requests an election late. A replica accepts the
+    /// request, and so breaks its promise to the lease of a newer leader.
     LateHeirBreaksLease = "late-heir-breaks-lease",
     /// A leader confirms reads before it has committed an entry of its term.
     ReadBeforeCommitInTerm = "read-before-commit-in-term",
-    /// A follower asks its leader at which slot it can serve its reads, and gives each of these
-    /// questions the same id. So the follower mistakes a late answer for the answer to a newer
-    /// question.
+    /// A follower uses the same id for all its requests for a read slot (the slot at which it can
+    /// serve reads). So it mistakes the leader's late answer to an old request for the answer to a
+    /// newer request.
     ReadIdReused = "read-id-reused",
 
     // Bugs of the storage.
@@ -149,18 +148,18 @@ mutants! {
     DamageIsTornTail = "damage-is-torn-tail",
     /// The log reads old frames in a recycled segment as its newest frames.
     StaleFramesPass = "stale-frames-pass",
-    /// The name of a new segment is not made durable.
+    /// The directory entry of a new segment file is not made durable.
     NewNameNotSynced = "new-name-not-synced",
     /// A segment is deleted before the record of its deletion is durable.
     ReclaimedBeforeFloor = "reclaimed-before-floor-is-durable",
-    /// The log is cut below a checkpoint that was never written.
+    /// The log is cut at a checkpoint, although this checkpoint was never written to disk.
     LogCutBeforeState = "log-cut-before-state-is-persisted",
     /// A checkpoint's position is not written atomically with its data.
     AppliedIndexNotAtomic = "applied-index-not-atomic",
     /// A delayed snapshot replaces acknowledged entries.
     DelayedSnapshotForgets = "delayed-snapshot-forgets",
-    /// Parts of a snapshot are accepted without checking that they belong together, and the trailer
-    /// is ignored. So parts of two snapshots can be mixed.
+    /// A replica accepts the pieces of a snapshot without checking that they belong together. It
+    /// also ignores the snapshot's trailer. So it can mix pieces of two snapshots.
     SnapshotsMixed = "snapshots-mixed",
     /// After the first quota alarm, a replica refuses new data whenever its own state is too large,
     /// even if no alarm is active.
@@ -173,32 +172,33 @@ mutants! {
     /// have removed keys with higher revisions.
     RevisionFromKeys = "revision-from-keys",
 
-    // Bugs of the host of the groups: limits for work in the background.
+    // Bugs of the host: missing limits for background work.
 
-    /// While a checkpoint runs, a replica applies entries without a limit for the data that exists
-    /// only in memory.
+    /// While a checkpoint runs, a replica keeps applying entries. Nothing limits how much applied
+    /// data exists only in memory.
     AppliedWithoutLimit = "applied-without-limit",
     /// A node sends snapshots faster than the limit allows.
     ServedWithoutLimit = "served-without-limit",
-    /// A node that fetches a snapshot gets all requested pieces before other nodes get any.
+    /// Snapshot pieces are not served in turns: one node gets all its requested pieces before other
+    /// nodes get any.
     ServedOutOfTurn = "served-out-of-turn",
 
     // Bugs in the management of stores. The *catalog* is the list of all stores and their replicas.
 
-    /// After a store was finally deleted, the catalog gives the id of the store's group to the next
-    /// new store.
+    /// After a store was permanently deleted, the catalog reuses its group id for the next new
+    /// store.
     GroupIdReused = "group-id-reused",
     /// The catalog gives the id of a removed replica to a new replica.
     StoreReplicaIdReused = "store-replica-id-reused",
     /// A node that lost its disk returns with the id of its old data directory.
     DirectoryNumberKept = "directory-number-kept",
-    /// A node destroys a replica that the catalog no longer wants, although the group of the store
+    /// A node destroys a replica as soon as the catalog no longer wants it. But the store's group
     /// still needs the replica.
     DestroyedBeforeRemoved = "destroyed-before-removed",
-    /// A node deletes its record of a destroyed replica, although the node's catalog can return to
-    /// a version that lists the replica.
+    /// A node forgets too early that it has destroyed a replica. The node's copy of the catalog is
+    /// not durable yet, so a crash can bring back a version that lists the replica.
     TraceForgottenEarly = "trace-forgotten-early",
-    /// After a restart, a node deletes its record of a destroyed replica, although the node's
+    /// After a restart, a node forgets that it has destroyed a replica, although its copy of the
     /// catalog has not caught up yet.
     TraceForgottenUnconfirmed = "trace-forgotten-unconfirmed",
     /// The leader of a store trusts a membership that is not committed yet.
@@ -206,20 +206,20 @@ mutants! {
     /// The deletion of a store is acknowledged before the store's own log contains the seal. The
     /// seal is the command after which the store refuses requests.
     DeletedWithoutSeal = "deleted-without-seal",
-    /// An old seal, which tells a store whether it is deleted, arrives late and replaces a newer
-    /// seal.
+    /// An old seal arrives late and replaces a newer seal. A seal is the command that tells a store
+    /// whether it is deleted.
     OldSealWins = "old-seal-wins",
 
     // Bugs of transactions over several stores. In such a transaction, each store has a *part*, and
     // the *anchor* is the store that decides the outcome.
 
-    /// The id of a transaction does not name the anchor, which is the store that decides the
-    /// outcome. So the transactions of two anchors can have the same id.
+    /// A transaction's id does not include its anchor (the store that decides the outcome). So two
+    /// transactions with different anchors can have the same id.
     IdsWithoutAnchor = "ids-without-anchor",
-    /// Transactions over the same stores choose different anchors, which are the stores that decide
-    /// the outcome. So the transactions can wait for each other.
+    /// Two transactions over the same stores choose different anchors, so they can deadlock. The
+    /// anchor is the store that decides the outcome.
     AnchorOfAnyOrder = "anchor-of-any-order",
-    /// A checkpoint does not contain the prepared parts of transactions and the commands that wait
+    /// A checkpoint omits the prepared parts of transactions. It also omits the commands that wait
     /// for locks.
     LocksNotInCheckpoint = "locks-not-in-checkpoint",
     /// A command for a single store ignores the locks of transactions.
@@ -232,7 +232,7 @@ mutants! {
     ExpiryWaits = "expiry-waits",
     /// The expiry of a lease ignores the locks of transactions.
     ExpiryPassesLocks = "expiry-passes-locks",
-    /// A part of a transaction does not lock the leases that its puts name.
+    /// A transaction's part does not lock the leases to which its puts attach keys.
     PutLeavesLeaseFree = "put-leaves-lease-free",
     /// A part of a transaction locks the keys of its success operations, but not the keys of its
     /// failure operations.
@@ -246,8 +246,8 @@ mutants! {
     /// A store aborts its prepared part of a transaction by itself if the coordinator does not
     /// answer.
     PartAbortsAlone = "part-aborts-alone",
-    /// If the coordinator of a transaction is lost, the leader of a store with a prepared part does
-    /// not ask the anchor, which is the store that decides the outcome.
+    /// After the coordinator of a transaction is lost, a store with a prepared part never asks for
+    /// the outcome. Its leader should ask the anchor (the store that decides the outcome).
     LostPartNeverAsks = "lost-part-never-asks",
 
     // Bugs of the service.
@@ -258,8 +258,8 @@ mutants! {
     StarvedWatchLoses = "starved-watch-loses-events",
     /// A watch whose next events were compacted skips these events without telling its client.
     CompactedWatchGoesOn = "compacted-watch-goes-on",
-    /// A stream reports progress up to a revision although some of its watches have not delivered
-    /// all events up to this revision.
+    /// A watch stream reports progress up to revision R, although some of its watches have not
+    /// delivered all events up to R.
     ProgressAheadOfEvents = "progress-ahead-of-events",
     /// A progress report that had to wait for events has revision 0.
     ProgressOfRevisionZero = "progress-of-revision-0",
@@ -283,7 +283,7 @@ mutants! {
 
     // Bugs of the transport.
 
-    /// A length in a message is trusted without a check.
+    /// The decoder trusts a length field in a message without checking it.
     LengthBelieved = "length-believed",
 }
 
@@ -356,8 +356,9 @@ impl Mutant {
         )
     }
 
-    /// Whether only Raft can have the bug. In Paxos, the behaviour is correct: a configuration is
-    /// in force only after it is chosen, and a new leader can accept a change immediately.
+    /// Whether only Raft can have the bug, because the same behaviour is correct in Paxos. In
+    /// Paxos, a configuration takes effect only after it is chosen, and a new leader can accept a
+    /// membership change immediately.
     #[must_use]
     pub fn is_of_raft(self) -> bool {
         matches!(self, Self::ConfigActiveOnApply | Self::ChangeBeforeOwnTerm)

@@ -47,16 +47,15 @@ pub struct Settings {
     /// Maximum number of read barriers that wait on this replica. The replica refuses further read
     /// barriers with `Busy`. Default 65,536.
     pub reads_max: usize,
-    /// Maximum number of unanswered heartbeat rounds that a leader sends to confirm reads. A
-    /// follower has the same limit for its unanswered requests for a read slot. Further reads wait
-    /// and share the next round or request. Default 4.
+    /// Maximum number of heartbeat rounds for reads that a leader has in flight. On a follower, the
+    /// same limit applies to unanswered requests for a read slot. At the limit, new reads wait and
+    /// share the next round or request. Default 4.
     pub read_rounds_max: usize,
-    /// Maximum number of entries that the core has delivered with `Effect::Commit` and the host has
-    /// not reported with `Input::Applied` yet. Default 16,384.
+    /// Maximum number of entries that are delivered (`Effect::Commit`) but not applied yet
+    /// (`Input::Applied`). Default 16,384.
     pub apply_window_entries: u64,
-    /// Maximum size of the entries that the core has delivered with `Effect::Commit` and the host
-    /// has not reported with `Input::Applied` yet. One `Commit` can exceed this limit by one entry.
-    /// Default 32 MiB.
+    /// Maximum size of the entries that are delivered (`Effect::Commit`) but not applied yet
+    /// (`Input::Applied`). One `Commit` can exceed this limit by one entry. Default 32 MiB.
     pub apply_window_bytes: usize,
     /// Maximum size of the entries that stay in memory although this replica has applied them and
     /// all live followers hold them. Default 1 MiB.
@@ -88,10 +87,10 @@ pub struct Settings {
     /// less than an election timeout. Default `None`: a quorum confirms such reads, and no clock is
     /// trusted.
     pub lease_drift_ppm: Option<u32>,
-    /// If a learner answers and lacks at most this many entries, the leader makes it a voter,
-    /// although no operator requested this. The new voter can delay commits until it has these
-    /// entries. Ongaro's thesis counts rounds of replication instead (section 4.2.1). Default
-    /// `None`: learners stay until an operator promotes them.
+    /// Maximum lag, in entries, at which the leader automatically promotes a live learner to a
+    /// voter. The new voter can delay commits until it has caught up. (Ongaro's thesis, section
+    /// 4.2.1, counts rounds of replication instead of entries.) Default `None`: learners stay until
+    /// an operator promotes them.
     pub promote_within_entries: Option<u64>,
 }
 
@@ -239,8 +238,8 @@ impl Settings {
         self.lease_drift_ppm.map(|drift_ppm| self.timing.lease_span(drift_ppm))
     }
 
-    /// The time for which a leader asks its followers to elect no other leader, so that it can use
-    /// a lease. This is the leader's own election timeout. Zero if leases are disabled.
+    /// How long a follower must promise to elect no other leader, so that the leader can use a
+    /// lease. Equals the leader's own election timeout. Zero if leases are disabled.
     #[must_use]
     pub fn lease_promise(&self) -> Duration {
         self.lease_drift_ppm.map_or(Duration::ZERO, |_| self.timing.election)
@@ -258,13 +257,13 @@ impl Settings {
             .max(behind(self.compaction_lag_entries_max))
     }
 
-    /// Whether a core releases its oldest entries from memory. `last` is the last slot of these
-    /// entries, and `cached_bytes` is the size of all entries in memory.
+    /// Whether a core drops its oldest entries, up to the slot `last`, from memory. `cached_bytes`
+    /// is the size of all entries in memory.
     ///
-    /// If this size is above `cache_kept_bytes`, the core releases the entries that it no longer
-    /// needs, up to the slot `unneeded`. If the size is above `cache_bytes_max`, the core releases
-    /// all entries up to the slot `safe`. If it needs one of them later, it reads the entry back
-    /// from the log.
+    /// - Above `cache_kept_bytes`, the core drops the entries up to the slot `unneeded`. It no
+    ///   longer needs them.
+    /// - Above `cache_bytes_max`, the core drops all entries up to the slot `safe`. If it needs one
+    ///   of them later, it reads the entry back from the log.
     #[must_use]
     pub fn releases(&self, cached_bytes: usize, last: Slot, unneeded: Slot, safe: Slot) -> bool {
         (cached_bytes > self.cache_kept_bytes && last <= unneeded)

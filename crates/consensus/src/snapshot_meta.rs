@@ -40,17 +40,16 @@ impl SnapshotMeta {
     /// Decodes a record that [`encode`](Self::encode) wrote.
     ///
     /// # Errors
-    /// If `encode` cannot have written the bytes.
+    /// If the bytes are not a valid output of `encode`.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let meta = Self::decode_from(&mut bytes)?;
         if bytes.is_empty() { Ok(meta) } else { Err(MembershipError::Length) }
     }
 
-    /// Decodes the record at the start of `bytes`. After that, `bytes` contains only the bytes that
-    /// follow the record.
+    /// Decodes the record at the start of `bytes`, and advances `bytes` past the record.
     ///
     /// # Errors
-    /// If `encode` cannot have written these bytes.
+    /// If `bytes` does not start with a valid output of `encode`.
     pub fn decode_from(bytes: &mut &[u8]) -> Result<Self, MembershipError> {
         let version = *bytes.first().ok_or(MembershipError::Length)?;
         if version != VERSION {

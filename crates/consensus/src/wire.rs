@@ -141,9 +141,11 @@ fn len(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// How many sequence numbers lie between the ids of two successive entries, `before` and `entry`.
-/// `None` if `entry` begins a new run. The entries of a *run* have successive slots, the same
-/// ballot, kind and proposer, and ascending ids.
+/// The gap between the ids of two successive entries, `before` and `entry`: the number of skipped
+/// sequence numbers. `None` if `entry` begins a new run.
+///
+/// A *run* is a series of entries with successive slots, ascending ids, and the same ballot, kind
+/// and proposer.
 fn skipped(before: &Entry, entry: &Entry) -> Option<u32> {
     let follows = before.slot.0.checked_add(1) == Some(entry.slot.0)
         && (before.ballot, before.kind, before.id.node)
@@ -152,8 +154,8 @@ fn skipped(before: &Entry, entry: &Entry) -> Option<u32> {
     if follows { u32::try_from(above).ok() } else { None }
 }
 
-/// The fields that the entries of a *run* have in common, and the slot and the id of the first
-/// entry. Successive entries with the same values of these fields form a run.
+/// The header of a *run*: a series of successive entries with the same ballot, kind and proposer.
+/// It stores these shared fields once, plus the slot and the id of the first entry.
 #[derive(Clone, Copy)]
 struct Run {
     slot: Slot,

@@ -109,8 +109,9 @@ proptest! {
         }
     }
 
-    /// The implementation can require more answers than necessary. For example, two of four voters
-    /// intersect every majority, but a read needs three. So the test checks only one direction.
+    /// The test checks only one direction, because the implementation can require more answers than
+    /// necessary. For example, two of four voters already intersect every majority, but a read
+    /// needs three.
     #[test]
     fn a_set_that_confirms_a_read_intersects_every_elect_quorum(config in config(), has in subset()) {
         if config.meets_every_elect_quorum(|id| has.contains(&id)) {

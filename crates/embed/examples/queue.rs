@@ -3,8 +3,9 @@
 //!
 //! `cargo run -p conclave-embed --example queue`
 //!
-//! If a caller does not learn the outcome of a command, it must be able to repeat the command. So a
-//! worker that takes a job a second time gets the same job again, until it has finished this job.
+//! The commands are idempotent, because a caller must repeat a command whose outcome is unknown.
+//! For example, a worker that asks for a job again gets the same job, until it has finished the
+//! job.
 
 use std::{
     collections::{BTreeMap, VecDeque},

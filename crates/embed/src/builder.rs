@@ -13,9 +13,10 @@ use crate::{
 
 /// Default maximum size of the entries that the log writes in one step.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Longer timeouts are shortened to this time, because the clock cannot represent every duration.
+/// Maximum timeout. Longer timeouts are reduced to this value, because the clock cannot represent
+/// every duration.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// A new member votes as soon as it lacks at most this many entries.
+/// Maximum number of entries by which a new member can lag behind when it becomes a voter.
 const PROMOTE_WITHIN_ENTRIES: u64 = 100;
 
 /// The settings of a node.
@@ -39,10 +40,13 @@ impl Builder {
     /// `host:port`. `peers` are the addresses of all nodes, including this one. Give every node the
     /// same list.
     ///
-    /// Only the first start of a node takes the members from the list. After that, the directory
-    /// contains the members, and [`Node::add`] and [`Node::remove`] change them. But every start
-    /// checks the list: it must contain `address`, and if it has other addresses, the directory
-    /// must know at least one of them as a member.
+    /// Only the first start of a node takes the members from `peers`. After that, the directory
+    /// stores the members, and [`Node::add`] and [`Node::remove`] change them. But every start
+    /// checks `peers`:
+    ///
+    /// - The list must contain `address`.
+    /// - If the list has other addresses, at least one of them must be a member that the directory
+    ///   knows.
     pub fn new(
         directory: impl Into<PathBuf>,
         address: impl Into<String>,
@@ -73,8 +77,8 @@ impl Builder {
         Self { engine, ..self }
     }
 
-    /// The address on which this node listens. Set it only if the other nodes reach this node at
-    /// another address. For example `0.0.0.0:7001`.
+    /// The address on which this node listens, for example `0.0.0.0:7001`. Set it only if it
+    /// differs from the address at which the other nodes reach this node.
     #[must_use]
     pub fn listen(self, address: impl Into<String>) -> Self {
         Self { listen: Some(address.into()), ..self }
@@ -92,9 +96,9 @@ impl Builder {
         Self { start_timeout: start_timeout.min(TIMEOUT_MAX), ..self }
     }
 
-    /// Opens the connections between the nodes with your own code. The default is plain TCP. No
-    /// crate of Conclave has a ready-made pair for TLS: to encrypt the connections, implement both
-    /// traits with a library such as `tokio-rustls`.
+    /// Lets your own code open the connections between the nodes. The default is plain TCP.
+    /// Conclave has no ready-made `Connector` and `Acceptor` for TLS. To encrypt the connections,
+    /// implement both traits with a library such as `tokio-rustls`.
     #[must_use]
     pub fn connections(self, connector: Arc<dyn Connector>, acceptor: Arc<dyn Acceptor>) -> Self {
         Self { connector, acceptor, ..self }
@@ -109,28 +113,27 @@ impl Builder {
         self
     }
 
-    /// Changes how often the state is saved. By default, a node saves its state when the commands
-    /// since the last save have at least 24 MiB, and also at least the size of the state. A node
-    /// saves its state earlier after 250,000 commands, or one minute after the first unsaved
-    /// command. But these earlier saves happen only if the unsaved commands have at least an eighth
-    /// of the state's size.
+    /// Changes how often a node saves its state. By default, a node saves in these cases:
     ///
-    /// `first_percent` is 0 by default. With this value, each node chooses another percentage, so
-    /// that the nodes do not save their states at the same moment.
+    /// - The unsaved commands reach 24 MiB or the size of the state, whichever is larger.
+    /// - There are 250,000 unsaved commands, or the oldest unsaved command is one minute old. This
+    ///   case applies only if the unsaved commands reach an eighth of the state's size.
+    ///
+    /// `first_percent` sets how early the first save is due. With the default of 0, each node
+    /// chooses a different percentage, so that the nodes do not all save at the same moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);
         self
     }
 
-    /// Starts the node. `machine` is the state before the first command. It must be the same on all
-    /// nodes and at every start, because a node that has not saved its state yet applies all
-    /// commands again. If the directory already has a saved state, the node continues with that
-    /// state.
+    /// Starts the node. If the directory has a saved state, the node continues with that state. If
+    /// not, the node applies all commands to `machine`, which is the state before the first
+    /// command. So `machine` must be the same on all nodes and at every start.
     ///
-    /// At the first start, the node waits until all nodes in the list run. So if a node has lost
-    /// its directory, and its list names another current member, the node does not create a second
-    /// group. At later starts, a node does not wait for the others.
+    /// At its first start, a node waits until all its listed peers are running. The wait prevents a
+    /// second group: a node that has lost its directory finds the existing group, if its list names
+    /// another current member. At later starts, a node does not wait for its peers.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -199,8 +202,8 @@ mod tests {
         Builder::new("unused", "a:1", ["a:1"])
     }
 
-    /// If a write is larger than the log's maximum, the log fails. Such a write would stop one node
-    /// after the other.
+    /// A write above the log's maximum size makes the log fail. Every node would attempt the same
+    /// write, so one node after another would stop.
     #[test]
     fn settings_that_the_log_cannot_write_are_refused() {
         assert!(builder().settings(|change| change.entry_bytes_max = 6 << 20).check().is_ok());

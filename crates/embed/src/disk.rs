@@ -27,8 +27,8 @@ const LOG: &str = "log";
 const STATE: &str = "state";
 /// Size of a file of the log. Two files of this size always exist.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Maximum size of the entries that the log writes in one step. The write can be up to a quarter
-/// larger than its entries, and must fit into half a file.
+/// Maximum size of the entries that the log writes in one step. With its overhead, a write can be
+/// up to a quarter larger than its entries. The whole write must fit into half a segment file.
 pub(crate) const WRITE_BYTES_MAX: usize = SEGMENT_BYTES as usize * 3 / 8;
 /// Size of the cache for the saved state. The state is read only as a whole, so a cache is useless.
 const CACHE_BYTES: u64 = 1 << 20;
@@ -55,8 +55,8 @@ pub(crate) struct Files {
 }
 
 impl Disk {
-    /// Opens the files in a directory. `is_new` is true if the node has never run its replica. If a
-    /// node that was just dropped still uses the files, waits for a moment.
+    /// Opens the files in a directory. `is_new` is true if the node has never run its replica. The
+    /// function waits for a moment if a recently dropped node still uses the files.
     pub(crate) async fn open(
         directory: &Path,
         identity: &Identity,

@@ -35,8 +35,8 @@ pub(crate) struct GroupInfo {
     pub(crate) assignment: Assignment,
     /// The members that the group should have.
     pub(crate) roster: Roster,
-    /// The replica and the node of each member, according to the last committed membership that
-    /// the node has applied.
+    /// The replica id and the node id of each member. They come from the last committed membership
+    /// that this node has applied.
     pub(crate) replicas: Vec<(u64, u64)>,
     /// The lowest replica id that the group has never used. All higher ids are unused too.
     pub(crate) next_replica: u64,
@@ -77,7 +77,7 @@ pub(crate) async fn ask(connector: &dyn Connector, address: &str) -> Result<Answ
     Ok(Answer { node: answer.node, about })
 }
 
-/// The current data from which a member answers the questions of other nodes.
+/// The current state of a running member, which it uses to answer enquiries from other nodes.
 #[derive(Debug)]
 pub(crate) struct Live {
     pub(crate) assignment: Assignment,
@@ -94,7 +94,7 @@ pub(crate) struct Door {
 }
 
 impl Doorkeeper for Door {
-    /// Accepts every node. A node that uses another data directory also has another id, so the
+    /// Accepts every node. This is safe: a node with a new data directory also has a new id, so the
     /// group does not count its votes.
     fn recognises(&self, _: NodeId, _: u64) -> io::Result<bool> {
         Ok(true)

@@ -87,7 +87,7 @@ pub enum StartError {
         /// The address of this node.
         address: String,
     },
-    /// The data directory belongs to a group without any of the given peers.
+    /// The data directory belongs to a group that contains none of the given peers.
     #[error(
         "{} belongs to the group of {}, which has none of the other peers {}; start the node with \
          the directory or the peers of its group; to grow a group, call `Node::add`",
@@ -150,7 +150,7 @@ pub enum StartError {
     Threads(io::Error),
 }
 
-/// Makes the debug output of an error equal to its text, because Rust prints the debug output if
+/// Implements `Debug` for an error with its `Display` text. Rust prints the `Debug` output if
 /// `main` returns an error.
 macro_rules! debug_as_text {
     ($($error:ty),*) => {
@@ -212,7 +212,8 @@ pub enum MemberError {
     /// The node at the address belongs to another group.
     #[error("{0} belongs to another group; start it with an empty directory, then add it")]
     OtherGroup(String),
-    /// The group has removed the node at the address, or has made its removal final.
+    /// It is too late to cancel the removal of the node at this address: the removal is complete or
+    /// can no longer be stopped.
     #[error(
         "the group can no longer take the removal back; keep {0} running until it stops with \
          `Failure::Removed`, then start it with an empty directory, and add it"

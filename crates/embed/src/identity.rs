@@ -2,10 +2,11 @@
 //! belongs.
 //!
 //! A node stores its votes in its data directory. A node that lost this directory could vote a
-//! second time, and the group could lose acknowledged commands. So the id of a node belongs to the
-//! directory, not to the address: every new directory gets a random id. A node that returns with an
-//! empty directory is another node, and the group does not accept its votes until it is
-//! [added](crate::Node::add) again.
+//! second time, and the group could lose acknowledged commands.
+//!
+//! To prevent this, a node's id belongs to its directory, not to its address: every new directory
+//! gets a random id. A node that returns with an empty directory counts as a new node. The group
+//! does not accept its votes until it is [added](crate::Node::add) again.
 
 use std::{
     fs::{self, File},
@@ -33,8 +34,8 @@ struct Versioned {
     format: u32,
 }
 
-// A node without an assignment deletes its log. So a field with another name must be an error, and
-// must not be read as a missing assignment.
+// Unknown fields are an error. If they were ignored, a misspelt `assignment` would be read as
+// `None`, and a node without an assignment deletes its log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Identity {
@@ -105,7 +106,8 @@ impl Identity {
         }
         let identity: Self = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
         if identity.assignment.is_none() && identity.address != address {
-            // The node has not joined a group yet, so no other node knows its address.
+            // The address can still change: the node has not joined a group yet, so no other node
+            // knows it.
             let moved = Self { address: address.to_owned(), ..identity };
             moved.write(directory).map_err(failed)?;
             return Ok(moved);

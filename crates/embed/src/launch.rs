@@ -111,15 +111,15 @@ async fn open(builder: &Builder) -> Result<(Identity, Assignment, Disk), StartEr
     }
     let assignment = find_place(&identity, builder).await?;
     let disk = Disk::open(directory, &identity, &assignment, true).await?;
-    // Write the node's assignment to the file `NODE` only after the log exists. So if the
-    // file names a group, but the log is missing, the node has lost its log.
+    // Write the assignment to the file `NODE` only after the log exists. With this order, an
+    // assignment without a log always means that the log was lost.
     identity.assignment = Some(assignment.clone());
     identity.write(directory).map_err(|why| unusable(directory, why))?;
     Ok((identity, assignment, disk))
 }
 
-/// Checks that the directory belongs to the group of the given peers. `members` are the addresses
-/// of all members that the saved state and the log contain.
+/// Checks that the directory and the given peers belong to the same group. `members` are the
+/// addresses of all members found in the saved state or in the log.
 fn check_peers(
     builder: &Builder,
     assignment: &Assignment,
@@ -178,7 +178,7 @@ fn shell_config(
     }
 }
 
-/// Reports to the callers that the shell, which runs the node's threads, has failed.
+/// Waits until the shell (the node's threads) fails, and reports the failure to the node's callers.
 async fn watch_for_failure<M: Machine>(
     handle: Handle,
     shared: Arc<Shared<M>>,

@@ -16,7 +16,8 @@ pub(crate) fn check(value: &impl Serialize) -> Result<(), Refusal> {
 /// The reason why a value is not encoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    /// Has the name of the innermost field that contains the value.
+    /// MessagePack would change the value. The variant holds the name of the innermost field that
+    /// contains the value.
     #[error(
         "{} contains a value such as `Some(None)` or `Some(())`, which would be read back as \
          `None`; use an enum instead",
@@ -110,7 +111,7 @@ impl Serializer for Walk {
         value.serialize(self).map(|_| Written::Other)
     }
 
-    /// Some types are written in another form for people. The walk must see the binary form.
+    /// Some types have both a human-readable and a binary form. `Walk` must check the binary form.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -183,7 +184,8 @@ mod tests {
     #[derive(PartialEq, Serialize, Deserialize)]
     struct Wrapped<T>(T);
 
-    /// Whether the check accepts a value. MessagePack itself is the model.
+    /// Whether `check` accepts a value. A real round trip through MessagePack is the reference for
+    /// the correct answer.
     fn is_accepted<T: Serialize + DeserializeOwned + PartialEq>(value: T) -> bool {
         let back: T = rmp_serde::from_slice(&rmp_serde::to_vec_named(&value).unwrap()).unwrap();
         assert_eq!(check(&value).is_ok(), back == value);

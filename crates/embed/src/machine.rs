@@ -53,11 +53,11 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 }
 
-/// Saves and restores a state. Every type that implements `Serialize` and `Deserialize` of serde
-/// has this trait, and cannot implement it in another way.
+/// Saves and restores a state. Every type with serde's `Serialize` and `Deserialize` implements
+/// this trait automatically, and cannot have its own implementation.
 ///
-/// If your state needs another format, implement this trait for a type without serde's traits. This
-/// type can be a struct that only wraps your state.
+/// To use another format, implement this trait for a type without serde's traits, such as a struct
+/// that wraps your state.
 pub trait Save: Sized {
     /// Converts the state to bytes.
     ///
@@ -131,8 +131,8 @@ pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
     command: &C,
 ) -> Result<Bytes, SaveError> {
     let payload = with_kind(COMMAND, command)?;
-    // A command that no node can read would stop every node, again after each restart. So refuse
-    // such a command before it reaches the log.
+    // Check that the command can be decoded before it reaches the log. An unreadable command would
+    // stop every node, and would do so again after each restart.
     decode::<C>(&payload[1..])?;
     Ok(payload)
 }

@@ -3,12 +3,12 @@
 //!
 //! # Invariants
 //!
-//! 1. A group is created only after all nodes in the list have answered, and none of them belongs
-//!    to a group. So if a member has lost its directory, it never creates a second group while
-//!    another node of the first group exists.
-//! 2. Only the node with the lowest address creates the group. This node chooses the group's random
-//!    id and its first members. The other nodes ask this node for both.
-//! 3. A node that is in no membership waits until a member [adds](crate::Node::add) it.
+//! 1. A group is created only if all listed nodes have answered, and none of them belongs to a
+//!    group. So a member that lost its directory never creates a second group while another node of
+//!    the first group exists.
+//! 2. Only the node with the lowest address creates the group. It chooses the group's random id and
+//!    first members. The other nodes get the id and the members from this node.
+//! 3. A node that is not a member waits until a member [adds](crate::Node::add) it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,8 +25,8 @@ use crate::{
 
 /// Pause before the other nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time for which this node still answers if its list of peers differs from another node's list. So
-/// the other node notices the difference too.
+/// How long this node keeps answering after it finds that another node has a different list of
+/// peers. The delay lets the other node notice the difference too.
 const FAREWELL: Duration = Duration::from_secs(1);
 /// Interval between log lines that give the reason why this node still waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -128,8 +128,8 @@ async fn meet(
         let (address, members) = (own.clone(), group.roster.addresses());
         return Err(Obstacle::Wait(StartError::NotMember { address, members }));
     }
-    // No node that answered belongs to a group. So the nodes must create a new group, and need
-    // equal lists for this. Nodes that join a running group can have different lists.
+    // None of the answering nodes belongs to a group, so they must create one. To create a group,
+    // all nodes need the same list of peers. (To join a running group, they do not.)
     if let Some(disagreement) = disagreement {
         return Err(Obstacle::Final(disagreement));
     }

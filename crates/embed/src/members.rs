@@ -55,11 +55,13 @@ impl<M: Machine> Node<M> {
     }
 
     /// Adds the node at an address to the group. First [start](crate::Builder::start) the new node
-    /// with an empty directory: it waits until it is added. If the address already belongs to a
-    /// member that has lost its directory, the new node replaces this member. If the node is a
-    /// member whose [removal](Self::remove) is incomplete, this call takes the removal back.
+    /// with an empty directory: it waits until it is added. There are two special cases:
     ///
-    /// Returns when the node is a member. It votes as soon as it has caught up.
+    /// - If the address belongs to a member that has lost its directory, the new node replaces that
+    ///   member.
+    /// - If the node's [removal](Self::remove) is still incomplete, this call cancels the removal.
+    ///
+    /// Returns when the node is a member. The node becomes a voter as soon as it has caught up.
     ///
     /// # Errors
     /// See [`MemberError`]. After an error, you can repeat the call.
@@ -159,21 +161,24 @@ impl<M: Machine> Node<M> {
         found.ok().flatten().unwrap_or(Err(MemberError::Incomplete))
     }
 
-    /// The members after all changes that any node has acknowledged before this call.
+    /// The current members. The result includes every change that any node acknowledged before this
+    /// call.
     async fn newest_members(&self) -> Result<(Roster, Membership), RequestError> {
         self.read(|_| ()).await?;
         self.known_members()
     }
 
     fn known_members(&self) -> Result<(Roster, Membership), RequestError> {
-        // The roster changes before the membership. So in this order, the roster has the address of
-        // every node in the membership.
+        // Read the membership first and the roster second. A new node enters the roster before it
+        // enters the membership. So the roster has the address of every node in the membership that
+        // we read.
         let membership = self.handle()?.membership(GROUP).map(|now| now.borrow().clone());
         Ok((self.inner.shared.roster.borrow().clone(), membership.unwrap_or_default()))
     }
 }
 
-/// The node at each address. While one node replaces another, this is the new node.
+/// Maps each address to its node. While a new node replaces an old one, the address maps to the new
+/// node.
 fn by_address(roster: &Roster, membership: &Membership) -> BTreeMap<String, NodeId> {
     let mut members = BTreeMap::new();
     members.extend(roster.members(membership));

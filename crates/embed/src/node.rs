@@ -46,9 +46,11 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Maximum time that one attempt to propose a command waits for a leader. After this time, the
-    /// attempt fails without an effect, and the node tries again if there is enough time for a
-    /// whole attempt. So if there is no leader, the caller learns that the command had no effect.
+    /// Maximum time that one attempt to propose a command waits for a leader. An attempt that
+    /// reaches this limit fails and has no effect.
+    ///
+    /// The node starts another attempt only if this much time is left before the request times out.
+    /// So without a leader, the caller gets a definite failure instead of an unknown outcome.
     pub(crate) fn leaderless(&self) -> Duration {
         self.request_timeout / 4
     }
@@ -59,18 +61,20 @@ impl<M: Machine> Node<M> {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Replicates a command, and returns the reply of the state machine. When the method returns,
-    /// more than half of the members have stored the command durably, and this node has applied it.
-    /// Any node accepts commands. A command that certainly had no effect, for example because the
-    /// leader has failed, is sent again until the [time limit](crate::Builder::request_timeout).
+    /// Replicates a command, and returns the reply of the state machine. Any node accepts commands.
+    /// When the method returns, more than half of the members have stored the command durably, and
+    /// this node has applied it.
+    ///
+    /// If an attempt certainly had no effect, for example because the leader has failed, the node
+    /// retries until the [time limit](crate::Builder::request_timeout).
     ///
     /// # Errors
     /// After [`RequestError::Unknown`], the command may have taken effect, or may take effect
     /// later. After every other error, the command has no effect, now or later.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
         let reply = self.replicate(encode_command(&command)?).await?;
-        // The reply is missing if this node has received the command's effect as a part of a
-        // snapshot.
+        // There is no reply if this node did not apply the command itself, but installed a snapshot
+        // that includes the command.
         self.inner.shared.replies.take(&reply).ok_or(RequestError::Unknown)
     }
 

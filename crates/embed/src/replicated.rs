@@ -25,14 +25,14 @@ use crate::{
     saved::{FORMAT, Record, SaveJob, check_header, load},
 };
 
-/// Maximum number of entries that the node applies while it locks the state. After that, readers
-/// get a chance to lock the state.
+/// Maximum number of entries that the node applies while it holds the lock on the state. Then it
+/// releases the lock, so that readers can run.
 const SLICE_ENTRIES: usize = 64;
-/// The estimated size of an entry in addition to its command. The node uses this size to decide
-/// when to save the state.
+/// Estimated overhead of an entry in bytes, on top of its command. The node uses the estimate to
+/// decide when to save the state.
 const ENTRY_BYTES: usize = 64;
-/// A save is worth its cost only if the size of the new commands is at least the size of the state
-/// divided by this number.
+/// A save is worth its cost only if the new commands have at least `state size / WORTHWHILE_PART`
+/// bytes.
 const WORTHWHILE_PART: usize = 8;
 
 /// The state that the node's callers share with the thread that applies commands.
@@ -58,7 +58,7 @@ pub(crate) struct Replicated<M: Machine> {
     store: Arc<dyn StateStore>,
     roster: Roster,
     applied: Slot,
-    /// The size of the commands that no durable save contains.
+    /// The size of the commands that are not in a durable save yet.
     pending_bytes: usize,
     /// The part of `pending_bytes` that the running save contains. `None` if no save is running.
     saving_bytes: Option<usize>,
@@ -97,8 +97,8 @@ impl<M: Machine> Replicated<M> {
         Ok((replicated, shared))
     }
 
-    /// The addresses of the members in the saved state, and of the members that the later log
-    /// entries add. The last save can be much older than the last change of the members.
+    /// The addresses of the members in the saved state, and of the members added by the log entries
+    /// in `later`. The entries matter because members can have joined since the last save.
     pub(crate) fn addresses(&self, membership: &Membership, later: &[Entry]) -> Vec<String> {
         let commands = later.iter().filter(|entry| entry.kind == Kind::Command);
         let added =

@@ -1,8 +1,8 @@
 //! Passes replies from the thread that applies commands to the callers that have proposed them.
 //!
-//! The host of the group can pass only bytes to a caller. So this module keeps the reply itself,
-//! and gives the host a number in place of the reply. The caller then gets the reply by its number.
-//! So a reply needs no encoding.
+//! The host of the group can pass only bytes to a caller. To avoid encoding each reply, this module
+//! keeps the reply and gives the host a number instead. The caller uses the number to fetch the
+//! reply.
 
 use std::{
     collections::HashMap,

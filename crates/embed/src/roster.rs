@@ -1,13 +1,15 @@
-//! The list of members that the group should have. The list is part of the replicated state.
+//! The *roster*: the list of members that the group should have. It is part of the replicated
+//! state.
 //!
-//! A change of the members is a command that changes this list. The leader then changes the
-//! membership of the group until it matches the list ([`upkeep`](crate::upkeep)). So any node can
-//! accept a change, and the next leader continues a change that the last leader has begun.
+//! To change the members, a node proposes a command that changes the roster. The leader then
+//! changes the group's membership until it matches the roster ([`upkeep`](crate::upkeep)). So any
+//! node can accept a change, and a new leader continues an unfinished change.
 //!
-//! A removal has to wait if too few other members run. Meanwhile the member still votes, and can
-//! lead. So the roster keeps its address, and a caller can take the removal back. Before the leader
-//! removes the member from the membership, it makes the removal *final* with another command. So
-//! the order of the log decides whether a removal is taken back in time.
+//! A removal must wait if too few other members are running. Meanwhile the member still votes and
+//! can lead, so the roster keeps its address. A caller can still cancel the removal.
+//!
+//! Before the leader removes the member from the membership, it makes the removal *final* with
+//! another command. A cancellation succeeds only if it comes before that command in the log.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +18,10 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Roster {
-    /// The address and the node of each member that stays. A node's id belongs to one data
-    /// directory. If another directory is used at an address, the node there is another member.
+    /// The address and the node id of each member that is not leaving. A node id belongs to one
+    /// data directory. So a new directory at the same address counts as a different member.
     pub(crate) listed: BTreeMap<String, u64>,
-    /// The nodes that were taken off the list. Each save drops those that the group has removed.
+    /// The nodes that were taken off the list. Each save drops the nodes whose removal is complete.
     leaving: BTreeMap<u64, Leaving>,
     /// The slot of the last change.
     changed_at: u64,
@@ -37,9 +39,9 @@ pub(crate) enum RosterChange {
     Put { address: String, node: u64 },
     /// Takes a node off the list, unless it is the only one.
     Remove { node: u64 },
-    /// Puts a leaving node on the list again, unless its removal is final.
+    /// Cancels a removal that is not final yet: puts the leaving node back on the list.
     Keep { node: u64 },
-    /// Makes the removals of these nodes final, unless they were taken back.
+    /// Makes the removals of these nodes final, except for removals that were already cancelled.
     Release { nodes: Vec<u64> },
 }
 
@@ -79,8 +81,9 @@ impl Roster {
         self.leaving.remove(&node);
     }
 
-    /// Drops the nodes whose removals are complete. Each replica does this at another time. This is
-    /// safe because the effect of a change never depends on a node whose removal is final.
+    /// Drops the nodes whose removals are complete. Replicas call this method at different times.
+    /// They still agree on the result of every later change, because changes do not depend on nodes
+    /// whose removal is final.
     pub(crate) fn forget_removed(&mut self, membership: &Membership) {
         self.leaving.retain(|node, leaving| !leaving.is_final || has(membership, NodeId(*node)));
     }

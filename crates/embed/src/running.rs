@@ -39,8 +39,8 @@ impl Drop for Network {
     }
 }
 
-/// The parts of a running node. If this value is dropped, all of them stop, and the drop does not
-/// wait for their end.
+/// The parts of a running node. Dropping this value stops all parts, but does not wait for them to
+/// end.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) shell: Shell,

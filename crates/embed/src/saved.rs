@@ -75,8 +75,8 @@ pub(crate) struct SaveJob<M> {
     store: Arc<dyn StateStore>,
     meta: SnapshotMeta,
     roster: Roster,
-    /// All copies of this job share the state. If the disk was full, another copy of the job runs
-    /// later, and does not have to convert the state to bytes again.
+    /// The state to save, shared by all copies of this job. After a full disk, another copy of the
+    /// job retries the save. Sharing saves that copy from encoding the state again.
     state: Arc<Mutex<Option<Unsaved<M>>>>,
     saved_bytes: Arc<AtomicUsize>,
 }

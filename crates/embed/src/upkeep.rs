@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// Time without a leader after which a node asks the others whether it was removed.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
-/// Time for which this node keeps the connection to a removed member, so that this member learns of
+/// How long this node stays connected to a removed member. The member needs this time to learn of
 /// its removal.
 const FAREWELL: Duration = Duration::from_secs(30);
 
@@ -76,16 +76,16 @@ impl Upkeep {
         }
     }
 
-    /// The members according to the newest list that this node has. The state of a node that has
-    /// just joined is older than the list that the node got when it joined.
+    /// The members according to the newest roster that this node has. Just after this node has
+    /// joined, the roster that it received on joining is newer than the roster in its state.
     fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         let roster = self.roster.borrow();
         let is_newer = roster.changed_at() >= self.assignment.members.changed_at();
         if is_newer { roster.members(membership) } else { self.assignment.members.all() }
     }
 
-    /// Connects this node with all members, and later disconnects it from removed members.
-    /// `connected` contains each connected node, and the time at which it was last a member.
+    /// Connects this node with all members, and disconnects it from removed members after a delay.
+    /// `connected` maps each connected node to the last time at which it was a member.
     fn connect(&self, membership: &Membership, connected: &mut BTreeMap<NodeId, Instant>) {
         let now = Instant::now();
         for (address, node) in self.members(membership) {
@@ -109,8 +109,8 @@ impl Upkeep {
         let Some(status) = self.handle.status(GROUP).await.filter(|status| status.serving) else {
             return true;
         };
-        // After this barrier, the list contains all members of `status`, unless they were removed.
-        // An older list could lack a member that the last leader has just added.
+        // Wait for a read barrier, so that the roster is at least as new as `status`. An older
+        // roster could lack a member that the previous leader has just added.
         let barrier = timeout(IDLE_PAUSE, self.handle.read_barrier(GROUP)).await;
         if !matches!(barrier, Ok(Ok(()))) {
             return false;
@@ -127,7 +127,8 @@ impl Upkeep {
         } else if can_remove {
             self.reconfigure(removals).await;
         } else if !additions.is_empty() {
-            // A removal that must wait does not delay new members, because it may need their votes.
+            // Add the new members even though a removal is still waiting. The removal may need
+            // their votes.
             self.reconfigure(additions).await;
         }
         false
@@ -147,8 +148,8 @@ impl Upkeep {
         }
     }
 
-    /// Asks the other members whether the group has removed this node. If a member was down during
-    /// its removal, the leader has not told it about the removal.
+    /// Asks the other members whether the group has removed this node. A node that was down during
+    /// its removal has missed the leader's notice.
     async fn is_removed(&self, membership: &Membership) -> bool {
         for (address, node) in self.members(membership) {
             if node == self.own {
@@ -180,11 +181,11 @@ fn changes(
     )
 }
 
-/// Whether the changes are valid, and enough members run to complete them. With too few members,
-/// the group would stop in the middle of the change.
+/// Whether the changes are valid, and enough members are running to complete them. With too few
+/// members, the group would stop in the middle of the change.
 ///
-/// A member that has just failed still counts as active. So a member must also have stored the
-/// command that requests the changes, which is in the slot `requested_at`.
+/// A member that has just failed still appears active. So a member counts as running only if it has
+/// also stored the slot `requested_at`. That slot holds the command that requests the changes.
 fn can_complete(status: &Status, changes: &[MembershipChange], requested_at: Slot) -> bool {
     let runs = |replica| {
         let mut peers = status.progress.iter().filter(|peer| peer.replica == replica);

@@ -47,7 +47,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn change(table: &mut Table, cluster: &Cluster, what: &str) -> Result<(), Box<dyn Error>> {
     let throttle = Throttle { moves_max: 512, node_moves_max: 256, bytes_max: u64::MAX };
     let sizes = vec![SLOT_BYTES; table.rows() as usize];
-    // Nodes that have left are no longer in `cluster`. With this list, the plan can name them.
+    // Pass the names of all nodes, so that the plan can also name the nodes that have left
+    // `cluster`.
     let known: Vec<Member> = (1..=8).map(|number| Member::new(&format!("n{number}"))).collect();
     let plan = Plan::new(table, cluster, &sizes, &throttle)?.with_former(&known);
     let before: Vec<u32> = cluster.members.iter().map(|member| table.load(member.id)).collect();

@@ -2,13 +2,15 @@
 //! algorithm 3).
 //!
 //! Any node can leave at any time, and lookups stay as fast as with a table. Each node has a
-//! *bucket*, and there are more buckets than nodes. A bucket without a node is *removed*, and all
-//! other buckets are *working*. If the hash of a key selects a removed bucket, the key is hashed
-//! again. The new hash selects only among the buckets that were working right after the selected
-//! bucket was removed. This repeats until a working bucket is selected. So the keys of a removed
-//! node spread evenly over the remaining nodes (*balance*), and no other keys move (*minimal
-//! disruption*). Adding a node undoes the last removal. With `a` buckets and `n` nodes, a lookup
-//! takes about `1 + ln(a/n)` steps.
+//! *bucket*, and there are more buckets than nodes. A bucket with a node is *working*. A bucket
+//! without a node is *removed*.
+//!
+//! A lookup hashes the key to a bucket B. If B is removed, the lookup hashes the key again, but
+//! only over the buckets that were working right after B's removal. This repeats until the lookup
+//! finds a working bucket. With `a` buckets and `n` nodes, it takes about `1 + ln(a/n)` steps.
+//!
+//! The keys of a removed node spread evenly over the remaining nodes (*balance*), and no other keys
+//! move (*minimal disruption*). Adding a node undoes the last removal.
 //!
 //! The bucket of a node depends on the order of earlier changes, so all programs must apply the
 //! same changes in the same order. Weights are not supported. As a substitute, give a node several
@@ -25,8 +27,8 @@ use crate::{
 /// The part of a bucket that lookups use (the paper's `A` and `K`).
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// The number of working buckets right after the removal of this bucket. 0 if this bucket is a
-    /// working bucket, which means that it has a node.
+    /// How many working buckets (buckets with a node) were left right after this bucket was
+    /// removed. 0 if this bucket has a node.
     removed_at: u16,
     /// The bucket that replaced this bucket in `working`.
     successor: u16,

@@ -1,11 +1,14 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup & Zadimoghaddam, SODA 2018).
 //!
-//! A [ring](crate::Ring) on which each node has a maximum load, its *bound*: `⌈(1 + ε) · load ·
-//! weight / total⌉`. Here `load` is the load of all nodes, `weight` the weight of this node, and
-//! `total` the weight of all nodes. If a node is full, further keys go clockwise to the next node
-//! with room. So no node takes a key beyond its bound. If keys are released or a node is added, the
-//! bound of a node can fall below its current load. In that case, the node takes no key until its
-//! load is below the bound. With a smaller ε the search visits more nodes, about `1/ε²`.
+//! A [ring](crate::Ring) on which each node has a maximum load, its *bound*:
+//! `⌈(1 + ε) · load · weight / total⌉`. Here `load` is the load of all nodes, `weight` the weight
+//! of this node, and `total` the weight of all nodes.
+//!
+//! If a node has reached its bound, further keys go clockwise to the next node with room. The
+//! search visits about `1/ε²` nodes, so a smaller ε makes it slower.
+//!
+//! Releasing keys or adding a node lowers the bounds, so a node's load can end up above its bound.
+//! The node takes no key until its load is below the bound again.
 //!
 //! This structure is for changing loads, such as open requests or connections. The caller remembers
 //! the node of each key, and later releases the key.
@@ -67,10 +70,9 @@ impl BoundedRing {
         self.ring.members()[node].id
     }
 
-    /// The first node clockwise with room for one more key. At least one node has room, because the
-    /// sum of all bounds exceeds the total load. But perhaps the only node with room has no point
-    /// on the ring. So if no point leads to a node with room, the search goes through all nodes in
-    /// order.
+    /// The first node clockwise from `key` with room for one more key. Some node always has room,
+    /// because the sum of all bounds exceeds the total load. That node may have no point on the
+    /// ring, so the search finally tries all nodes in order.
     fn first(&self, key: KeyHash) -> usize {
         let arcs = self.ring.clockwise(key);
         arcs.chain(0..self.loads.len()).find(|node| self.has_room(*node)).unwrap_or(0)
@@ -106,8 +108,8 @@ impl BoundedRing {
         Ok(())
     }
 
-    /// Removes a node and returns its load. The caller must [take](Self::take) new nodes for the
-    /// keys of the removed node.
+    /// Removes a node and returns its load. The caller must place each key of the removed node
+    /// again with [`take`](Self::take).
     ///
     /// # Errors
     /// Like [`Ring::remove`].

@@ -44,8 +44,8 @@ pub enum DecodeError {
     Format(u8),
     /// The number of bytes does not match the size of the table.
     Length {
-        /// The length of the table, computed from the first bytes of the encoding. If these bytes
-        /// are incomplete, this is the minimum length of a table.
+        /// The expected length in bytes, computed from the header. If the header is incomplete, the
+        /// minimum length of any table.
         expected: usize,
         /// The number of bytes that were found.
         found: usize,

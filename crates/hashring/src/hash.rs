@@ -19,8 +19,8 @@ use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The hash of a key. Every lookup starts from this hash, so a caller with several structures
-/// hashes a key only once.
+/// The hash of a key. Every lookup takes this hash instead of the key. So a caller can hash a key
+/// once and look it up in several structures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct KeyHash(pub u64);
@@ -40,8 +40,8 @@ impl KeyHash {
         if salt == 0 { self } else { Self(draw(self.0, salt.wrapping_mul(GOLDEN))) }
     }
 
-    /// Maps the hash evenly to a number in `0..end`. This function uses the upper bits of a product
-    /// instead of a division.
+    /// Maps the hash evenly to a number in `0..end`. Computes the upper 64 bits of `hash * end`,
+    /// which avoids a division.
     #[inline]
     pub(crate) fn below(self, end: u64) -> u64 {
         ((u128::from(self.0) * u128::from(end)) >> 64) as u64

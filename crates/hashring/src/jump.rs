@@ -30,9 +30,9 @@ pub fn jump(key: KeyHash, buckets: u32) -> u32 {
         let count = (bucket + 1) << 32;
         let product = u128::from(count) * u128::from((1 << 63) / divisor(state));
         next = (product >> 64) as u64;
-        // This product was computed from a quotient that is rounded down. So if the product is just
-        // below a whole number, its integer part may be wrong. In that case, compute the product as
-        // the paper does.
+        // The quotient was rounded down, so `product` can be slightly too low. If it is just below
+        // a whole number, its integer part may be wrong. In that case, compute the product as the
+        // paper does.
         if (product as u64).checked_add(count).is_none() {
             next = rounded(bucket, divisor(state));
         }
@@ -45,9 +45,9 @@ pub fn jump(key: KeyHash, buckets: u32) -> u32 {
     bucket as u32
 }
 
-/// Maximum number of buckets for which the code uses the fixed-point product. The paper computes
-/// the product with floating-point numbers of 53 bits. Up to this limit, both products give the
-/// same bucket, except if the exact product is a whole number.
+/// Maximum number of buckets for which jumps use fixed-point arithmetic instead of the paper's
+/// `f64` arithmetic. Up to this limit, both methods give the same bucket, unless the exact product
+/// is a whole number.
 const NEAR: u32 = 1 << 20;
 
 #[inline]

@@ -84,15 +84,14 @@ impl Slots {
 }
 
 /// The rule that places the keys with a certain prefix. A key's tag (the text between `{` and `}`)
-/// has precedence over `Hash` and `Colocate`, but not over `Pin`.
+/// overrides `Hash` and `Colocate`, but not `Pin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Policy {
     /// The slot of a key depends on all bytes of the key.
     Hash,
-    /// Keys with the same first parts are placed together. Each part ends with `/`, and the first
-    /// part starts at the beginning of the key. A key with fewer parts is placed by all its bytes.
-    /// `depth` must be at least 1.
+    /// Keys whose first `depth` parts are equal get the same slot. Each part ends with `/`, as in a
+    /// path. A key with fewer parts is placed by all its bytes. `depth` must be at least 1.
     Colocate {
         /// The number of parts.
         depth: u32,

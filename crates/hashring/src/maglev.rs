@@ -75,9 +75,8 @@ impl Maglev {
 struct Walk {
     at: u64,
     skip: u64,
-    /// Decides when the node takes its next entry. Each round adds the node's weight. As soon as
-    /// the sum reaches the weight of the heaviest node, the node takes an entry, and the weight of
-    /// the heaviest node is subtracted from the sum.
+    /// The node's credit, which decides when it takes its next entry. Each round adds the node's
+    /// weight to the credit. One entry costs as much credit as the weight of the heaviest node.
     saved: u64,
 }
 

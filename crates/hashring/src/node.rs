@@ -22,8 +22,8 @@ impl NodeId {
         Self(KeyHash::of(name.as_bytes()).0)
     }
 
-    /// The seed with which `hash::draw` computes the numbers of this node. It is the id with mixed
-    /// bits, because ids can be small numbers, which are bad seeds.
+    /// The seed of this node for `hash::draw`. The seed is a mix of the id's bits, because an id
+    /// can be a small number, and small numbers are bad seeds.
     pub(crate) fn seed(self) -> u64 {
         mix(self.0)
     }

@@ -18,8 +18,8 @@ use crate::{
     node::{NODES_MAX, Node, NodeId, NodesError, check, check_alike, with, without},
 };
 
-/// The nodes, and the data from which each node *draws* a number for a key. The best number wins
-/// the key. Memory: 32 bytes per node.
+/// The nodes for rendezvous hashing. Each node *draws* a pseudorandom number for a key, and the
+/// node with the best number gets the key. Memory: 32 bytes per node.
 #[derive(Clone, Debug)]
 pub struct Rendezvous {
     nodes: Vec<Node>,
@@ -83,8 +83,8 @@ impl Rendezvous {
     }
 
     fn best_of_equal_weight(&self, key: KeyHash) -> usize {
-        // Track the best draw of the nodes with an even index separately from the others, so that
-        // the CPU can run the comparisons in parallel.
+        // Keep two maxima, one for even indices and one for odd indices. The CPU can then run the
+        // two comparisons in parallel.
         let mut best = [(0_u64, 0_usize); 2];
         let mut pairs = self.seeds.chunks_exact(2);
         let mut index = 0;
@@ -151,9 +151,9 @@ impl Lookup for Rendezvous {
         for (place, (_, id)) in out.iter_mut().zip(best) {
             *place = id;
         }
-        // With equal weights, the method `node` compares draws instead of scores. Two different
-        // draws can have the same score. So the first node in `out` can differ from the result of
-        // `node`. If it differs, put the result of `node` first.
+        // Make sure that `out[0]` is the result of the method `node`. The two can differ: with
+        // equal weights, `node` compares draws instead of scores, and two different draws can round
+        // to the same score.
         let first = self.node(key);
         if out[0] != first {
             let was = out[0];

@@ -118,7 +118,8 @@ impl Ring {
     pub fn remove(&mut self, id: NodeId) -> Result<(), NodesError> {
         let nodes = without(&self.nodes, id)?;
         if nodes.is_empty() || self.points.len() < count_points(&self.nodes, self.points_each) {
-            // Several nodes had the same point. Another node may get a point of this node.
+            // Some nodes have points at the same position. A point of the removed node may hide the
+            // point of another node, so rebuild the ring.
             *self = Self::with_points(&nodes, self.points_each)?;
             return Ok(());
         }
@@ -204,8 +205,8 @@ impl Lookup for Ring {
                 filled += 1;
             }
         }
-        // If all points of a node are equal to points of other nodes, these nodes get the points,
-        // and the node is not on the circle. Add such nodes at the end.
+        // A node can be missing from the circle, if other nodes own the positions of all its
+        // points. Add these nodes at the end.
         for id in &self.ids {
             if filled < out.len() && !out[..filled].contains(id) {
                 out[filled] = *id;

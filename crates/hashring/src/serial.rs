@@ -1,4 +1,4 @@
-//! Implements the traits of `serde` for the types whose values must be checked. The other types
+//! Implements the traits of `serde` by hand for the types that need validation. The other types
 //! derive the traits.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};

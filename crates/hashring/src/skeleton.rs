@@ -116,8 +116,8 @@ impl Skeleton {
         &self.clusters
     }
 
-    /// Adds a node to the cluster that has lost the largest part of the weight that it had when the
-    /// tree was built.
+    /// Adds a node to the cluster that has lost the largest fraction of its original (`nominal`)
+    /// weight.
     ///
     /// # Errors
     /// If the node already exists, or if there are already [`NODES_MAX`] nodes.
@@ -230,8 +230,8 @@ impl Lookup for Skeleton {
         })
     }
 
-    /// The order of the replicas: if the nodes of the first replicas leave, the node of the next
-    /// replica gets the key.
+    /// Returns the nodes in failover order: if the first node leaves, the second node gets the key,
+    /// and so on.
     fn replicas(&self, key: KeyHash, out: &mut [NodeId]) -> Result<(), TooFewNodes> {
         TooFewNodes::check(out.len(), self.count)?;
         self.fill(key, out);

@@ -48,14 +48,14 @@ use crate::{
 
 /// Maximum number of alarms in a group. At this limit, the group refuses further alarms.
 pub const ALARMS_MAX: usize = 2 * NODES_MAX;
-/// Number of alarms at which a group refuses further alarms of clients. The members can still raise
-/// alarms themselves, up to [`ALARMS_MAX`]. As in etcd, clients can raise alarms even for members
-/// that do not exist. Without this lower limit, these alarms could leave no room for the alarms of
-/// the members.
+/// Clients can raise an alarm only while fewer than this many alarms are active. The remaining
+/// places, up to [`ALARMS_MAX`], are reserved for alarms that members raise themselves. Without the
+/// reserve, clients could use up all places: as in etcd, they can raise alarms even for members
+/// that do not exist.
 const ALARMS_OF_CLIENTS_MAX: usize = ALARMS_MAX - NODES_MAX;
 
-/// The kind of an alarm, the id of its member, and whether the members have raised the alarm
-/// because their data differs.
+/// The kind of an alarm, the id of its member, and `by_comparison`. `by_comparison` is true if the
+/// members raised the alarm because their data differs.
 type Key = (AlarmType, u64, bool);
 
 #[derive(Debug, Default)]
@@ -93,13 +93,13 @@ impl Alarms {
         let key @ (kind, member, _) = key(&alarm).ok_or(KvError::Malformed)?;
         let active = self.active.get(&key).copied();
         match (active, ends) {
-            // The quota cannot end an alarm that a client has raised. Only a client can end such an
-            // alarm.
+            // The automatic quota check must not end an alarm that a client has raised. Only a
+            // client can end it.
             (Some(Alarm { by_quota: false, .. }), true) if alarm.by_quota => {}
             (_, true) => {
                 self.active.remove(&key);
-                // Clients see only one alarm of each kind and member. So a client's command ends
-                // the client's alarm and also the alarm that a comparison has raised.
+                // Also end the alarm that the members raised after comparing their data. Clients
+                // see only one alarm per kind and member, so their command must end both.
                 if !alarm.by_quota {
                     self.active.remove(&(kind, member, true));
                 }
@@ -177,7 +177,7 @@ impl Alarms {
     }
 }
 
-/// Maximum number of alarms that can be active before the group refuses `alarm`.
+/// The limit that applies to `alarm`: the group refuses it if this many alarms are already active.
 fn places(alarm: &Alarm) -> usize {
     let is_of_member = alarm.by_quota || alarm.by_comparison;
     if is_of_member { ALARMS_MAX } else { ALARMS_OF_CLIENTS_MAX }
@@ -249,7 +249,7 @@ fn has_put(txn: &TxnRequest) -> bool {
     })
 }
 
-/// Whether any alarm is active, for readers that do not take the lock of the state.
+/// Whether any alarm is active. Readers can check this value without locking the state.
 #[derive(Debug, Default)]
 pub(crate) struct AlarmFront {
     is_active: AtomicBool,

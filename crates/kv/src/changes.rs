@@ -2,14 +2,16 @@
 //! pages.
 //!
 //! A page with the newest changes comes from the [`head`](crate::head) in memory. A page with older
-//! changes comes from the engine's [`history`]. A page contains whole revisions. Some data is
-//! missing at first: values that only the engine has, and the previous state of keys.
-//! [`Reader::complete`] fetches the missing data, but only for changes that a watch needs.
+//! changes comes from the engine's [`history`]. A page contains whole revisions. At first, it lacks
+//! the values that only the engine has, and the previous state of keys. [`Reader::complete`]
+//! fetches the missing data, but only for changes that a watch needs.
 //!
-//! A compaction must not interrupt a watch that has seen every change so far. So this watch also
-//! reads compacted changes that are still stored ([`Span::Kept`]). A watch that starts at a past
-//! revision reads only changes that are not compacted ([`Span::Readable`]). So the events of this
-//! watch do not depend on whether a checkpoint has already removed the compacted changes.
+//! Compaction affects two kinds of watches differently:
+//!
+//! - A watch that has seen every change so far must not be interrupted. It also reads compacted
+//!   changes that are still stored ([`Span::Kept`]).
+//! - A watch that starts at a past revision never reads compacted changes ([`Span::Readable`]). So
+//!   its events do not depend on when a checkpoint removes these changes.
 
 use std::{
     fmt,
@@ -174,9 +176,10 @@ pub struct Changes {
     pub(crate) changes: Vec<Change>,
     span: Span,
     is_from_engine: bool,
-    /// A clone of [`State::pages`], if the page shares payloads with the state. The clone tells the
-    /// state that the payloads are in use. So the clone must be dropped after the payloads. Keep
-    /// this field the last one, because Rust drops fields in order.
+    /// A clone of [`State::pages`], which tells the state that this page still uses its payloads.
+    /// `None` if the page shares no payloads with the state.
+    ///
+    /// Keep this field last: it must be dropped after the payloads, and Rust drops fields in order.
     _pages: Option<Arc<()>>,
 }
 
@@ -368,7 +371,7 @@ impl Shared {
         Ok(Changes { changes, is_from_engine: true, ..Changes::nothing(span, from, through) })
     }
 
-    /// Reads from the state engine the key-value pair that a put has written.
+    /// Reads the key-value pair that a put has written. The pair comes from the state engine.
     fn generation(
         &self,
         store: &dyn StateStore,
@@ -410,9 +413,9 @@ impl Shared {
         }
     }
 
-    /// Whether the state before this revision is no longer available. A compacted state is never
-    /// available for [`Span::Readable`]. For [`Span::Kept`], it is available until a checkpoint
-    /// removes it.
+    /// Whether compaction has made the state before `revision` unavailable. For [`Span::Readable`],
+    /// a compacted state is unavailable at once. For [`Span::Kept`], it stays available until a
+    /// checkpoint removes it.
     fn is_superseded(&self, span: Span, revision: i64) -> bool {
         let is_compacted = self.state.read().compacted >= revision;
         is_compacted && (span == Span::Readable || self.garbage.may_lack(revision))
@@ -432,8 +435,8 @@ fn oldest(state: &State) -> i64 {
     state.compacted.max(0)
 }
 
-/// Copies changes into a page from the head, which holds the newest changes in memory. Starts at
-/// the position `from` of the head.
+/// Copies changes from the head (the newest changes, in memory) into a page, starting at the
+/// position `from`.
 fn copy(
     state: &State,
     from: u64,
@@ -472,9 +475,11 @@ fn copy(
     Slice::Done
 }
 
-/// Makes a change from memory equal to the same change from the storage engine: removes a
-/// compacted previous state, and an earlier change of the same key in the same revision. So the
-/// answer does not depend on where changes are stored.
+/// Adjusts a change from memory to what the state engine would return, so that the answer does not
+/// depend on where changes are stored:
+///
+/// - Drops the key's previous state if it is compacted.
+/// - Removes an earlier change of the same key in the same revision from the page.
 fn as_in_engine(state: &State, entry: &HeadEntry, change: &mut Change, page: &mut Changes) {
     if change.revision <= state.compacted {
         change.before = Before::Nothing;
@@ -499,8 +504,8 @@ fn of_entry(head: &Head, entry: &HeadEntry) -> Change {
 
 fn before_in_memory(head: &Head, entry: &HeadEntry) -> Before {
     let mut older = successors(head.get(entry.previous), |older| head.get(older.previous));
-    // Skip versions of the key that the same revision has created: the previous state of the key
-    // must come from an earlier revision.
+    // The key's previous state must come from an earlier revision. So skip other changes of the key
+    // within the same revision.
     match older.find(|older| older.numbers.modified < entry.numbers.modified) {
         None => Before::Unread,
         Some(before) if before.numbers.is_deletion() => Before::Nothing,

@@ -29,14 +29,16 @@ const ARENA_BYTES: usize = 64 << 10;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
-/// A large store begins a checkpoint when this many bytes are pending for each of its keys.
+/// Number of pending bytes per key at which a large store begins a checkpoint.
 const PENDING_BYTES_A_KEY: u64 = 12;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
 
-/// Returns how many bytes must be pending before a store with this many keys begins a checkpoint.
-/// Each checkpoint adds a sorted run to the engine, and the engine merges small runs with large
-/// ones. So if a large store wrote small runs, the engine would rewrite too much data.
+/// Returns how many bytes must be pending before a store with `keys` keys begins a checkpoint.
+///
+/// A large store waits for more bytes, to limit write amplification. Each checkpoint adds a sorted
+/// run to the engine, and the engine merges small runs into large ones. Many small runs would make
+/// it rewrite the large runs too often.
 pub(crate) fn bytes_min(keys: u64) -> usize {
     if keys < LARGE_KEYS {
         return 0;
@@ -51,9 +53,8 @@ pub(crate) struct CheckpointJob {
     pub(crate) meta: SnapshotMeta,
     pub(crate) record: CheckpointRecord,
     pub(crate) entries: Arc<Vec<HeadEntry>>,
-    /// Whether this checkpoint stores the first generation of a key, which is the result of the put
-    /// that created the key, only in the index. If this is false, the checkpoint also writes the
-    /// first generation as a separate pair.
+    /// Whether this checkpoint stores a newly created key (version 1) only in the index. If false,
+    /// the checkpoint also writes that version as a separate key-value pair.
     pub(crate) stores_once: bool,
     pub(crate) outcomes: Arc<Frozen>,
     /// The key-value pairs about leases that the checkpoint replaces or removes in the state
@@ -101,8 +102,8 @@ impl Job for CheckpointJob {
         let checkpoint = Checkpoint { meta, record: record.encode_to_vec().into() };
         let newest = entries.first().map_or(i64::MAX, |entry| entry.numbers.modified);
         let blocks = Blocks::new(history::open_block(&*store, newest)?, &entries, superseded);
-        // The engine needs ascending keys. The removed history blocks are older than the written
-        // blocks, so the keys of the removed blocks come first.
+        // The engine needs keys in ascending order. So the history blocks to remove come first:
+        // they are older than the blocks to write.
         let sorted = || Sorted::new(&entries, &order, stores_once);
         let mut run = Generations::new(sorted(), generations, moved)
             .chain(superfluous.into_iter().map(|key| (key, None)))
@@ -148,8 +149,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
         scheduling::yield_periodically();
         keymap::common_bytes(&first.key()[..shared], entry.key())
     });
-    // Sort by digest first. A digest is eight bytes of the key, and it decides most comparisons.
-    // The digests are side by side in this list, but the keys are scattered over memory.
+    // Sort by digest (eight bytes of the key) first, which decides most comparisons. Comparing
+    // digests is faster: they lie side by side in this list, while the keys are scattered over
+    // memory.
     let mut order: Vec<(u64, u32)> = (0..)
         .zip(entries)
         .map(|(at, entry)| (keymap::digest(entry.key(), shared_bytes), at))
@@ -183,9 +185,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
     Order { order: order.into_iter().map(|(_, at)| at).collect(), firsts, superseded }
 }
 
-/// Finds the *generations* (versions of keys) that the engine has only in the index, and that this
-/// checkpoint replaces there. Returns them as separate pairs. The checkpoint must also write these
-/// pairs, so that the old generations are not lost.
+/// Finds old versions of keys that this checkpoint would destroy. Such a version is stored only in
+/// the index, and the checkpoint replaces its index entry. Returns these versions as separate
+/// key-value pairs, which the checkpoint must write too.
 fn replaced_alone(
     store: &dyn StateStore,
     entries: &[HeadEntry],
@@ -194,9 +196,9 @@ fn replaced_alone(
     let mut moved = Vec::new();
     for first in firsts {
         let HeadEntry { numbers, .. } = &entries[*first as usize];
-        // Only version 1 of a key can be stored in the index alone. Version 2 replaces it there. A
-        // deletion can also replace it, but does not record which version it deletes. So look up
-        // the key in both cases.
+        // Only version 1 of a key can be stored in the index alone. So look up the key only if this
+        // change can replace version 1. That is true for version 2, and for any deletion, because a
+        // deletion does not record which version it deletes.
         if numbers.version == 2 || numbers.is_deletion() {
             moved.extend(alone(store, entries[*first as usize].key())?);
         }
@@ -241,8 +243,11 @@ impl<'a> Sorted<'a> {
     }
 }
 
-/// Iterates in key order over the *generations* (versions of keys) that a checkpoint changes: new
-/// generations, generations to remove, and generations that move from the index to a separate pair.
+/// Iterates in key order over the *generations* (versions of keys) that a checkpoint changes:
+///
+/// - new generations,
+/// - generations to remove,
+/// - generations that move from the index to a separate key-value pair.
 struct Generations<'a> {
     sorted: Sorted<'a>,
     older: std::iter::Peekable<std::vec::IntoIter<(Bytes, Option<Bytes>)>>,

@@ -101,9 +101,10 @@ pub fn lease_revoke(revision: Revision, request: &LeaseRevokeRequest) -> Bytes {
 }
 
 /// Encodes a command that ends expired leases. The keys of all these leases are deleted at one
-/// revision. The command skips leases that have already ended. The leader must propose this command
-/// in the same ballot in which it has found the expired leases. In a later ballot, another leader
-/// may have renewed these leases.
+/// revision. The command skips leases that have already ended.
+///
+/// The leader must find the expired leases and propose the command in the same ballot. By a later
+/// ballot, another leader may have renewed the leases.
 #[must_use]
 pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
     let leases = leases.iter().copied().map(Into::into).collect();
@@ -111,9 +112,10 @@ pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
 }
 
 /// Encodes a command that records the remaining seconds of leases; 0 means the full time to live.
-/// The command creates no revision. The command skips leases that have already ended. The leader
-/// must propose this command in the same ballot in which it has computed the remaining seconds. In
-/// a later ballot, another leader may have renewed these leases.
+/// The command creates no revision, and skips leases that have already ended.
+///
+/// The leader must compute the remaining seconds and propose the command in the same ballot. By a
+/// later ballot, another leader may have renewed the leases.
 #[must_use]
 pub fn checkpoint_leases(leases: &[(Granted, i64)]) -> Bytes {
     let remaining = |(lease, remaining_seconds): &(Granted, i64)| LeaseRemaining {
@@ -165,24 +167,24 @@ pub fn end_alarm(alarm: &Alarm) -> Bytes {
     encode(Revision::Next, 22, &ChangeAlarm { alarm: Some(*alarm), ends: true })
 }
 
-/// Encodes a command that names the founders of the catalog: the first replicas of the group that
-/// lists all stores. The command creates no revision. The reply is [`Reply::Registry`], even if the
-/// catalog already has founders. See [`stores`](crate::stores).
+/// Encodes a command that names the first replicas (*founders*) of the catalog. The catalog is the
+/// group that lists all stores. The command creates no revision. The reply is [`Reply::Registry`],
+/// even if the catalog already has founders. See [`stores`](crate::stores).
 #[must_use]
 pub fn found_catalog(founders: &[CatalogFounder]) -> Bytes {
     encode(Revision::Next, 24, &FoundCatalog { founders: founders.to_vec() })
 }
 
-/// Encodes a command that seals a deleted store, so that it refuses the commands of clients, or
-/// ends the seal of a restored store. The command creates no revision. The reply is
+/// Encodes a command that seals a deleted store, or unseals a restored store. A sealed store
+/// refuses the commands of clients. The command creates no revision. The reply is
 /// [`Reply::Registry`], even if the command has no effect. See [`stores`](crate::stores).
 #[must_use]
 pub fn seal(seal: Seal) -> Bytes {
     encode(Revision::Next, 25, &seal)
 }
 
-/// Adds the caller to a client's command. While authentication is enabled, the store refuses the
-/// commands of clients that have no caller.
+/// Adds the caller to a client's command. While authentication is enabled, the store refuses a
+/// client's command without a caller.
 #[must_use]
 pub fn called_by(command: &[u8], caller: &Caller) -> Bytes {
     extended(command, &Command { caller: Some(caller.clone()), ..Command::default() })
@@ -197,7 +199,8 @@ pub fn identified(command: &[u8], RequestId { client, sequence }: RequestId) -> 
     extended(command, &Command { request_id, ..Command::default() })
 }
 
-/// Appends fields to an encoded command. A decoder accepts the fields of a message in any order.
+/// Appends fields to an encoded command. This works because a Protobuf decoder accepts fields in
+/// any order.
 fn extended(command: &[u8], fields: &Command) -> Bytes {
     let mut out = BytesMut::with_capacity(command.len() + fields.encoded_len());
     out.put_slice(command);

@@ -33,7 +33,7 @@ use crate::{
     validate::{self, Limits},
 };
 
-/// The lock of the state, which commands release while they read the engine.
+/// The write guard of the state. A command releases the lock while it reads from the state engine.
 pub(crate) type StateGuard<'a> = RwLockWriteGuard<'a, State>;
 
 /// Runs the commands of log entries.
@@ -110,9 +110,9 @@ impl Execution<'_> {
         panic!("the state engine failed while slot {} was applied: {error}", self.slot);
     }
 
-    /// Applies a command with a client's request id. A repeated command has no effect, and gets the
-    /// outcome of the first one. All replicas store the outcome. So they all compute the complete
-    /// answer, even if no caller waits for it.
+    /// Applies a command that has a client's request id. A repeated command has no effect, and gets
+    /// the outcome of the original command. Every replica must store this outcome, so it computes
+    /// the complete answer even if no caller waits for it.
     fn named_command(
         &mut self,
         state: &mut StateGuard<'_>,
@@ -328,8 +328,8 @@ impl Execution<'_> {
 }
 
 impl State {
-    /// Checks whether the caller's permissions, the alarms and the seal of a deleted store allow an
-    /// operation.
+    /// Checks whether an operation is allowed. The caller's permissions, an alarm, or the seal of a
+    /// deleted store can forbid it.
     pub(crate) fn check(
         &self,
         caller: Option<&Caller>,

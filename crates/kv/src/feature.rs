@@ -68,7 +68,7 @@ fn needed_level(operation: &FeatureOperation) -> u32 {
         FeatureOperation::ChangeAlarm(_) => Feature::Alarms.level(),
         FeatureOperation::FoundCatalog(_) | FeatureOperation::Seal(_) => Feature::Stores.level(),
         FeatureOperation::TransactionStep(_) => Feature::Transactions.level(),
-        // An operation that is missing in this list never has an effect.
+        // An operation that is not listed above never has an effect, at any level.
         _ => u32::MAX,
     }
 }

@@ -1,16 +1,17 @@
 //! Reads *generations* (versions of keys) from the engine, ordered by key and revision. The caller
 //! does not have to know where a generation is stored.
 //!
-//! Usually each generation is a separate pair in the engine, and the index also contains the newest
-//! generation of each key. So a small value is written twice, but a reader of a range does not have
-//! to skip older generations. In a large store, the first generation of a key is stored *only* in
-//! the index. Most keys of such a store are written only once, so the engine also writes their
-//! values only once. When a later checkpoint replaces such a generation in the index, it writes the
-//! old generation as a separate pair.
+//! Usually each generation is a separate key-value pair in the engine. In addition, the *index*
+//! contains the newest generation of each key. A small value is therefore written twice, but a
+//! range read does not have to skip older generations.
 //!
-//! If a lookup needs to read both places, it must read the separate pair last. Checkpoints move
-//! generations from the index to separate pairs, never back. So the lookup finds a generation even
-//! if a checkpoint moves it between the two reads.
+//! A large store writes the first generation of a key *only* to the index. This avoids the second
+//! copy for most keys, because most keys of a large store are never written again. If a later
+//! checkpoint replaces the index entry, it writes the old generation as a separate pair.
+//!
+//! A lookup that reads both places must read the separate pair last. Checkpoints move generations
+//! from the index to separate pairs, never back. So the lookup finds a generation even if a
+//! checkpoint moves it between the two reads.
 
 use std::{cmp::Ordering, iter::Peekable, ops::Bound};
 
@@ -105,9 +106,10 @@ pub(crate) struct Generations {
     own: Peekable<Scan<'static>>,
 }
 
-/// The entries of the index. If a generation is only in the index, the iterator returns it in the
-/// format of a separate pair. For every other entry, the iterator returns the key of the entry and
-/// no value.
+/// An iterator over the index. Each item has one of two forms:
+///
+/// - For a generation that is stored only in the index: the generation, encoded as a separate pair.
+/// - For any other entry: the entry's key, with `None` as the value.
 type Indexed = Box<dyn Iterator<Item = Result<(Bytes, Option<Bytes>), StateError>> + Send>;
 
 impl Generations {
@@ -196,13 +198,12 @@ impl Iterator for Generations {
     type Item = Result<Pair, StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // Do not search the index for the next generation that is stored only there. If there are
-        // few such generations, this search could read the whole index. So read the index only up
-        // to the next separate pair.
+        // Read the index only up to the next separate pair. Searching ahead for the next index-only
+        // generation could read the whole index if there are few of them.
         loop {
             let order = match (self.index.peek(), self.own.peek()) {
-                // Ignore the first byte, which shows only the kind of the pair. Without this byte,
-                // the index entry of a key sorts before all separate pairs of the key.
+                // Compare without the first byte, which only marks the kind of the pair. The index
+                // entry of a key then sorts before all separate pairs of that key.
                 (Some(Ok((entry, _))), Some(Ok((own, _)))) => entry[1..].cmp(&own[1..]),
                 (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
                 _ => return self.own.next(),
@@ -212,9 +213,9 @@ impl Iterator for Generations {
             }
             match self.index.next()? {
                 Ok((key, Some(stored))) if order.is_lt() => return Some(Ok((key, stored))),
-                // Skip this entry, because the generation also has a separate pair. Usually such an
-                // entry has no value here. It has a value if a checkpoint has moved the generation
-                // to a separate pair after the scan of the index had started.
+                // Skip this index entry, because its generation also has a separate pair. Usually
+                // the entry is `(key, None)`. It has a value only if a checkpoint moved the
+                // generation to a separate pair during this scan.
                 Ok(_) => {}
                 Err(error) => return Some(Err(error)),
             }

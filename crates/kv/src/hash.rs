@@ -3,19 +3,19 @@
 //!
 //! The checksum covers the history that a reader can observe. A *generation* is the result of one
 //! change of one key. For each key, the checksum includes:
+//!
 //! - the newest generation at or below the compaction revision, if it is not a deletion;
 //! - every later generation up to the requested revision.
 //!
 //! The checksum ignores older generations, even if the state engine has not removed them yet.
 //!
 //! The state engine also has an index with the newest generation of each key, and most reads use
-//! only this index. Where the index contradicts the history, the checksum includes the entry of the
-//! index. So the checksum also changes if only the index is wrong.
+//! only this index. If an index entry contradicts the history, the checksum includes that entry
+//! too. So the checksum also reveals a wrong index.
 //!
-//! A calculation can also read only a *part* of the keys. A part begins after a given key. The part
-//! ends with the key whose generations reach the requested size. The size includes only generations
-//! that the checksum includes. So a part ends at the same key on all replicas with the same
-//! history.
+//! A calculation can cover only a *part* of the keys. A part begins after a given key, and ends
+//! with the key at which it reaches the requested size. Ignored generations do not count towards
+//! this size. So replicas with the same history end the part at the same key.
 
 mod mark;
 
@@ -37,10 +37,9 @@ use crate::{
     state::{Shared, State},
 };
 
-/// A checksum reads the keys in parts of limited size. This is the number of bytes that each
-/// generation (the result of one change of a key) adds to the size of a part, in addition to its
-/// key and its value. Hashing takes some time even for a small generation. Without these bytes, a
-/// part could include so many small generations that its checksum would take too long.
+/// Bytes that each version of a key adds to the size of a checksum's part, on top of its key and
+/// value. A *part* is the range of keys that one calculation covers. Even a tiny version takes time
+/// to hash. Without this extra cost, a part with many tiny versions would take too long.
 const GENERATION_BYTES: usize = 100;
 
 /// A checksum and the revisions that it covers.
@@ -78,16 +77,16 @@ pub(crate) struct Hashing {
     pending: Peekable<vec::IntoIter<HeadEntry>>,
     engine: Engine,
     counted: Counted,
-    /// A clone of [`State::pages`]. As long as the clone exists, the state knows that readers still
-    /// use its payloads. `pending` contains such payloads, so the clone must be dropped after
-    /// `pending`. Rust drops fields in order, so keep this field the last one.
+    /// A clone of [`State::pages`], which tells the state that `pending` still uses its payloads.
+    ///
+    /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     _pages: Arc<()>,
 }
 
 impl Hashing {
-    /// Begins a calculation for the current state. The calculation reads a part of the keys, which
-    /// begins after the key `after` and has about `part_bytes` bytes. `choose` returns the last
-    /// revision to include, or the reason why the checksum is not possible.
+    /// Begins a checksum of the current state. It covers about `part_bytes` bytes of keys, starting
+    /// after the key `after`. `choose` returns the last revision to include, or the reason why the
+    /// checksum is not possible.
     pub(crate) fn begin(
         shared: &Shared,
         after: &[u8],
@@ -100,10 +99,9 @@ impl Hashing {
             revision = choose(&state)?;
             compacted = state.compacted;
             pages = Arc::clone(&state.pages);
-            // Copy the head, which has the newest changes in memory, and take the view of the state
-            // engine under the same lock. If the lock were released between these two steps, a
-            // generation could move from the head to the state engine, and the checksum would miss
-            // it.
+            // Hold one lock for both steps: copying the head (the newest changes, in memory) and
+            // taking the view of the state engine. Without it, a change could move from the head to
+            // the engine between the steps, and the checksum would miss it.
             let counts =
                 |entry: &&HeadEntry| entry.numbers.modified <= revision && entry.key() > after;
             pending = state.head.pending().filter(counts).cloned().collect::<Vec<_>>();
@@ -140,10 +138,8 @@ impl Hashing {
             if order.is_ge() {
                 let Some(stored) = self.engine.take(&mut self.counted.hasher)? else { continue };
                 bytes += stored.key.len() + stored.value.len();
-                // After a checkpoint is complete, the written entries can still be in the head,
-                // which keeps the newest changes in memory. In that case, the head and the state
-                // engine have the same generation, and the checksum must include this generation
-                // only once.
+                // Hash a generation only once if it is both in memory and in the state engine. This
+                // happens after a checkpoint, until the written entries are removed from memory.
                 if order.is_gt() && !self.counted.add(&stored.key, &stored.numbers, &stored.value) {
                     return Ok(false);
                 }
@@ -170,11 +166,10 @@ struct Counted {
     hasher: Hasher,
     compacted: i64,
     revision: i64,
-    /// Of the generations read so far for the current key, the newest one at or below the
-    /// compaction revision. The checksum ignores all older generations of this key.
+    /// The current key's newest generation at or below the compaction revision, as far as read. The
+    /// checksum ignores all older generations of the key.
     candidate: Option<(Bytes, Numbers, Bytes)>,
-    /// The number of bytes that can be added to the current part of the keys before the part has
-    /// reached its size.
+    /// The number of bytes left until the current part (range of keys) is full.
     bytes_left: usize,
     /// The last key of the current part. `None` until the part has reached its size.
     last_key: Option<Bytes>,

@@ -19,7 +19,7 @@ use std::{collections::VecDeque, sync::Arc, vec};
 
 use crate::layout::Numbers;
 
-/// Stands for the position of a generation that is not in the [`Head`].
+/// A sentinel position, which means that the generation is not in the [`Head`].
 pub(crate) const NOWHERE: u64 = u64::MAX;
 
 /// One generation, which is the result of one change of one key. The payload is a single allocation
@@ -50,8 +50,8 @@ impl HeadEntry {
     }
 }
 
-/// The generations (results of single changes) in memory: all generations after the last
-/// checkpoint, and older ones that are not removed yet.
+/// The recent changes (*generations*) in memory. These are all changes since the last checkpoint,
+/// plus older changes that are not removed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Head {
     /// Entries that a completed checkpoint already contains, oldest first. The head can remove
@@ -90,7 +90,7 @@ impl Head {
         frozen.get(at as usize)
     }
 
-    /// Estimated memory of the entries that no completed checkpoint contains.
+    /// Estimated memory of the entries that are not in a completed checkpoint yet.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.active_bytes + self.frozen_bytes
     }

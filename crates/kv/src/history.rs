@@ -92,7 +92,7 @@ pub(crate) fn open_block(
 pub(crate) struct Blocks<'a> {
     open: Option<OpenBlock>,
     entries: &'a [HeadEntry],
-    /// The indexes of the entries that a later entry replaces, because both entries have the same
+    /// The indexes of the entries to skip. An entry is skipped if a later entry has the same
     /// revision and key.
     superseded: BTreeSet<u32>,
     at: usize,
@@ -185,10 +185,12 @@ impl Names {
     }
 }
 
-/// Reads the changes of the revisions from `from` (inclusive) to `to` (exclusive), in order. The
-/// result contains only whole revisions. As soon as the result takes at least `bytes_max` bytes of
-/// memory, it ends after the current revision. Also returns the last revision that the result
-/// covers. The caller must then check that no compaction has removed changes during the read.
+/// Reads the changes of the revisions `from..to`, in order. Also returns the last revision that the
+/// result covers.
+///
+/// The result contains only whole revisions. It ends early, after the revision at which it reaches
+/// `bytes_max` bytes of memory. Afterwards, the caller must check that no compaction has removed
+/// changes during the read.
 pub(crate) fn names(
     store: &dyn StateStore,
     from: i64,
@@ -196,7 +198,8 @@ pub(crate) fn names(
     bytes_max: usize,
 ) -> Result<(Vec<Name>, i64), StateError> {
     let (first, start) = ([HISTORY], block_key(from, 0));
-    // The last block that starts before revision `from` can also contain changes of this revision.
+    // Start with the last block that begins before the revision `from`, because that block can also
+    // contain changes of `from`.
     let mut before = store.scan(Bound::Included(&first), Bound::Excluded(&start), true);
     let start = before.next().transpose()?.map_or(start, |(key, _)| key);
     drop(before);
@@ -234,8 +237,9 @@ pub(crate) fn superfluous(
     compacted: i64,
 ) -> Result<(Vec<Bytes>, i64), StateError> {
     let mut removed = Vec::new();
-    // If the store was never compacted, `compacted` is -1. The key of a block contains its revision
-    // as an unsigned number, and there -1 would be the highest revision. So return early.
+    // Return early if there is nothing to remove. This also covers a store that was never
+    // compacted, where `compacted` is -1. Block keys store revisions as unsigned numbers, so -1
+    // would count as the highest revision.
     if compacted <= from.max(0) {
         return Ok((removed, from));
     }
@@ -244,9 +248,8 @@ pub(crate) fn superfluous(
     for pair in store.scan(Bound::Included(&first), Bound::Excluded(&end), false) {
         let (key, _) = pair?;
         let (revision, _) = split_block_key(&key)?;
-        // The scan finds only blocks that start at or before the revision `compacted`. So when it
-        // finds a block, all changes in the previous block are older than `compacted`, and the
-        // previous block can be removed.
+        // Remove the previous block. The current block starts at or before the revision
+        // `compacted`, so all changes in the previous block are older than `compacted`.
         removed.extend(last.replace((key, revision)).map(|(key, _)| key));
         if removed.len() == REMOVED_MAX {
             break;

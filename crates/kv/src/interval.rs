@@ -50,7 +50,7 @@ impl Interval {
     /// The part of the range from `key` on.
     pub(crate) fn rest(&self, key: Bytes) -> Self {
         let to = match &self.to {
-            // Nothing follows a single key, so return an empty range.
+            // The range is a single key, and `key` is past it. So the rest is an empty range.
             End::Single if key != self.from => End::Before(self.from.clone()),
             to => to.clone(),
         };

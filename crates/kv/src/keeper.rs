@@ -48,8 +48,9 @@ const EXPIRED_KEYS_MAX: usize = 256;
 /// Maximum total length, in bytes, of the keys that one command for expired leases deletes. If the
 /// keys of a single lease are longer, its command still deletes all of them.
 const EXPIRED_BYTES_MAX: usize = 64 << 10;
-/// Pause after a command that ended leases, as a multiple of the time that the read barrier and the
-/// command took. A busy cluster answers slowly, so it gets fewer such commands.
+/// Length of the pause after a command that ended leases. The pause is `REST` times the duration of
+/// the read barrier and the command together. A busy cluster answers slowly, so it gets longer
+/// pauses.
 const REST: u32 = 2;
 /// Maximum pause after a command that ended leases.
 const REST_MAX: Duration = Duration::from_millis(500);
@@ -114,7 +115,7 @@ pub struct Keeper {
     untold: Vec<LeaseChange>,
     doing: Doing,
     /// Leases that the last applied command tried to end. They may still exist, because the store
-    /// does not end leases that a transaction uses.
+    /// skips a lease while a transaction uses it.
     ended: Vec<Granted>,
     /// End of the pause after a failure or after a batch of expired leases.
     rests_until: Time,
@@ -234,12 +235,15 @@ impl Keeper {
         lessor.next_deadline().is_some_and(|at| before.is_none_or(|before| at < before))
     }
 
-    /// Returns the lessor, which can then renew a lease for a client. `asked` is the time at which
-    /// the client's request arrived. The caller must have confirmed leadership after this time.
+    /// Returns the `Lessor`, so that the caller can renew a lease for a client. `asked` is the time
+    /// at which the client's request arrived. The caller must have confirmed leadership after
+    /// `asked`.
     ///
-    /// Returns `None` if this leader has not taken over the leases yet, or if more than an election
-    /// timeout has passed since `asked`. After that time, there may be a new leader, which does not
-    /// know of this renewal. The lease could then end earlier than the client expects.
+    /// Returns `None` in two cases:
+    ///
+    /// - This leader has not taken over the leases yet.
+    /// - More than an election timeout has passed since `asked`. A new leader may exist by now. It
+    ///   would not know of the renewal, so it could end the lease too early.
     pub fn answering(&mut self, asked: Time, now: Time) -> Option<&mut Lessor> {
         let is_late = now.since(asked) > self.election_timeout;
         self.lessor.as_mut().filter(|_| !is_late)

@@ -169,13 +169,13 @@ impl<T> Node<Node<T>> {
         if len < len_max {
             return (at, inner);
         }
-        // If the new item belongs at the end, keys probably arrive in ascending order. So leave the
-        // first part full, because it probably gets no further keys.
+        // An insert at the end suggests that keys arrive in ascending order. In that case, keep the
+        // left half nearly full, because it will probably get no more keys.
         let cut = if inner == len { len - 1 } else { len / 2 };
         let (key, rest) = child.split(cut);
         self.insert(at + 1, key, rest);
-        // The second part starts with an existing key, which is its lower bound. An item that
-        // belongs directly before this key must go to the end of the first part.
+        // The lower bound of the new right half is its first existing key. So an item that belongs
+        // just before that key must go to the end of the left half.
         if inner > cut { (at + 1, inner - cut) } else { (at, inner) }
     }
 

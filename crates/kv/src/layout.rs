@@ -44,13 +44,12 @@ use crate::request_id::{ClientId, RequestId};
 /// The layout in which every generation has its own pair. A generation is the result of one change
 /// of one key. Snapshots also use this layout, because every released version can read it.
 pub(crate) const FORMAT_OF_SNAPSHOTS: u32 = 4;
-/// The layout in which the first generation of a key, which is the result of the put that created
-/// the key, can be stored only in the index. A store gets this layout with the first checkpoint
-/// that is allowed to store a generation in this way.
+/// The layout in which a newly created key (version 1) can be stored only in the index. A store
+/// switches to this layout with its first checkpoint that is allowed to store keys in this way.
 ///
-/// This layout is older than the feature levels, so it needs no level. A newer layout must belong
-/// to a [`Feature`](crate::feature::Feature), and a checkpoint must not write it below the level of
-/// that feature. If it did, an operator could not downgrade to an older version.
+/// This layout is older than the feature levels, so it needs no level. Any newer layout must belong
+/// to a [`Feature`](crate::feature::Feature), and must not be written below that feature's level.
+/// This rule lets an operator downgrade to an older version.
 pub(crate) const FORMAT_WITH_ALONE: u32 = 5;
 
 /// Whether this version of Conclave can read the layout with this number.
@@ -216,9 +215,8 @@ pub(crate) fn put_index(out: &mut impl BufMut, numbers: &Numbers, value: &[u8]) 
     }
 }
 
-/// Writes the index value of a new key. Only this value stores the key's first generation, which is
-/// the result of the put that created the key. The key's value must have at most
-/// [`INDEXED_BYTES_MAX`] bytes.
+/// Writes the index value for a newly created key (version 1) that has no separate pair. The index
+/// then holds the only copy. `value` must have at most [`INDEXED_BYTES_MAX`] bytes.
 pub(crate) fn put_alone(out: &mut impl BufMut, numbers: &Numbers, index: u32, value: &[u8]) {
     out.put_u8(ALONE);
     encode_varint(numbers.modified.cast_unsigned(), out);
@@ -255,7 +253,7 @@ pub(crate) fn pair_of_alone(
     Ok(Some((key, out.freeze())))
 }
 
-/// Converts a value of the index to the format of [`put_index`] if [`put_alone`] wrote it. Returns
+/// Converts an index value from the format of [`put_alone`] to the format of [`put_index`]. Returns
 /// all other values unchanged.
 pub(crate) fn index_beside_generation(stored: Bytes) -> Result<Bytes, StateError> {
     let Some((&ALONE, mut rest)) = stored.split_first() else { return Ok(stored) };

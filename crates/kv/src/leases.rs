@@ -43,7 +43,8 @@ pub const LEASE_TTL_MAX_SECONDS: i64 = 9_000_000_000;
 /// it.
 const CHANGE_COST_BYTES: usize = 96;
 
-/// One grant of a lease. After the lease has ended, its id can be granted again.
+/// Identifies one grant of a lease. The lease's id alone is not enough, because it can be granted
+/// again after the lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Granted {
     /// The lease id, which is never 0.

@@ -68,9 +68,11 @@ pub enum Renewal {
     },
     /// The lease does not exist.
     Unknown,
-    /// The lease cannot be renewed now. Either the leader has proposed to end it, or the log
-    /// contains a shorter remaining time for it. In the second case, a command must first reset
-    /// this time to the full time. Retry in a moment.
+    /// The lease cannot be renewed now, so retry in a moment. There are two possible reasons:
+    ///
+    /// - The leader has proposed to end the lease.
+    /// - The log records a shorter remaining time for the lease. A command must first reset it to
+    ///   the full time.
     Later,
 }
 
@@ -80,8 +82,8 @@ struct Held {
     ttl_seconds: i64,
     deadline: Time,
     /// The time of the lease's entry in [`Lessor::deadlines`]. Usually this is the lease's
-    /// deadline. After the leader has proposed to end the lease, this is the time of the next
-    /// attempt.
+    /// deadline. After the leader has proposed to end the lease, it is the time at which the leader
+    /// retries the proposal.
     at: Time,
     expiring: bool,
     /// Whether the leader has proposed to end the lease, and does not know the outcome.
@@ -99,8 +101,8 @@ pub struct Lessor {
     leases: BTreeMap<i64, Held>,
     deadlines: BTreeSet<(Time, i64)>,
     checkpoints: BTreeSet<(Time, i64)>,
-    /// Leases that a client wants to renew. Before that, a command must reset their remaining time
-    /// in the log to the full time.
+    /// Leases with a waiting renewal. Each renewal waits until a command has reset the lease's
+    /// remaining time in the log to the full time.
     wanted: BTreeSet<i64>,
     checkpoint_every: Duration,
 }
@@ -260,9 +262,8 @@ impl Lessor {
         });
     }
 
-    /// Call this function if the last proposal to end these leases was not chosen and never will
-    /// be. Clients can then renew these leases again, except those that an earlier proposal may
-    /// still end.
+    /// Call this function if the last proposal to end these leases has certainly failed. Clients
+    /// can then renew them again. A lease stays blocked if an earlier proposal may still end it.
     pub fn not_expired(&mut self, leases: &[Granted]) {
         self.put_off(leases, |held| {
             held.expiring = held.in_doubt;
@@ -320,8 +321,8 @@ impl Lessor {
         told
     }
 
-    /// Call this function after the command with the last result of
-    /// [`checkpoints_due`](Self::checkpoints_due) was applied.
+    /// Call this function after the store has applied the command that records the last result of
+    /// [`checkpoints_due`](Self::checkpoints_due).
     pub fn checkpointed(&mut self, told: &[(Granted, i64)]) {
         for (granted, remaining_seconds) in told {
             if let Some(held) =

@@ -34,8 +34,8 @@ use crate::{
 /// Number of applied entries after which the apply thread releases the lock, so that readers do not
 /// wait for long.
 const SLICE_ENTRIES: usize = 64;
-/// Maximum number of entries that one step removes from the head after a checkpoint. The head keeps
-/// the newest changes in memory. The lock is released between two steps.
+/// Maximum number of entries that are removed from the head (the newest changes, in memory) in one
+/// step after a checkpoint. The lock is released between the steps.
 const RETIRED_MAX: usize = 1024;
 
 /// Default of [`Machine::store_once_from`]. If a store has at least this number of keys, the engine
@@ -46,9 +46,8 @@ const STORED_ONCE_FROM_KEYS: u64 = 1 << 17;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Maximum size of the values in memory, in bytes. Values that do not fit are read from the
-    /// engine. This limit includes the values that are in no checkpoint yet, and these values
-    /// always stay in memory. In addition, each key takes about 150 bytes of memory. Default 64
-    /// MiB.
+    /// engine. Values that are not in a checkpoint yet count towards the limit, but always stay in
+    /// memory. In addition, each key takes about 150 bytes of memory. Default 64 MiB.
     pub value_cache_bytes: usize,
     /// Receives changes of the nodes that are registered in this store. Default none.
     pub observer: Option<Arc<dyn StoreObserver>>,
@@ -108,9 +107,9 @@ impl Machine {
         Self::open_at_level(store, options, feature::LEVEL_FIRST)
     }
 
-    /// [Opens](Self::open) a store. A new store starts at the given [feature level](feature), not
-    /// at the first one. All replicas of the group must start at the same level, whatever version
-    /// they run. A store with a checkpoint has the level of this checkpoint.
+    /// Like [`open`](Self::open), but a new store starts at the given [feature level](feature). All
+    /// replicas of the group must start at the same level, whatever version they run. A store with
+    /// a checkpoint uses the checkpoint's level instead.
     ///
     /// # Errors
     /// The same errors as [`open`](Self::open).
@@ -155,11 +154,13 @@ impl Machine {
         Ok((machine, reader))
     }
 
-    /// Sets the number of keys from which on a store counts as large. The default is 131,072. A
-    /// smaller store keeps two copies of each value: this costs space, but saves a read from the
-    /// engine when the key is written again. In a large store, the engine keeps only one copy of
-    /// the value of each new key, and so writes only half as many bytes while the store grows. The
-    /// setting does not change any answer.
+    /// Sets the minimum number of keys of a *large* store. The default is 131,072. The setting does
+    /// not change any answer.
+    ///
+    /// - A small store keeps two copies of each value. This costs space, but saves a read from the
+    ///   engine when the key is written again.
+    /// - A large store keeps only one copy of each new key's value. So it writes only half as many
+    ///   bytes while it grows.
     pub fn store_once_from(&mut self, keys: u64) {
         self.stored_once_from_keys = keys;
     }
@@ -242,8 +243,8 @@ impl StateMachine for Machine {
         replies: &mut Replies,
     ) {
         for slice in entries.chunks(SLICE_ENTRIES) {
-            // Each new leader adds an entry without a command. If the store is not used, its keys
-            // are not in memory, and such an entry must not load them.
+            // Handle entries without a command here, so that they do not load an idle store's keys
+            // into memory. Each new leader adds such an entry.
             if slice.iter().all(|entry| entry.kind != Kind::Command) {
                 for entry in slice {
                     advance(&mut self.applied, entry);
@@ -358,10 +359,9 @@ impl StateMachine for Machine {
         }))
     }
 
-    /// The head keeps the newest changes in memory. Removes everything from the head that the
-    /// checkpoint contains. The removal must not wait for later commands, because an idle store
-    /// would then never free the memory. The method releases the lock regularly, so that readers
-    /// can continue.
+    /// Removes the changes that the checkpoint has written from memory (from the head). The method
+    /// does this now instead of during later commands, so that an idle store frees the memory too.
+    /// It releases the lock regularly, so that readers can continue.
     fn checkpointed(&mut self) {
         let last = self.shared.store.checkpoint().map(|last| read_record(&last.record));
         let mut state = self.shared.state.write();
@@ -404,10 +404,12 @@ impl StateMachine for Machine {
         Ok(Box::new(PieceSink::new(builder, generation, snapshot::check_header)))
     }
 
-    /// Builds the new state while readers still use the old state. Then replaces both the engine's
-    /// data and the map of keys while it holds the lock. Readers wait for this lock only briefly. A
-    /// reader may have used the old map and then the new data of the engine. Such a reader detects
-    /// this after the read, and starts again. A checkpoint job must not be running during the call.
+    /// Builds the new state while readers still use the old state. Then takes the lock briefly, and
+    /// replaces both the engine's data and the map of keys.
+    ///
+    /// A read that overlaps the switch may combine the old map with the engine's new data. The
+    /// reader detects this afterwards and starts again. A checkpoint job must not be running during
+    /// the call.
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
         let Shared { state, store, garbage, .. } = &*self.shared;
         let incarnation = state.peek().incarnation + 1;

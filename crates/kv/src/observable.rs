@@ -27,9 +27,9 @@ pub(crate) struct Moment {
     view: Arc<dyn StateView>,
     pub(crate) compacted: i64,
     pub(crate) newest: i64,
-    /// A clone of [`State::pages`]. As long as the clone exists, the state knows that readers still
-    /// use its payloads. `pending` contains such payloads, so the clone must be dropped after
-    /// `pending`. Rust drops fields in order, so keep this field the last one.
+    /// A clone of [`State::pages`], which tells the state that `pending` still uses its payloads.
+    ///
+    /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     pages: Arc<()>,
 }
 
@@ -148,9 +148,8 @@ impl Iterator for Merged {
         if order.is_gt() {
             return self.stored.take().map(Ok);
         }
-        // After a checkpoint is complete, the written entries can still be in memory. In that case,
-        // memory and the engine have the same generation, and the history must contain this
-        // generation only once.
+        // Return a generation only once if it is both in memory and in the engine. This happens
+        // after a checkpoint, until the written entries are removed from memory.
         if order.is_eq() {
             self.stored = None;
         }

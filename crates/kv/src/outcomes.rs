@@ -47,14 +47,14 @@ pub const CLIENTS_MAX: usize = 100_000;
 /// together take at most 25 GiB in the engine. For a larger answer only the revision is kept.
 pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum number of clients of a store that can be unloaded from memory. A store with more clients
-/// stays in memory, because it would take too long to load them again.
+/// Maximum number of clients that a store can have and still be unloaded from memory. With more
+/// clients, reloading them would take too long.
 const UNLOADED_CLIENTS_MAX: usize = 10_000;
 
-/// Estimated memory of an outcome that no checkpoint contains yet, in addition to its bytes.
+/// Estimated memory overhead of an outcome that is not in a checkpoint yet, on top of its bytes.
 const OUTCOME_COST_BYTES: usize = 112;
-/// Estimated memory of the note that a client's data has changed since the last checkpoint,
-/// including the record that the next checkpoint writes for the client.
+/// Estimated memory for each client whose data has changed since the last checkpoint. Includes the
+/// client's record in the next checkpoint.
 const CLIENT_COST_BYTES: usize = 160;
 
 /// Whether the store has already applied a request, as far as the kept outcomes show.
@@ -220,9 +220,9 @@ impl Outcomes {
         found.ok_or_else(|| damaged("an outcome is missing although its client's record names it"))
     }
 
-    /// Records that a client has sent a request in this slot. Call this function also for repeated
-    /// requests and for requests that are too old. If a request has waited for locks, its slot can
-    /// be lower than the slot of the client's last request.
+    /// Records that a client has sent a request in `slot`. Call this function also for repeated
+    /// requests and for requests that are too old. The recorded slot never decreases, although a
+    /// request that waited for locks can have an older slot.
     pub(crate) fn touch(&mut self, id: ClientId, slot: Slot) {
         if let Some(client) = self.clients.get_mut(&id) {
             self.by_use.remove(&client.used);
@@ -260,7 +260,7 @@ impl Outcomes {
         }
     }
 
-    /// Estimated memory of the changes that no completed checkpoint contains.
+    /// Estimated memory of the changes that are not in a completed checkpoint yet.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.active.bytes + self.frozen.as_ref().map_or(0, |frozen| frozen.bytes)
     }
@@ -291,8 +291,8 @@ impl Changes {
     }
 
     fn keep(&mut self, id: RequestId, outcome: Bytes) {
-        // A checkpoint can still contain an earlier outcome with the same id, if the store has
-        // dropped the client since then and the client has returned.
+        // A checkpoint can still contain an earlier outcome with the same id. This happens if the
+        // store dropped the client after that checkpoint, and the client then returned.
         let is_below = self.forget(id).is_some_and(|dropped| dropped.is_below);
         self.bytes += OUTCOME_COST_BYTES + outcome.len();
         self.outcomes.insert(id, Change { outcome: Some(outcome), is_below });

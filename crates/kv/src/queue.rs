@@ -33,9 +33,11 @@ use conclave_api::etcdserverpb::{
 
 use crate::{command::KvError, reader::Reader};
 
-/// The condition that a key exists and was created at this revision; 0 means that the key does not
-/// exist. Use it with the owner's key and fencing token. Then a transaction takes effect only while
-/// the owner still holds the lock, or still leads after its election.
+/// A comparison that holds if `key` was created at the revision `created`. With 0, it holds if the
+/// key does not exist.
+///
+/// Use it for fencing: pass the owner's key and fencing token. The transaction then takes effect
+/// only while the owner still holds the lock or still leads.
 #[must_use]
 pub fn created_at(key: Bytes, created: i64) -> Compare {
     #[cfg(feature = "mutants")]
@@ -63,8 +65,8 @@ pub fn withdrawal(key: Bytes, modified: i64) -> TxnRequest {
     deletion_if(modified_at(key.clone(), modified), key)
 }
 
-/// Like [`withdrawal`], but keeps the key if it is the first in the queue, so that no client loses
-/// a lock. `created` is the key's creation revision.
+/// Like [`withdrawal`], but keeps the key if it is the first in the queue. The first key owns the
+/// lock, and its client must not lose the lock. `created` is the key's creation revision.
 #[must_use]
 pub fn withdrawal_of_waiter(folder: &Bytes, key: Bytes, created: i64, modified: i64) -> TxnRequest {
     let RangeRequest { key: first, range_end, .. } = keys_of(folder);
@@ -112,11 +114,12 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
     RangeRequest { key: folder.clone(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
-/// Maximum age of a replica's state when a waiter gets the lock or wins the election after a wait.
+/// Maximum age of a replica's state when the replica tells a waiter that it has got the lock or won
+/// the election.
 ///
-/// If a replica was disconnected or paused, it may not know yet that the waiter's lease has ended.
-/// Because of this limit, such a replica does not report the waiter as the owner. A younger state
-/// is safe enough, because a delay in the network can make any answer just as old.
+/// A disconnected or paused replica may not know that the waiter's lease has ended. The limit stops
+/// such a replica from reporting the waiter as the owner. An age below the limit is acceptable,
+/// because a network delay can make any answer just as old.
 pub const TURN_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The state of a waiter.
@@ -141,8 +144,8 @@ pub struct Waiter {
     folder: Bytes,
     key: Bytes,
     created: i64,
-    /// The key that was right before the waiter's key in the last search, and the creation revision
-    /// of that key.
+    /// The waiter's predecessor in the queue, as found by the last search: its key and creation
+    /// revision.
     before: Option<(Bytes, i64)>,
 }
 

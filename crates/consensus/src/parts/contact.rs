@@ -8,8 +8,8 @@ use crate::{Settings, Time};
 pub struct Contact {
     /// The time at which the follower last answered.
     pub heard: Time,
-    /// The start of the follower's last [lease promise](Lease): the sending time of the heartbeat
-    /// that the follower answered.
+    /// The time from which the follower's last [lease promise](Lease) counts. This is when the
+    /// leader sent the heartbeat that the follower answered.
     pub vouches_from: Option<Time>,
     /// The number of the heartbeat round in which the follower last reported that it
     /// [sleeps](super::Sleep). `None` if the follower's last answer says that it is awake.
@@ -40,8 +40,8 @@ impl Contact {
         self.priority = u8::try_from(priority).unwrap_or(u8::MAX);
     }
 
-    /// Handles the follower's answer to entries. Entries wake a follower, so its last report that
-    /// it sleeps is outdated.
+    /// Handles the follower's acknowledgement of entries. Entries wake a follower, so this method
+    /// also clears `sleeps_since`.
     pub fn acknowledged(&mut self, now: Time) {
         (self.heard, self.sleeps_since) = (now, None);
     }

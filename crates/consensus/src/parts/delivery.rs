@@ -10,8 +10,8 @@ use crate::{
     Entries, Entry, LogReadId, LogSlice, Settings, Slot, SlotRange, StepError, parts::Outbox,
 };
 
-/// The last entry that a consensus core has delivered to the state machine, and the last entry that
-/// the state machine has applied.
+/// Tracks how far a consensus core has delivered entries to the state machine, and how far the
+/// state machine has applied them.
 ///
 /// A core delivers entries in slot order, as soon as they are committed *and* durable on this
 /// replica. If the next entries are no longer in memory, the core first reads them back from the
@@ -125,12 +125,12 @@ impl Delivery {
         }
     }
 
-    /// Records that the core installs a snapshot that contains every slot up to this slot.
+    /// Records that the core installs a snapshot, which covers every slot up to `slot`.
     pub fn skip_to(&mut self, slot: Slot) {
         (self.delivered, self.read) = (slot, None);
     }
 
-    /// Handles the report that every slot up to this one is applied.
+    /// Handles the report that every slot up to `slot` is applied.
     ///
     /// # Errors
     /// [`StepError::Broken`] if the slot was never delivered.
@@ -142,8 +142,8 @@ impl Delivery {
         Ok(())
     }
 
-    /// Records that every slot up to this one is applied. A delivery counts towards the byte limit
-    /// until the state machine has applied all of its entries.
+    /// Records that every slot up to `slot` is applied. A delivered batch counts towards the byte
+    /// limit until the state machine has applied all of its entries.
     pub fn advance(&mut self, slot: Slot) {
         self.applied = self.applied.max(slot);
         while let Some((_, bytes)) = pop_front_if(&mut self.open, |(last, _)| *last <= slot) {

@@ -1,5 +1,5 @@
-//! Conditional removal at the ends of a queue. The methods of `VecDeque` with the same names need
-//! Rust 1.93, and engines should also compile with older compilers.
+//! Conditional removal at the ends of a queue. `VecDeque` has methods with the same names, but only
+//! since Rust 1.93. The engines should also compile with older compilers.
 
 use std::collections::VecDeque;
 

@@ -8,7 +8,7 @@ pub enum Fetch {
     /// No snapshot is needed.
     #[default]
     Idle,
-    /// The host fetches a snapshot. The value is the last replica that offered a snapshot.
+    /// The host is fetching a snapshot. The value is the replica that most recently offered one.
     Asked(ReplicaId),
     /// The host installs the snapshot. The log in memory already begins at the slot after the
     /// snapshot's last slot. The replica accepts no entries until the installation is complete.

@@ -17,8 +17,10 @@ pub struct LiveFollower {
 }
 
 impl LiveFollower {
-    /// Whether the leader has nothing more to do for this follower: the follower holds the whole
-    /// log, which ends at `last`, and its priority is no reason for a transfer of leadership.
+    /// Whether the leader has nothing more to do for this follower. This requires both:
+    ///
+    /// - The follower holds the whole log, up to the slot `last`.
+    /// - The follower's priority does not call for a transfer of leadership.
     #[must_use]
     pub fn needs_nothing(&self, membership: &Membership, last: Slot, settings: &Settings) -> bool {
         self.is_replicating
@@ -27,9 +29,9 @@ impl LiveFollower {
     }
 }
 
-/// The voter to which the leader should transfer leadership without a request. This is the voter
-/// with the highest priority among the voters that hold every committed entry. `None` if no such
-/// voter has a higher priority than the leader.
+/// The voter to which the leader should transfer leadership automatically. The candidates are the
+/// voters that hold every committed entry, and the highest priority wins. `None` if no candidate
+/// has a higher priority than the leader.
 pub fn preferred_voter(
     live: impl Iterator<Item = LiveFollower>,
     membership: &Membership,
@@ -45,9 +47,8 @@ pub fn preferred_voter(
     fit.max_by_key(|follower| (follower.priority, follower.matched)).map(|fit| fit.replica)
 }
 
-/// The learners that the leader should promote without a request. These are the learners that lack
-/// at most [`Settings::promote_within_entries`] entries of the leader's log. `last` is the last
-/// slot of this log.
+/// The learners that the leader should promote automatically. A learner qualifies if it is at most
+/// [`Settings::promote_within_entries`] entries behind `last`, the last slot of the leader's log.
 pub fn due_promotions(
     live: impl Iterator<Item = LiveFollower>,
     membership: &Membership,

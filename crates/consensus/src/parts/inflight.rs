@@ -34,9 +34,9 @@ impl Inflight {
         self.bytes += bytes;
     }
 
-    /// Removes acknowledged messages, the oldest first, and stops at the first message that is not
-    /// acknowledged. `is_held` gets the first and the last slot of a message, and returns whether
-    /// the follower holds all entries of the message.
+    /// Removes messages, oldest first, until it reaches an unacknowledged message.
+    /// `is_held(first, last)` returns whether the follower holds all entries in this range of
+    /// slots.
     pub fn acknowledge(&mut self, is_held: impl Fn(Slot, Slot) -> bool) {
         while let Some((_, _, bytes)) =
             pop_front_if(&mut self.messages, |(first, last, _)| is_held(*first, *last))

@@ -7,8 +7,8 @@ use super::Transfers;
 use crate::Mutant;
 use crate::{Membership, ReplicaId, Settings, Time};
 
-/// Maximum number of heartbeats whose sending times are kept. If the sending time of a heartbeat is
-/// no longer kept, an answer to this heartbeat does not extend the lease.
+/// Maximum number of heartbeats for which the leader remembers the sending time. An answer to an
+/// older heartbeat does not extend the lease.
 const SENT_MAX: usize = 64;
 
 /// A leader's lease. While the lease holds, the leader serves reads without sending messages
@@ -61,10 +61,12 @@ impl Lease {
         self.sent.push_back((round, now));
     }
 
-    /// A follower's answer to the heartbeat of `round` contains a promise to elect no other leader
-    /// for some time. Returns the time from which this promise counts: the time at which the
-    /// heartbeat was sent. If this time is not known, returns the sending time of the last known
-    /// heartbeat before it.
+    /// Returns the time from which a follower's promise counts, if the follower answered the
+    /// heartbeat of `round`. With each answer, a follower promises to elect no other leader for
+    /// some time.
+    ///
+    /// The result is the sending time of the heartbeat. If that time is not recorded, the result is
+    /// the sending time of the latest earlier heartbeat that is recorded.
     #[must_use]
     pub fn promised_since(&self, round: u64) -> Option<Time> {
         self.sent.iter().rev().find(|(number, _)| *number <= round).map(|(_, at)| *at)
@@ -76,9 +78,11 @@ impl Lease {
         self.sent.clear();
     }
 
-    /// Whether the lease holds at the time `now`, so that no other replica can have been elected.
-    /// For each replica, `vouches_from` returns the time from which the replica's last promise to
-    /// elect no other leader counts. For the leader itself, this is the current time.
+    /// Whether the lease holds at the time `now`. While it holds, no other leader can have been
+    /// elected.
+    ///
+    /// Each replica promises to elect no other leader for some time. `vouches_from` returns the
+    /// start of a replica's last promise. For the leader itself, the start is `now`.
     pub fn holds(
         &self,
         now: Time,

@@ -13,18 +13,19 @@ use crate::{
 };
 
 /// Maximum number of pending writes. Above this limit, the outbox drops batches that contain only
-/// messages. Without this rule, these messages would fill the memory while a disk is full or hangs.
-/// The protocol tolerates this loss like a loss in the network.
+/// messages. Without the limit, held-back messages would fill the memory while a disk is full or
+/// hangs. For the protocol, a dropped message is the same as a message lost in the network.
 const WRITES_MAX: usize = 4_096;
 
 /// Collects the effects of a core until the driver takes them.
 ///
 /// The outbox collects writes in a *batch* until the engine calls [`flush`](Self::flush). The batch
-/// then becomes one [`Effect::Persist`] with one mark. A message that depends on a write also goes
-/// into the batch, unless that write is already durable. So the driver sends the message only after
-/// the sync.
+/// then becomes one [`Effect::Persist`] with one mark.
 ///
-/// Batches are numbered from 1. The number is the sequence of the batch's [`Mark`].
+/// Some messages must not be sent before a write is durable. If the write is not durable yet, the
+/// message goes into the batch. The driver sends the messages of a batch only after the sync.
+///
+/// Batches are numbered from 1. The batch's [`Mark`] has the same sequence number.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     effects: Vec<Effect>,
@@ -37,9 +38,9 @@ pub struct Outbox {
     then: Vec<Message>,
     /// The writes that are not yet durable, with the time at which each write was issued.
     outstanding: VecDeque<(Mark, Time)>,
-    /// The sequence number of the last [`Mark`] that was issued. With a mark, the driver reports
-    /// that work is complete. Each batch gets a mark, and so does each other operation that the
-    /// driver must complete, such as a snapshot installation.
+    /// The sequence number of the last [`Mark`] that was issued. A mark identifies a piece of work:
+    /// a batch, or another operation such as a snapshot installation. The driver returns the mark
+    /// when the work is complete.
     issued: u64,
     /// The number of the last batch that is known to be durable.
     durable: u64,
@@ -57,7 +58,7 @@ struct Role {
 }
 
 impl Outbox {
-    /// The outbox of a replica that boots in this ballot and knows no leader.
+    /// The outbox of a replica that boots in `ballot` and knows no leader.
     #[must_use]
     pub fn new(ballot: Ballot) -> Self {
         Self {
@@ -138,8 +139,8 @@ impl Outbox {
         self.meta_in
     }
 
-    /// Adds the replica's durable record (term, vote, promises) to the batch, unless the batch
-    /// already has such a record. No message waits for this record.
+    /// Like `write_meta`, but no message waits for the record (term, vote, promises) to become
+    /// durable. Does nothing if the batch already has such a record.
     pub fn write_hint(&mut self, meta: impl FnOnce() -> Bytes) {
         self.meta.get_or_insert_with(meta);
     }
@@ -197,16 +198,16 @@ impl Outbox {
         self.bytes = 0;
         let mut ops = std::mem::take(&mut self.ops);
         if let Some(meta) = self.meta.take() {
-            // The batch is atomic. So the record with the term and the vote can come first, even if
-            // it was added last.
+            // Put the record with the term and the vote first, even if it was added last.
+            // Reordering is safe because the batch is written atomically.
             ops.insert(0, LogOp::Meta(meta));
         }
         self.outstanding.push_back((mark, now));
         self.effects.push(Effect::Persist { mark, ops, then: std::mem::take(&mut self.then) });
     }
 
-    /// Returns the [`Mark`] with which the driver will report that an operation is complete. Only
-    /// for an operation that is not a batch of writes, such as a snapshot installation. The batch
+    /// Returns a new [`Mark`] for an operation other than a batch of writes, such as a snapshot
+    /// installation. The driver returns the mark when the operation is complete. The current batch
     /// must be empty.
     pub fn next_mark(&mut self, ballot: Ballot) -> Mark {
         self.issued += 1;

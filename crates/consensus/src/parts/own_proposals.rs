@@ -73,8 +73,8 @@ impl OwnProposals {
         }
     }
 
-    /// Stores the id of an entry that leaves memory before its delivery, if the entry is one of
-    /// this replica's open proposals (proposals without a reported outcome).
+    /// Stores the proposal id of an entry that leaves memory before its delivery. Does nothing
+    /// unless this replica proposed the entry and has not reported the outcome yet.
     pub fn release(&mut self, entry: &Entry) {
         if !entry.id.is_none() && self.contains(entry.slot) {
             self.released.push_back((entry.slot, entry.id));

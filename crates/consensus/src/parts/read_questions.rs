@@ -12,8 +12,8 @@ use crate::{Effect, ReadError, ReadId, Settings, Slot, StepError, Time};
 /// Number of heartbeat intervals after which an unanswered question is sent again.
 const PATIENCE_BEATS: u32 = 2;
 
-/// Identifies a follower's question to the leader: up to which slot must the follower apply the log
-/// before it can serve its reads?
+/// Identifies a follower's request for a read slot. The follower must apply the log up to this slot
+/// before it can serve its reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {
     /// A random number that the follower draws at each boot. With this number, the follower
@@ -23,8 +23,9 @@ pub struct Question {
     pub number: u64,
 }
 
-/// The reads of a follower that wait until the leader names the slot up to which the follower must
-/// apply the log. The follower sends one question for all waiting reads.
+/// A follower's reads that wait for a read slot from the leader. The follower must apply the log up
+/// to this slot before it serves the reads. It sends one question to the leader for all waiting
+/// reads.
 #[derive(Clone, Debug)]
 pub struct ReadQuestions {
     life: u64,

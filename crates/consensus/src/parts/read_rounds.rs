@@ -125,8 +125,8 @@ impl ReadRounds {
         }
     }
 
-    /// Removes the oldest round if enough followers have answered it. Returns the round's slot and
-    /// its readers.
+    /// Removes the oldest round if enough followers have answered it. Returns the slot at which the
+    /// round's reads can be served, and the origin of each read.
     pub(super) fn take_confirmed(
         &mut self,
         are_enough: impl FnOnce(&[ReplicaId]) -> bool,

@@ -22,7 +22,8 @@ use crate::{
 pub enum ReadMessage {
     /// The follower asks for the slot at which it can serve its waiting reads.
     Ask(Question),
-    /// The answer to this question: the slot, or `None` if the asked replica does not lead.
+    /// The answer to a `Question`: the slot at which the follower can serve its reads, or `None` if
+    /// the asked replica is not the leader.
     Reply(Question, Option<Slot>),
 }
 
@@ -45,8 +46,8 @@ pub struct Reads<'a, M> {
     pub committed: Slot,
     /// The reads that this replica confirms as the leader. `None` if it does not lead.
     pub rounds: Option<&'a mut ReadRounds>,
-    /// The reads for which this replica needs a slot from its leader. The engine
-    /// [fails](ReadQuestions::fail) them whenever `leader` changes.
+    /// This replica's reads that wait for a read slot from the leader. The engine
+    /// [fails](ReadQuestions::fail) these reads whenever `leader` changes.
     pub questions: &'a mut ReadQuestions,
     /// The outgoing effects of this replica.
     pub outbox: &'a mut Outbox,
@@ -84,12 +85,12 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
         self.is_serving
     }
 
-    /// Begins a round for the waiting reads. Returns false if no read is waiting, if too many
-    /// rounds are open, or if this replica cannot confirm reads.
+    /// Begins a heartbeat round that confirms the waiting reads. Returns false if no read is
+    /// waiting, if too many rounds are open, or if this replica cannot confirm reads.
     ///
-    /// If this method returns true, the engine must send the heartbeats of the round and then call
-    /// [`confirm`](Self::confirm). If this replica is the only voter, no answers to heartbeats
-    /// arrive, so `confirm` serves the reads.
+    /// If this method returns true, the engine must send the heartbeats and then call
+    /// [`confirm`](Self::confirm). The call matters for a sole voter: no answers arrive, so nothing
+    /// else would serve the reads.
     #[must_use]
     pub fn begin_round(&mut self) -> bool {
         self.may_confirm()
@@ -131,8 +132,8 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
     /// must be in the same ballot as this replica. If the ballots differ, the engine must
     /// [refuse](Self::refuse) the question instead.
     pub fn on_ask(&mut self, from: ReplicaId, question: Question) {
-        // Like an answer to a heartbeat, the question proves that the follower supported no newer
-        // leader when it sent the question.
+        // The question counts as an answer to a heartbeat. It proves that, at the time of sending,
+        // the follower supported no newer leader.
         let is_confirmed = self.may_confirm()
             && self
                 .membership
@@ -162,7 +163,7 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
         self.send_questions(question);
     }
 
-    /// Sends the questions again that the leader has not answered in time.
+    /// Resends each question that the leader has not answered in time.
     pub fn ask_late_again(&mut self) {
         let late = self.questions.ask_late_again(self.now, self.settings);
         self.send_questions(late);
@@ -176,8 +177,8 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
         }
     }
 
-    /// Handles the answer to a question: the leader has named the slot `at`, at which this follower
-    /// can serve the reads that waited for the answer. If `at` is `None`, these reads fail.
+    /// Handles the leader's answer to a question. The reads that waited for the answer can be
+    /// served at the slot `at`. If `at` is `None`, the reads fail.
     pub fn on_reply(&mut self, from: ReplicaId, question: Question, at: Option<Slot>) {
         if self.leader == Some(from) {
             self.outbox.extend(self.questions.answered(question, at));

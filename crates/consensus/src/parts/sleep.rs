@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::ReadRounds;
 use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Time};
 
-/// Number of successive heartbeats at which the group must be idle before the leader asks the
-/// followers to sleep.
+/// Number of successive idle heartbeats before the leader asks its followers to sleep. A heartbeat
+/// counts if the group is idle when the leader sends it.
 const IDLE_BEATS: u32 = 3;
 
-/// Maximum number of nodes for which a replica keeps the host's last report. This number includes
-/// nodes that have no replica of the group, because such a node can get a replica later.
+/// Maximum number of nodes whose liveness (the host's last report) a replica remembers. Nodes
+/// without a replica of the group count too, because they can get a replica later.
 const NODES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Whether a replica sleeps, and the host's reports about nodes.
@@ -89,8 +89,9 @@ pub struct Sleep {
 struct NodeReport {
     epoch: Epoch,
     alive_until: Time,
-    /// Whether the report said that the node is silent. An expired `alive_until` does not prove
-    /// this, because the host can hold back newer reports while the core sleeps.
+    /// Whether the host explicitly reported the node as silent. An expired `alive_until` does not
+    /// prove that the node is silent, because the host can delay newer reports while the core
+    /// sleeps.
     is_silent: bool,
 }
 
@@ -106,9 +107,8 @@ pub struct Sleeper<'a> {
     pub membership: &'a Membership,
     /// The leader, which can be this replica.
     pub leader: Option<ReplicaId>,
-    /// Returns whether a leader can continue to lead. The second argument is a function that
-    /// returns, for each replica, whether the leader reaches this replica. For the leader itself,
-    /// the function returns true.
+    /// Returns whether a leader reaches enough replicas to continue to lead. The second argument
+    /// tells whether the leader reaches a given replica. It returns true for the leader itself.
     pub can_lead: fn(&Membership, &dyn Fn(ReplicaId) -> bool) -> bool,
 }
 
@@ -196,9 +196,9 @@ impl Sleep {
         } else {
             has_restarted && is_leaders
         };
-        // Also wake if the host has reported that the leader's node is silent, or that the nodes of
-        // too many followers are silent. An expired report does not prove that a node is silent,
-        // because the host can hold back a newer report.
+        // Also wake if the nodes that this replica relies on are reported as silent: the leader's
+        // node, or the nodes of too many followers. A report that has only expired does not count,
+        // because the host may be delaying a newer report.
         self.is_asleep
             && (concerns || !sleeper.relies_on(|replica| self.was_alive(membership, replica)))
     }
@@ -224,8 +224,8 @@ impl Sleeper<'_> {
 pub struct IdleProgress {
     /// The number of successive heartbeats at which the group was idle.
     idle_beats: u32,
-    /// The number of the first round that asked the followers to sleep. Answers to earlier rounds
-    /// do not count.
+    /// The number of the first heartbeat round in which the leader asked the followers to sleep.
+    /// Answers to earlier rounds do not count.
     asked: Option<u64>,
 }
 

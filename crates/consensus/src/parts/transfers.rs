@@ -17,9 +17,9 @@ const PREFER_ELECTIONS: u32 = 4;
 /// Then the leader tells the target to start an election. If the target has not become the leader
 /// within an election timeout, the old leader continues.
 ///
-/// If a voter has a higher priority than the leader, the leader starts a transfer to this voter,
-/// even without a request. During each attempt, the leader accepts no proposals, even if the voter
-/// cannot take over. So there is a minimum time between these attempts.
+/// The leader also starts a transfer automatically if a voter has a higher priority. Each attempt
+/// blocks proposals, even if it fails. To limit this cost, there is a minimum time between
+/// automatic attempts.
 #[derive(Clone, Debug)]
 pub struct Transfers {
     election: Duration,
@@ -37,7 +37,8 @@ struct Transfer {
 }
 
 impl Transfer {
-    /// Reports the outcome if the transfer began with a request.
+    /// The effect that reports the outcome. `None` for an automatic transfer, which nobody
+    /// requested.
     fn report(self, outcome: Outcome) -> Option<Effect> {
         (!self.id.is_none()).then_some(Effect::Lost { id: self.id, outcome })
     }
@@ -83,9 +84,8 @@ impl Transfers {
         self.current.map(|transfer| transfer.until)
     }
 
-    /// Begins a transfer. `id` is the id of the request for this transfer. If nobody requested it,
-    /// `id` is [`ProposalId::NONE`]: the leader itself starts a transfer if another voter has a
-    /// higher priority.
+    /// Begins a transfer. `id` identifies the request for the transfer. It is [`ProposalId::NONE`]
+    /// for an automatic transfer to a voter of higher priority.
     ///
     /// # Errors
     /// [`StepError::Busy`] if another transfer is under way.

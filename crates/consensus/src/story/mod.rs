@@ -56,12 +56,12 @@ use crate::{
 use script::Command;
 pub use script::ScriptError;
 
-/// Creates one test per story. A story is a text file with commands and their expected results. It
-/// is in `testdata` of the engine's crate, and the macro call must name every file there.
+/// Creates one test per story. A story is a text file with commands and their expected results. The
+/// stories are in the directory `testdata` of the engine's crate. The macro call must name every
+/// file in that directory.
 ///
-/// If a test finds other results than the file contains, find the cause before you accept the new
-/// results. The engine's crate must depend on `expect-test`, which can write the new results to the
-/// file.
+/// If a test's results differ from the file, find the cause before you accept the new results. The
+/// engine's crate must depend on `expect-test`, which can write the new results to the file.
 #[macro_export]
 macro_rules! stories {
     ($engine:expr; $($name:ident)*) => {

@@ -36,9 +36,8 @@ impl Machine for Words {
     }
 }
 
-/// Returns a port on loopback that is free now. The function never returns the same port again.
-/// Systems choose the ports of outgoing connections from a higher range, so no outgoing connection
-/// takes this port.
+/// Returns a free port on loopback, and never the same port twice. No outgoing connection can take
+/// the port, because operating systems choose outgoing ports from a higher range.
 fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -127,9 +126,10 @@ pub(crate) async fn until(mut is_true: impl FnMut() -> bool) {
     .await;
 }
 
-/// Stores the meaning of a word, and returns its previous meaning. If the outcome is unknown, for
-/// example because the leader has changed, this function repeats the command. In that case, the
-/// first attempt may have stored the new meaning, and the function returns the new meaning.
+/// Stores the meaning of a word, and returns its previous meaning.
+///
+/// Retries if the outcome is unknown, for example after a leader change. If the first attempt had
+/// in fact succeeded, the returned "previous" meaning is the new one.
 pub(crate) async fn put(node: &Node<Words>, word: &str, meaning: &str) -> Option<String> {
     within(async {
         loop {

@@ -79,8 +79,8 @@ async fn a_member_that_was_down_learns_that_it_was_removed() {
     put(&nodes[0], "a", "1").await;
     shut_down(nodes.split_off(2)).await;
     within(nodes[0].remove(&group.addresses[2])).await.unwrap();
-    // The leader that removes a member also tells the member about its removal. After this restart,
-    // the new leader does not do this, so the member must ask.
+    // A leader tells a member when it removes that member. The restart replaces that leader, so the
+    // removed member must ask about its removal itself.
     shut_down(nodes).await;
     let mut nodes = vec![group.restart(0).await.unwrap(), group.restart(1).await.unwrap()];
     assert_eq!(get(&nodes[0], "a").await.as_deref(), Some("1"));

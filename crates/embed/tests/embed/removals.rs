@@ -46,8 +46,8 @@ fn leaving(node: &Node<Words>) -> Vec<String> {
     node.members().into_iter().filter(|member| member.leaves).map(|member| member.address).collect()
 }
 
-/// A group of three whose third node is down. The group has recorded the removal of `leaves`, but
-/// needs the vote of this node.
+/// A group of three whose third node is down. The group has recorded the removal of the node
+/// `leaves`, but still needs its vote.
 struct Stuck {
     group: Group,
     stays: Node<Words>,

@@ -10,7 +10,7 @@ use crate::fixture::{Group, within};
 static IS_SAVING: AtomicBool = AtomicBool::new(false);
 static MAY_END: AtomicBool = AtomicBool::new(false);
 
-/// Adds numbers. A save of the sum lasts until the test ends it.
+/// A state machine that adds numbers. Saving it blocks until the test lets the save finish.
 #[derive(Clone)]
 struct Sum(u64);
 

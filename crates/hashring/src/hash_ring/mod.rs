@@ -57,8 +57,8 @@ pub struct HashRing<T> {
     ring: Option<Ring>,
     /// The zone of each node on the ring, as a number.
     zones: Vec<usize>,
-    /// `reach[i]` is the maximum number of nodes for one key if at most `i + 1` of them can be in
-    /// the same zone.
+    /// `reach[i]` is how many nodes a key can get if it may use at most `i + 1` nodes from each
+    /// zone.
     reach: Vec<usize>,
     /// The nodes that were removed last, so that plans can name them.
     pub(crate) former: Vec<Member>,
@@ -68,15 +68,15 @@ pub struct HashRing<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RingError {
-    /// The weight of the node is above 1,000. Only the relation between the weights matters, so you
-    /// can divide all weights by the same number.
+    /// The weight of the node is above 1,000. Only the ratios of the weights matter, so you can
+    /// divide all weights by the same number.
     TooHeavy {
         /// The name of the node.
         name: String,
         /// The weight of the node.
         weight: Weight,
     },
-    /// The ring has [`NODES_MAX`] nodes, or the weights of all nodes together exceed this number.
+    /// The ring already has [`NODES_MAX`] nodes, or the sum of all weights exceeds `NODES_MAX`.
     Full,
 }
 
@@ -167,12 +167,13 @@ impl<T> HashRing<T> {
         Ok(replaced)
     }
 
-    /// Removes the node with this name, and returns it. Only the keys of this node get other nodes.
+    /// Removes the node with this name, and returns it. Only the keys of the removed node move.
     pub fn remove(&mut self, name: impl Display) -> Option<T> {
         let name = name.to_string();
         let at = self.nodes.iter().position(|(member, _)| member.name == name)?;
         let (member, node) = self.nodes.remove(at);
-        // The only node of a ring cannot be removed from it.
+        // `Ring::remove` fails for the last node, because a `Ring` cannot be empty. In that case,
+        // drop the whole `Ring`.
         if !member.draining
             && self.ring.as_mut().is_some_and(|ring| ring.remove(member.id).is_err())
         {
@@ -195,8 +196,8 @@ impl<T> HashRing<T> {
     /// `count` different nodes for a key, or all nodes if there are fewer. The first node is the
     /// result of [`Self::get`].
     ///
-    /// The nodes are in different zones as long as there are further zones. A node without a zone
-    /// counts as its own zone.
+    /// The result uses a zone twice only after it has used every zone. A node without a zone counts
+    /// as its own zone.
     pub fn get_n(&self, key: impl AsRef<[u8]>, count: usize) -> Vec<&T> {
         let Some(ring) = &self.ring else { return Vec::new() };
         let key = KeyHash::of(key.as_ref());
@@ -240,8 +241,8 @@ impl<T> HashRing<T> {
         self.nodes.is_empty()
     }
 
-    /// The nodes as the planner needs them. The replicas of a slot can share a zone if there are
-    /// too few zones.
+    /// The ring's nodes as a `Cluster` for the planner. The replicas of a slot can share a zone if
+    /// there are too few zones.
     #[must_use]
     pub fn cluster(&self) -> Cluster {
         let members = self.nodes.iter().map(|(member, _)| member.clone()).collect();
@@ -333,7 +334,8 @@ fn on_ring<'a>(members: impl Iterator<Item = &'a Member>) -> Result<Option<Ring>
     if nodes.is_empty() {
         return Ok(None);
     }
-    // The ids are different and the weights are checked, so only the number of nodes can be wrong.
+    // The ids are unique and the weights are already checked. So the only possible error is too
+    // many nodes.
     Ring::new(&nodes).map(Some).map_err(|_| RingError::Full)
 }
 

@@ -1,14 +1,13 @@
 //! Computes the target load of each node, so that the plan needs as few changes as possible.
 //!
 //! A *place* is the position of one replica in the row of a slot. `load` is the number of places
-//! that a node has and can keep. If the target of a node is above its `load`, each additional place
-//! costs one change. So the search starts with `load` as the target. If `load` is outside the
-//! node's bounds, the search starts with the nearest bound.
+//! that a node has and can keep. Each place above `load` costs one change. So the first target of
+//! each node is its `load`, clamped to the node's bounds.
 //!
-//! Then the sum of the targets must match the number of places. If the sum is too low, the nodes
-//! with the lowest load relative to their share get more places. If the sum is too high, the nodes
-//! with the highest relative load lose places. The choice of these nodes changes only the balance,
-//! not the number of changes.
+//! The targets are then adjusted until their sum equals the number of places. If the sum is too
+//! low, the nodes with the lowest load relative to their share get more places. If the sum is too
+//! high, the nodes with the highest relative load lose places. The choice of these nodes changes
+//! only the balance, not the number of changes.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -58,8 +57,8 @@ pub(super) fn compute(problem: &Problem) -> Vec<u32> {
     aim
 }
 
-/// Lowers the target loads of the nodes with the highest relative load, by up to `count` places in
-/// total. A place is the position of one replica.
+/// Lowers the target loads by up to `count` replicas in total. The nodes with the highest load
+/// relative to their share come first.
 fn lower(problem: &Problem, aim: &mut [u32], nodes: &[usize], count: u64) {
     if count == 0 {
         return;
@@ -80,8 +79,8 @@ fn lower(problem: &Problem, aim: &mut [u32], nodes: &[usize], count: u64) {
     }
 }
 
-/// Raises the target loads of the nodes with the lowest relative load whose zones have room, by up
-/// to `count` places in total. A place is the position of one replica.
+/// Raises the target loads by up to `count` replicas in total. The nodes with the lowest load
+/// relative to their share come first. A node is skipped if its zone has no room.
 fn raise(problem: &Problem, aim: &mut [u32], nodes: &[usize], count: u64, room: &mut [u64]) {
     let low = |node: usize, load: u32| {
         Reverse(RelativeLoad(f64::from(load + 1) / problem.shares[node].value(), node))

@@ -1,22 +1,23 @@
-//! Finds chains of moves, for places that cannot be filled directly because of zones. In the table,
-//! each slot has one *place* for each of its replicas.
+//! Finds chains of moves for places that the zone limits prevent from being filled directly. A
+//! *place* is the position of one replica of a slot in the table.
 //!
-//! Each node has a *target*, which is the number of slots that it should get. Sometimes, because of
-//! zones, no node below its target can take a place. In that case, a node at its target takes the
-//! place and gives away another slot. The chain continues until it reaches a node below its target.
-//! This is an augmenting path, as in a flow from slots through zones to nodes. The search prefers
-//! chains that change the fewest places of the table. A place that changes anyway costs nothing
-//! extra.
+//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits
+//! block all nodes that are below their target. In that case, a node at its target takes the place
+//! and gives away another slot. The chain continues until it reaches a node below its target. This
+//! is an augmenting path, as in a flow from slots through zones to nodes.
+//!
+//! The search prefers chains that change the fewest places of the table. A place that changes
+//! anyway costs nothing extra.
 
 use std::collections::VecDeque;
 
 use super::{PlanError, Reason, fill, problem::Problem};
 use crate::{key::Slot, table::VACANT};
 
-/// Maximum number of chains that the planner tries for one place. The planner makes the moves of a
-/// chain from its end to its start. If a move is not possible, the planner keeps the moves that it
-/// has already made. They have made room in a node nearer to the place, so the next chain can
-/// succeed.
+/// Maximum number of chains of moves that the planner tries in order to fill one place.
+///
+/// A retry can succeed because the planner carries out a chain backwards from its end. If one move
+/// fails, the earlier moves stay. They have freed room in a node nearer to the start of the chain.
 const TRIES_MAX: u32 = 64;
 
 /// One link of a chain of moves: the node `to` takes the cell, which is one place of the table. If
@@ -46,9 +47,9 @@ pub(super) fn finish(problem: &mut Problem) -> Result<(), PlanError> {
     }
     let mut search = Search::new(problem);
     for cell in vacant {
-        // The search tries three limits: first the target of each node, then its upper bound, then
-        // no bound. The last limit is necessary because of slots that are pinned to a node:
-        // sometimes only nodes at their upper bound can take the cell.
+        // The search tries three limits for a node's load, in this order: its target, its upper
+        // bound, and no limit. The last is needed because pinned slots can leave only full nodes to
+        // take the cell.
         let limits: [fn(&Problem, usize) -> u32; 3] =
             [|p, node| p.aim[node], |p, node| p.bounds[node].most, |p, _| p.rows as u32];
         if !limits.iter().any(|limit| search.extend(problem, Start::Vacant(cell), limit)) {
@@ -86,10 +87,13 @@ impl Search {
         Self { held, cost: vec![0; nodes], link: vec![None; nodes], had: problem.load.clone() }
     }
 
-    /// Brings all loads within their bounds if some nodes cannot reach their targets. Nodes above
-    /// their upper bound give slots to any node with room. Nodes below their lower bound take slots
-    /// from any node above its lower bound. After a failed search for one node, this function
-    /// continues with the next node, because another search for the same node would fail too.
+    /// Fallback if some nodes cannot reach their targets: brings all loads at least within their
+    /// bounds.
+    ///
+    /// - A node above its upper bound gives slots to any node with room.
+    /// - A node below its lower bound takes slots from any node above its lower bound.
+    ///
+    /// If a search fails, the function goes on to the next node, because a retry would fail too.
     fn keep_to_bounds(&mut self, problem: &mut Problem) {
         for node in 0..problem.ids.len() {
             while problem.taker[node]
@@ -111,9 +115,11 @@ impl Search {
         }
     }
 
-    /// Finds a chain of moves from `start` to a node that has fewer cells than its `limit`, and
-    /// makes these moves. Returns true on success. In that case, the cell of [`Start::Vacant`] now
-    /// belongs to a node, or the node of [`Start::Above`] now has one cell fewer.
+    /// Finds and carries out a chain of moves from `start` to a node with fewer cells than its
+    /// `limit`. Returns true on success, which means:
+    ///
+    /// - For [`Start::Vacant`], the vacant cell now has a node.
+    /// - For [`Start::Above`], the overloaded node now has one cell fewer.
     fn extend(
         &mut self,
         problem: &mut Problem,
@@ -166,8 +172,8 @@ impl Search {
             if start != Start::Above(node) && problem.load[node] < limit(problem, node) {
                 return Some(node);
             }
-            // If a chain can continue from `node` to another node at no extra cost, the other node
-            // is as cheap as `node`. So check these other nodes before the nodes in the queue.
+            // First check the nodes that the chain can reach from `node` at no extra cost. They are
+            // as cheap as `node`, so no node in the queue is cheaper.
             let reached = self.relax(problem, node, 0, &mut queue);
             if let Some(end) =
                 reached.into_iter().find(|end| problem.load[*end] < limit(problem, *end))
@@ -180,8 +186,10 @@ impl Search {
     }
 
     /// Finds all nodes that can take a cell from `node`, adds them to the queue, and returns them.
-    /// `more` is the cost of such a move. With 0, only cells that get a new node anyway can
-    /// move. With 1, only the other cells can move.
+    /// `more` selects the moves by their extra cost:
+    ///
+    /// - 0: only cells that the plan changes anyway can move.
+    /// - 1: only cells that the plan has not changed can move.
     fn relax(
         &mut self,
         problem: &Problem,
@@ -219,10 +227,11 @@ impl Search {
         found
     }
 
-    /// Carries out a chain from its end, so that each node has room before it takes a cell. Returns
-    /// whether all links were carried out. If two links of the same row block each other, this
-    /// function stops early. Even then, the carried-out links help: a node nearer to the start now
-    /// has room.
+    /// Carries out a chain backwards from its end, so that each node has room before it takes a
+    /// cell. Returns whether it made all moves.
+    ///
+    /// The function stops early if two moves in the same row block each other. The moves made so
+    /// far still help: a node nearer to the start now has room.
     fn carry_out(&mut self, problem: &mut Problem, end: usize) -> bool {
         let mut at = end;
         while let Some(Link { cell, to }) = self.link[at] {

@@ -2,9 +2,9 @@
 //! targets.
 //!
 //! Both steps use rendezvous hashing: for each slot, every node gets a pseudorandom number, its
-//! *draw*. A place goes to a node that is below its target and fits into the row. Among these
-//! nodes, the node with the best draw for the slot gets the place. But nodes that would not fit
-//! into the later rows come first: see [`pressing`](super::pressing).
+//! *draw*. The candidates for a place are the nodes that are below their target and fit into the
+//! row. The candidate with the best draw gets the place. As an exception, a node comes first if the
+//! later rows have too little room for it: see [`pressing`](super::pressing).
 
 use super::{
     Reason,
@@ -17,30 +17,28 @@ use crate::{
     table::VACANT,
 };
 
-/// The planner lists the best nodes for each row. On average, the list has this number of nodes,
-/// and two more for each replica. If the listed nodes do not fill the row, the planner computes the
-/// scores of all nodes.
+/// Base length of a row's shortlist of best nodes. On average, the list has `LISTED + 2 * replicas`
+/// nodes. If it cannot fill the row, the planner computes the scores of all nodes.
 const LISTED: usize = 6;
-/// Minimum total weight for which the limits in [`BelowTarget`] stay valid, as a fraction of the
-/// total weight when they were computed. Below this weight, the limits are computed again.
+/// The limits in [`BelowTarget`] are recomputed when the total weight of its nodes falls below this
+/// fraction of the weight at the last computation.
 const WEIGHT_LEFT: f64 = 0.8;
 
-/// The nodes below their target, with the data for their draws in separate arrays. A *draw* is a
-/// pseudorandom number that depends on the node and the row.
+/// The nodes below their target load, with their data in separate arrays.
 ///
-/// For each row, every node gets a *score* from its draw and its weight. The lowest score is the
-/// best. Only the few nodes with a score below a small `horizon` matter, but each score needs a
-/// logarithm. So the planner first compares each node's draw with a limit, which depends on the
-/// node's weight but not on the row. Only the nodes that pass this test need a logarithm.
+/// For each row, every node gets a pseudorandom number, its *draw*. The draw and the node's weight
+/// give its *score*, and the lowest score is the best. Each score needs a logarithm, but only the
+/// few scores below `horizon` matter. So the planner first compares each draw with a precomputed
+/// limit, and computes the score only if the draw passes. The limit depends on the node's weight,
+/// but not on the row.
 ///
 /// If the total weight of the nodes is `W`, on average `W · t` nodes have a score below `t`.
 struct BelowTarget {
     nodes: Vec<usize>,
     seeds: Vec<u64>,
     weights: Vec<f64>,
-    /// The limit of each node. A node's *draw* is a pseudorandom number for the node and the row.
-    /// The node's score can be below `horizon` only if the bitwise complement of the draw is below
-    /// the node's limit.
+    /// A quick filter for each node: its score can be below `horizon` only if `!draw < limit`.
+    /// `draw` is the node's pseudorandom number for the row.
     limits: Vec<u64>,
     horizon: f64,
     /// The total weight of the nodes.
@@ -98,8 +96,8 @@ impl BelowTarget {
         }
     }
 
-    /// The position of the node with the best draw for the row, among the nodes that can take the
-    /// place `cell`. A draw is a pseudorandom number.
+    /// Selects the best node for `cell` by rendezvous hashing, among the nodes that can take the
+    /// cell. Returns the node's position in `nodes`.
     fn best(&mut self, problem: &Problem, cell: usize) -> Option<usize> {
         self.best_of(problem, cell, |_| true)
     }
@@ -166,8 +164,8 @@ pub(super) fn vacant(problem: &mut Problem) {
             continue;
         }
         pressing.next(problem, row, &mut demands);
-        // First give places to the nodes that need them, and then to the zones. In this order, a
-        // place that a node gets already counts for the node's zone.
+        // Serve the demands of nodes before the demands of zones. A place that a node gets then
+        // also counts towards the demand of its zone.
         demands.sort_unstable();
         let mut given = 0;
         while let Some(cell) = empty(problem) {
@@ -205,7 +203,8 @@ pub(super) fn vacant(problem: &mut Problem) {
     }
 }
 
-/// Gives places of nodes above their targets to nodes below their targets, as far as zones allow.
+/// Moves places from nodes above their target loads to nodes below their target loads, as far as
+/// the zone limits allow.
 pub(super) fn move_from_overloaded(problem: &mut Problem) {
     let mut below = BelowTarget::new(problem);
     if below.nodes.is_empty() {

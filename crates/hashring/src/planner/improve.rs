@@ -1,12 +1,16 @@
 //! Removes unnecessary moves that the planner added because of zones. The unnecessary moves are
 //! found as cycles with a negative cost, as in a minimum-cost flow.
 //!
-//! An edge from one node to another is a possible move of a slot. The move costs 1 if the slot
-//! leaves a node that had it before the plan, and goes to a node that did not have it. The opposite
-//! move costs −1, and all other moves cost 0. A special vertex connects the nodes that can lose a
-//! slot with the nodes that can take another slot, both within their bounds. The planner searches
-//! for a cycle with a negative cost, and carries out its moves. The planner repeats this until it
-//! finds no such cycle.
+//! An edge from one node to another is a possible move of a slot. Call a node *original* if it had
+//! the slot before the plan. A move costs:
+//!
+//! - 1 from an original node to a node that is not original,
+//! - −1 in the opposite direction,
+//! - 0 in all other cases.
+//!
+//! A special vertex links the nodes that can lose a slot to the nodes that can gain one, without
+//! leaving their bounds. The planner finds a cycle with a negative cost and carries out its moves.
+//! It repeats this until no negative cycle is left.
 //!
 //! This step runs only if a plan has more moves than the bounds require, and its work is limited.
 //! Most plans have nothing to improve.
@@ -16,8 +20,8 @@ use super::{Reason, problem::Problem};
 /// Maximum number of edges that the planner examines in total. After this number of edges, the plan
 /// stays as it is.
 const EDGES_MAX: u64 = 20_000_000;
-/// Maximum number of cycles that the planner finds but cannot carry out, because two moves of the
-/// cycle block each other. After that, the planner looks for no further cycle.
+/// Maximum number of failed cycles before the planner stops searching. A cycle fails if two of its
+/// moves block each other.
 const CONFLICTS_MAX: u32 = 32;
 
 /// Maximum number of vertices in the graph. With more vertices, the first passes over the graph
@@ -65,8 +69,8 @@ pub(super) fn improve(problem: &mut Problem) {
     }
 }
 
-/// The cost of a move: 1 if the new node did not have the slot before the plan, and −1 if the
-/// previous node did not have it. If both are true, the cost is 0.
+/// How a move changes the plan's number of changed places. Add 1 if `to` did not have the slot
+/// before the plan. Subtract 1 if `from` did not have it.
 fn cost(problem: &Problem, cell: usize, from: usize, to: usize) -> i8 {
     let row = &problem.before[problem.places(cell / problem.replicas)];
     i8::from(!row.contains(&(to as u16))) - i8::from(!row.contains(&(from as u16)))
@@ -104,8 +108,8 @@ impl Graph {
                 }
             }
         }
-        // If the plan has not changed the row of a slot, every move of this slot costs 1. So the
-        // graph needs only one such slot per pair of nodes.
+        // A slot that the plan has not changed always costs 1 to move. These slots are
+        // interchangeable, so the graph needs only one of them per pair of nodes.
         for (node, cells) in unmoved.iter().enumerate() {
             let mut open: Vec<usize> =
                 problem.takers().filter(|to| graph.edges[node * vertices + to].is_none()).collect();

@@ -193,8 +193,8 @@ pub enum Reason {
         /// The new node's target load.
         aim: u32,
     },
-    /// The previous node gave this slot away to make room for another slot, which no other node
-    /// could take.
+    /// The previous node gave this slot away to make room for a second slot. No other node could
+    /// take the second slot.
     MakesRoom,
 }
 
@@ -249,13 +249,13 @@ impl Plan {
     /// Like [`Self::new`], but with too few nodes or zones, the plan places as many replicas as
     /// possible. The field [`vacancy`](Self::vacancy) says how many replicas get no node.
     ///
-    /// If no other node can take a replica from a node that is draining or gone, the table keeps
-    /// this node in the slot.
+    /// A replica stays on a draining or removed node if no other node can take it.
     ///
     /// # Errors
-    /// See [`PlanError`]. An error about too few nodes or zones is still possible in two cases: a
-    /// pin needs another node, or a slot already has several replicas in a zone that it must not
-    /// share.
+    /// See [`PlanError`]. An error about too few nodes or zones is still possible in two cases:
+    ///
+    /// - A pin needs another node.
+    /// - A slot already has several replicas in one zone, and sharing a zone is not allowed.
     pub fn best_effort(
         table: &Table,
         cluster: &Cluster,

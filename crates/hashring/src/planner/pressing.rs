@@ -1,18 +1,19 @@
-//! Finds the nodes and zones that must not be skipped while vacant places are filled.
+//! Finds the nodes and zones that must get a place in the next row, because later rows have too
+//! little room for them.
 //!
 //! A row has one *place* for each replica of a slot. A node can take at most one place of a row,
-//! and a zone can take only as many as its limit. A zone is *pressing* if it needs every place that
-//! it can still get in the remaining rows. If another zone got such a place, the planner would
-//! later have to move places again. A node can be pressing in the same way.
+//! and a zone at most as many places as its limit. A node or zone is *pressing* if it needs every
+//! place that it can still get in the remaining rows. If it missed one of these places, the planner
+//! would have to correct that later with extra moves.
 //!
 //! If all rows to fill are empty, it is enough to serve the pressing nodes and zones first. All
 //! other nodes and zones then fit into the remaining rows, because each node belongs to only one
 //! zone. If rows are partly filled, this is only a heuristic, and [`chain`](super::chain) fills the
 //! places that remain vacant.
 //!
-//! With each filled row, a zone loses at most as many free places as its limit. So each check also
-//! shows how many further rows the planner can fill before the zone or node can become pressing.
-//! The planner skips the check for these rows.
+//! The planner does not check every row. Each filled row reduces a zone's room by at most the
+//! zone's limit. So one check shows the earliest row at which the zone or node can become pressing.
+//! The next check is at that row.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -30,9 +31,9 @@ pub(super) enum NodeOrZone {
 pub(super) struct Pressing {
     /// `rows_left[n]` is the number of remaining rows with `n` vacant places.
     rows_left: Vec<i64>,
-    /// For each node, the number of partly filled remaining rows that already contain the node. The
-    /// node can take no further place in these rows. In the same way, `zone_taken` counts the
-    /// places that each zone can no longer take.
+    /// For each node, the number of remaining rows that already contain it. The node can take no
+    /// further place in these rows. `zone_taken` is the equivalent for zones: the number of places
+    /// that each zone can no longer take.
     node_taken: Vec<i64>,
     zone_taken: Vec<i64>,
     zone_need: Vec<i64>,
@@ -85,8 +86,8 @@ impl Pressing {
         }
     }
 
-    /// Finds the nodes and zones that must get places in the next row of the table. A row has one
-    /// place for each replica of a slot. Then removes the row from the remaining rows.
+    /// Finds the nodes and zones that must get a replica in the next row of the table. Then removes
+    /// that row from the remaining rows.
     pub(super) fn next(
         &mut self,
         problem: &Problem,
@@ -121,8 +122,7 @@ impl Pressing {
         self.count(problem, row, -1);
     }
 
-    /// The number of places that a node or zone can take in a row of the table. A row has one place
-    /// for each replica of a slot.
+    /// The number of further replicas that a node or zone can get in one row of the table.
     fn room(&self, problem: &Problem, row: usize, target: NodeOrZone, limit: i64) -> i64 {
         let held = match target {
             NodeOrZone::Node(node) => {

@@ -39,8 +39,7 @@ pub(super) struct Problem {
     pub(super) before: Vec<u16>,
     /// The current node of each cell.
     pub(super) cells: Vec<u16>,
-    /// Whether the slot of the cell is pinned to the node of the cell, so that the node must keep
-    /// it.
+    /// For each cell, whether a pin forces its node to keep it.
     pub(super) fixed: Vec<bool>,
     /// Why the previous node lost the cell.
     pub(super) reasons: Vec<Reason>,
@@ -49,9 +48,9 @@ pub(super) struct Problem {
     pub(super) aim: Vec<u32>,
     /// A lower limit for the number of [`Change`]s that the plan needs. 0 if unknown.
     pub(super) changes_least: usize,
-    /// Whether a row had too many replicas in a zone. If so, `changes_least` stays unknown: the
-    /// planner had to choose which replica leaves the zone, and another choice might need fewer
-    /// changes.
+    /// Whether a row had too many replicas in one zone. If so, the planner had to choose which
+    /// replica leaves the zone. Another choice might need fewer changes, so `changes_least` stays
+    /// unknown.
     zones_shared: bool,
 }
 
@@ -63,13 +62,13 @@ pub(super) struct Change {
     pub(super) from: Option<u16>,
     pub(super) to: u16,
     pub(super) reason: Reason,
-    /// Whether the new node must copy data: the slot had a replica before the plan.
+    /// Whether the new node must copy data. True if the slot had a replica before the plan.
     pub(super) copies: bool,
 }
 
 impl Problem {
-    /// `replicas` is the number of places that each row should have. If it is less than in the
-    /// table, the other places of the row stay as they are.
+    /// `replicas` is the number of places to fill in each row. If the table's rows have more
+    /// places, the extra places stay as they are.
     pub(super) fn new(
         table: &Table,
         cluster: &Cluster,
@@ -163,8 +162,8 @@ impl Problem {
         Ok(problem)
     }
 
-    /// For each zone, computes the maximum number of replicas of one slot. This is the lowest limit
-    /// that leaves a place for every replica.
+    /// For each zone, computes how many replicas of one slot the zone may hold. The function
+    /// chooses the lowest limit with which all replicas can be placed.
     fn limits(&self, zone_count: usize, may_share: bool) -> Result<Vec<u32>, PlanError> {
         let mut sizes = vec![0_u32; zone_count];
         for node in self.takers() {
@@ -230,9 +229,12 @@ impl Problem {
                 .count();
             let in_zone = |cell: &usize| held(cell).is_some_and(|node| self.zone[node] == zone);
             let full = self.in_zone(row, zone) >= self.zone_limits[zone];
-            // Chooses the cell that the pinned node takes, in this order of preference: a cell of
-            // the node's zone if that zone is full, a vacant cell, a cell whose node cannot stay,
-            // a cell of the node with the highest load.
+            // Choose the cell for the pinned node, in this order of preference:
+            //
+            // 1. a cell in the node's own zone, if that zone is full,
+            // 2. a vacant cell,
+            // 3. a cell whose node cannot stay,
+            // 4. the cell of the node with the highest load.
             let leaves = self.places(row).filter(|cell| !self.fixed[*cell]).max_by_key(|cell| {
                 let load = held(cell).map_or(0, |node| self.load[node]);
                 let stays = held(cell).is_some_and(|node| self.taker[node]);
@@ -279,9 +281,9 @@ impl Problem {
         fill::move_from_overloaded(self);
         chain::finish(self)?;
         improve::improve(self);
-        // Slots that are pinned to nodes can make the targets impossible. In that case, every new
-        // plan could move slots again, without end. So keep the old table unless the new loads are
-        // closer to the bounds.
+        // Keep the old table unless the new loads are closer to the bounds. Pins can make the
+        // target loads impossible to reach. Without this check, every new plan could move slots
+        // again, forever.
         if could_stay && self.distance_from_bounds(&self.load) >= self.distance_from_bounds(&had) {
             self.cells.clone_from(&self.before);
             self.load = had;
@@ -380,8 +382,8 @@ impl Problem {
         self.places(row).filter(|cell| self.zone_of(*cell) == Some(zone)).count() as u32
     }
 
-    /// Whether the node can take the cell, which is one place in a row: the node is not in the row
-    /// yet, and its zone has room there.
+    /// Whether the node can take the cell (one place in a row). The node must not be in the row
+    /// yet, and its zone must be below its limit in the row.
     #[inline]
     pub(super) fn fits(&self, cell: usize, node: usize) -> bool {
         let (row, zone) = (cell / self.replicas, self.zone[node]);

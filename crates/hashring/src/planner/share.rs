@@ -54,7 +54,7 @@ impl Share {
     }
 }
 
-/// Places for replicas, which several nodes share in proportion to their weights.
+/// A number of replicas to divide among several nodes in proportion to their weights.
 #[derive(Clone, Copy)]
 struct Pool {
     places: u64,
@@ -108,16 +108,16 @@ pub(super) fn compute(problem: &Problem) -> (Vec<Share>, Vec<Bounds>) {
     }
 }
 
-/// Distributes the places in proportion to the weights of the nodes. If a limit makes the share of
-/// a node smaller, the other nodes get the difference (water-filling). A node whose `floor` is true
+/// Distributes the places in proportion to the weights of the nodes. If a limit reduces a node's
+/// share, the other nodes get the difference (water-filling). If `floor[node]` is true, the node
 /// gets exactly its pinned slots.
 fn fill(problem: &Problem, floor: &[bool]) -> Vec<Share> {
     let rows = problem.rows as u64;
     let mut fixed: Vec<Option<u64>> = (0..problem.ids.len())
         .map(|node| floor[node].then_some(u64::from(problem.pinned[node])))
         .collect();
-    // A zone is full if its nodes would get more places by weight than the zone can take. The nodes
-    // of a full zone share only the places that the zone can take.
+    // A zone is *full* if its share by weight exceeds its capacity. The nodes of a full zone divide
+    // only that capacity among themselves.
     let mut full = vec![false; problem.zone_limits.len()];
     let zones = problem.nodes_by_zone();
     loop {

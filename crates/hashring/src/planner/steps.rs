@@ -11,13 +11,13 @@ use crate::table::TableError;
 /// Moves that are made together. Each step gives a new version of the table. After each step of a
 /// plan:
 ///
-/// - no slot has fewer replicas than before the step, and the step has changed at most one replica
-///   of each slot. Only a slot without replicas can get several replicas in one step;
-/// - no slot has more replicas in one zone than the plan allows or than the slot had there before
-///   the plan, whichever is higher;
-/// - no node has more slots than its upper bound or its load before the plan, whichever is higher.
-///   There is one exception: if all remaining target nodes are full and must exchange slots, one of
-///   these nodes gets one slot more.
+/// - No slot has fewer replicas than before the step.
+/// - The step has changed at most one replica of each slot. Exception: a slot without replicas can
+///   get several in one step.
+/// - The number of a slot's replicas in one zone is at most
+///   `max(zone limit, number before the plan)`.
+/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: if all remaining
+///   target nodes are full and must exchange slots, one of them gets one extra slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Step {
@@ -106,9 +106,9 @@ impl Filling {
         let row = next.row as usize;
         let row_changed = self.row_changed[row] == step;
         if !next.copies {
-            // The limits do not apply to the first replicas of a slot. The slot can get all of them
-            // in one step. If it gets only some of them in this step, each later step adds only one
-            // replica.
+            // A slot that was empty is not throttled, so it can get all its replicas in one step.
+            // This holds only for the first step that changes the slot. Each later step adds only
+            // one replica.
             return !row_changed || self.row_begun[row] == step;
         }
         let node_max = throttle.node_moves_max.max(1);
@@ -198,9 +198,9 @@ pub(super) fn schedule(
         blocked.append(&mut waiting);
         waiting = blocked;
         if taken.is_empty() {
-            // All remaining targets are full and wait for each other, so one of them must exceed
-            // its limit by one slot. Choose a target that does not exceed its limit yet. At least
-            // one of the targets meets this condition.
+            // All remaining target nodes are full and wait for each other. To break the deadlock,
+            // one of them must exceed its limit by one slot. Choose a node that is not above its
+            // limit yet; there is always at least one.
             let at = waiting
                 .iter()
                 .position(|next| load[usize::from(next.to)] <= limit[usize::from(next.to)]);

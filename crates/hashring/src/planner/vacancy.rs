@@ -16,7 +16,8 @@ pub struct Vacancy {
     pub replicas: u8,
     /// The number of replicas of each slot that get a node.
     pub placed: u8,
-    /// Whether more nodes exist, but only in zones that already have a replica of the slot.
+    /// True if zones are what is missing: there are more nodes, but their zones already have a
+    /// replica of the slot.
     pub lacks_zones: bool,
 }
 
@@ -49,12 +50,12 @@ impl fmt::Display for Vacancy {
     }
 }
 
-/// Keeps only `placed` places of each row: those whose nodes have the lowest `rank`. Nodes of rank
-/// 0 always stay.
+/// Keeps only `placed` places of each row, and prefers the nodes with the lowest `rank`. Nodes of
+/// rank 0 always stay.
 ///
 /// # Errors
-/// [`PlanError::TooFewZones`] if a row has more nodes of rank 0 than places. This is possible only
-/// if some of these nodes share a zone, because there are at least `placed` zones.
+/// [`PlanError::TooFewZones`] if a row has more than `placed` nodes of rank 0. The cluster has at
+/// least `placed` zones, so this can happen only if some of these nodes share a zone.
 pub(super) fn leave_places(
     cells: &[u16],
     replicas: usize,

@@ -85,8 +85,9 @@ pub(crate) struct Taker {
     pub(crate) most: u32,
 }
 
-/// The minimum number of places that must get another node so that each row has `replicas` nodes,
-/// and at most `zone_limit` of these nodes are in one zone. `None` if this is impossible.
+/// The minimum number of places that must get another node to reach a valid table. In a valid
+/// table, each row has `replicas` nodes, with at most `zone_limit` of them in one zone. `None` if
+/// no valid table exists.
 pub(crate) fn fewest_changes(
     rows: &[Vec<u64>],
     replicas: usize,

@@ -28,8 +28,8 @@ fn answers_never_change() {
     assert_eq!(three, ["eda", "eca", "abc", "aec", "bde", "eab"]);
 }
 
-/// A ring that nodes have joined and left is equal to a new ring of the same nodes. Both give the
-/// same answers as the algorithm `Ring`.
+/// After any joins and removals, a ring equals a new ring of the same nodes. Both give the same
+/// answers as the plain `Ring`.
 #[test]
 fn the_history_of_a_ring_does_not_matter() {
     let mut rng = Rng(3);
@@ -189,8 +189,8 @@ fn the_encoding_never_changes() {
     );
 }
 
-/// Changes bytes and corrects the checksum, to test the checks that the decoder makes after it has
-/// compared the checksum.
+/// Corrupts bytes and then recomputes the checksum, so that the input reaches the decoder's later
+/// checks.
 #[test]
 fn the_decoder_never_panics() {
     let mut ring: HashRing<String> = ["a", "b", "c"].map(str::to_owned).into_iter().collect();

@@ -96,10 +96,10 @@ fn change(rng: &mut Rng, shape: &Shape, cluster: &mut Cluster, next: &mut u64) {
     }
 }
 
-/// The maximum number of replicas of one row in a zone: the lowest limit that leaves a place for
-/// every replica. To find this limit, the function places the replicas in rounds. In each round,
-/// each zone with a free node gets one replica. The number of rounds is the limit. The planner
-/// computes the same number in another way.
+/// The lowest per-zone limit with which all replicas of a row can be placed.
+///
+/// The function places the replicas in rounds: each zone with a free node gets one replica per
+/// round. The number of rounds is the limit. The planner computes the same number in another way.
 fn zone_limit(replicas: u8, takers: &[Taker]) -> usize {
     let zones = takers.iter().map(|taker| taker.zone).max().unwrap() + 1;
     let mut free: Vec<usize> =
@@ -231,8 +231,8 @@ pub(crate) fn run(seed: u64, tally: &mut Tally) {
             change(&mut rng, &shape, &mut cluster, &mut next);
         }
         let context = format!("seed {seed}, event {event}");
-        // A throttled plan has many steps, which take too long for a large table. So throttle only
-        // the plans of small tables.
+        // Throttle only the plans of small tables. For a large table, a throttled plan has so many
+        // steps that the test would take too long.
         let throttle = if shape.rows > 1024 { Throttle::NONE } else { Throttle::default() };
         let plan = Plan::new(&table, &cluster, &[], &throttle)
             .unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -263,8 +263,8 @@ pub(crate) fn run(seed: u64, tally: &mut Tally) {
     }
 }
 
-/// Checks that no slot leaves a node that could keep it, unless a bound requires this: the old node
-/// was above its upper bound, or the new node was below its lower bound.
+/// Checks that every move is necessary. A slot may leave a node that could keep it in only two
+/// cases: the old node was above its upper bound, or the new node was below its lower bound.
 fn nothing_moves_needlessly(before: &[Vec<u64>], takers: &[Taker], plan: &Plan, context: &str) {
     let loads = loads(before);
     let load = |taker: &Taker| loads.get(&taker.id).copied().unwrap_or(0);

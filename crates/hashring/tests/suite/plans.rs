@@ -237,11 +237,12 @@ fn impossible_plans_are_refused() {
     assert_eq!(Slack::thousandths(1_001), None);
 }
 
-/// Checks that no two replicas of a slot are in one zone, and that no node holds too many replicas.
-/// The maximum is the node's share, rounded up, or 1.05 times its share if that is more. This test
-/// computes the shares from the weights alone. So it checks the loads only if each zone can hold
-/// the shares of its nodes. If a zone is too small for this, the test
-/// `a_zone_that_is_too_small_for_its_share_is_filled` checks the loads.
+/// Checks that no two replicas of a slot are in one zone, and that no node's load exceeds
+/// `max(⌈share⌉, 1.05 · share)`.
+///
+/// The function computes the shares from the weights alone. These shares are correct only if every
+/// zone is large enough for them, so the loads are checked only in that case. The test
+/// `a_zone_that_is_too_small_for_its_share_is_filled` covers zones that are too small.
 fn balance_holds(count: usize, replicas: u8, skewed: bool) {
     const ZONES: usize = 8;
     let mut all = if replicas == 1 { members(count) } else { zoned(count, ZONES) };

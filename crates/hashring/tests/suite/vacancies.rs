@@ -51,7 +51,7 @@ fn fewer_nodes_than_replicas_leave_places_vacant() {
     assert!((0..16).all(|slot| table.row(Slot(slot)).count() == 3));
 }
 
-/// If a replica must leave its node but no other node can take it, the table keeps the node.
+/// A replica stays on a node that it should leave, if no other node can take it.
 #[test]
 fn a_replica_without_another_node_stays() {
     let mut ring = HashRing::from_iter(["a", "b", "c"]);
@@ -89,16 +89,16 @@ fn replicas_that_must_not_share_a_zone_stay_vacant() {
     let shared = plan(&table, &cluster);
     assert_eq!(shared.vacancy, None);
     carry_out(&mut table, &shared);
-    // Each slot now has a third replica, which shares a zone. The planner cannot remove this
-    // replica again.
+    // Each slot now has a third replica, in the same zone as another replica. The planner cannot
+    // remove a replica, so it fails if sharing a zone is forbidden.
     cluster.may_share_zones = false;
     let error = Plan::best_effort(&table, &cluster, &[], &Throttle::NONE).map(|_| ());
     assert_eq!(error, Err(PlanError::TooFewZones { replicas: 3, zones: 2 }));
 }
 
-/// Nodes join, leave and drain at random, and often there are fewer nodes than replicas. Each slot
-/// then has as many replicas as there are nodes, and a second plan changes nothing. If there are
-/// enough nodes, the plan is the same as that of [`Plan::new`].
+/// Nodes join, leave and drain at random. With too few nodes, each slot must have as many replicas
+/// as there are nodes, and a second plan must change nothing. With enough nodes, the plan must
+/// equal the plan from [`Plan::new`].
 #[test]
 fn each_slot_has_as_many_replicas_as_possible() {
     let mut short = 0;

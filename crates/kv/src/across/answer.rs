@@ -20,16 +20,19 @@ pub enum Answer {
     /// The store has not prepared its part of the transaction, and holds no locks for it. The
     /// function [`rejection`](super::rejection) decodes the reason of [`Refusal::Rejected`].
     Refused(Refusal),
-    /// The store has carried out the outcome. After a commit, contains the response of the part.
-    /// `None` after an abort, or if an earlier request has already carried out the outcome.
+    /// The store has carried out the commit or the abort. The value is the response of the store's
+    /// part. It is `None` after an abort, or if an earlier request has already finished the
+    /// transaction.
     Finished(Option<TxnResponse>),
     /// The store got the outcome "commit", but it has not prepared a part of this transaction.
     NotPrepared,
-    /// The recorded decision. After a commit, [`Decision::own`] is the encoded `TxnResponse` of the
-    /// store's own part. After an abort, [`Decision::own`] is the value of the store's vote. The
-    /// answer to a repeated request contains the same decision. But if the `TxnResponse` has more
-    /// than [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX) bytes, the answer to a repeated request
-    /// omits the responses of the operations.
+    /// The recorded decision. [`Decision::own`] contains:
+    ///
+    /// - after a commit, the encoded `TxnResponse` of the store's own part,
+    /// - after an abort, the value of the store's vote.
+    ///
+    /// A repeated request gets the same decision. But the repeated answer omits the responses of
+    /// the operations if the `TxnResponse` exceeds [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX).
     Decided(Decision),
     /// The decision log has refused the request for this reason, and has recorded nothing.
     LogRefused(LogRefusal),
@@ -73,7 +76,8 @@ impl Answer {
         let answer = Some(match self {
             Self::Prepared(vote) => Kind::Prepared(wire::from_vote(vote)),
             Self::Refused(refusal) => Kind::Refused(wire::from_refusal(refusal)),
-            // A response is never empty, because it has a header.
+            // Empty bytes stand for `None`. This is unambiguous, because a real response always has
+            // a header.
             Self::Finished(response) => Kind::Finished(
                 response.as_ref().map(TxnResponse::encode_to_vec).unwrap_or_default().into(),
             ),

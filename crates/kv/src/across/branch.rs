@@ -10,10 +10,14 @@ use crate::command::{KvError, Reply};
 const SUCCESS: &[u8] = b"success";
 const FAILURE: &[u8] = b"failure";
 
-/// The [`Rule`] of transactions across stores. If all comparisons in all stores hold, all stores
-/// run their success operations. If at least one comparison does not hold, all stores run their
-/// failure operations. The path of a commit, `success` or `failure`, tells the stores which
-/// operations to run. If a store cannot run its operations, the transaction aborts.
+/// The [`Rule`] that decides a transaction across stores:
+///
+/// - If all comparisons in all stores hold, all stores run their success operations.
+/// - If any comparison does not hold, all stores run their failure operations.
+/// - If a store cannot run its operations, the transaction aborts.
+///
+/// A commit carries a *path*, `success` or `failure`, which tells the stores which operations to
+/// run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Branch;
 
@@ -26,8 +30,8 @@ impl Rule for Branch {
     }
 }
 
-/// Returns why the votes led to an abort: the index of the first vote whose store cannot run its
-/// operations, and the error that the operations would return. `None` if there is no such vote.
+/// Finds the first vote that caused an abort because its store cannot run its operations. Returns
+/// the vote's index and the error of the operations. `None` if there is no such vote.
 #[must_use]
 pub fn refusal_in(votes: &[Bytes]) -> Option<(usize, KvError)> {
     let succeeds = all_hold(votes);
@@ -40,9 +44,8 @@ pub fn refusal_in(votes: &[Bytes]) -> Option<(usize, KvError)> {
     })
 }
 
-/// Decodes the reason of a [`Refusal::Rejected`](conclave_twopc::Refusal::Rejected). The reason is
-/// the error that the store would return if its part of the transaction were an ordinary
-/// transaction.
+/// Decodes the reason of a [`Refusal::Rejected`](conclave_twopc::Refusal::Rejected) into an error.
+/// The store would return the same error for an ordinary transaction with the same content.
 #[must_use]
 pub fn rejection(why: &Bytes) -> KvError {
     Reply::decode(why.clone()).err().unwrap_or(KvError::Malformed)
@@ -58,9 +61,9 @@ pub(super) fn succeeds(path: &Bytes) -> bool {
     path == SUCCESS
 }
 
-/// Encodes the value of a store's vote. `holds` says whether all comparisons of keys in this store
-/// hold. `errors` contains the error of the success operations and the error of the failure
-/// operations. An error is `None` if the operations can run.
+/// Encodes the value of a store's vote. `holds` says whether all comparisons in this store hold.
+/// `errors` has one element for the success operations and one for the failure operations. An
+/// element is `None` if its operations can run.
 pub(super) fn value(holds: bool, errors: [Option<KvError>; 2]) -> Bytes {
     let [success_error, failure_error] = errors.map(|error| error.map(reason).unwrap_or_default());
     BranchVote { differs: !holds, success_error, failure_error }.encode_to_vec().into()

@@ -32,8 +32,8 @@ pub fn prepare(txn: TxnId, part: &TxnRequest, patience: Patience) -> Bytes {
     prepare_for(NodeId::default(), txn, part, patience)
 }
 
-/// Like [`prepare`], but also names the node that coordinates the transaction. So the leader of the
-/// store can find out whether the coordinator is lost: see [`Reader::parts`](crate::Reader::parts).
+/// Like [`prepare`], but also names the node that coordinates the transaction. The store's leader
+/// needs the node to detect a lost coordinator: see [`Reader::parts`](crate::Reader::parts).
 #[must_use]
 pub fn prepare_for(
     coordinator: NodeId,
@@ -93,17 +93,19 @@ pub fn decide_encoded(proposal: &Proposal, own: Bytes) -> Bytes {
     }))
 }
 
-/// Encodes a command that assigns a new epoch to a coordinator, and ends the earlier epochs of this
-/// coordinator. The epoch is a number that becomes a part of the coordinator's transaction ids.
-/// `log` is the number of this store's log, which becomes a part of the epoch. The answer is
-/// [`Epoch`](super::Answer::Epoch) or [`LogRefused`](super::Answer::LogRefused).
+/// Encodes a command that assigns a new epoch to a coordinator, and ends the coordinator's earlier
+/// epochs. The answer is [`Epoch`](super::Answer::Epoch) or
+/// [`LogRefused`](super::Answer::LogRefused).
+///
+/// An epoch is a number that the coordinator includes in its transaction ids. The epoch in turn
+/// includes `log`, the number of this store's log.
 #[must_use]
 pub fn open_epoch(log: u32, owner: &[u8]) -> Bytes {
     step(Step::OpenEpoch(OpenEpoch { log, owner: Bytes::copy_from_slice(owner) }))
 }
 
-/// Encodes a command that ends an epoch. Transactions of this epoch that are not decided yet can
-/// then no longer commit. The answer is [`Done`](super::Answer::Done).
+/// Encodes a command that ends an epoch. After that, the undecided transactions of the epoch can no
+/// longer commit. The answer is [`Done`](super::Answer::Done).
 #[must_use]
 pub fn end_epoch(epoch: Epoch) -> Bytes {
     step(Step::EndEpoch(epoch.0))
@@ -117,8 +119,8 @@ pub fn resolve(txn: TxnId) -> Bytes {
     step(Step::Resolve(wire::from_txn(txn).unwrap_or_default()))
 }
 
-/// Encodes a command that deletes this store's decisions about transactions after every store has
-/// carried them out. The answer is [`Done`](super::Answer::Done).
+/// Encodes a command that deletes this store's decisions about the transactions `txns`. Use it
+/// after every store has carried out these decisions. The answer is [`Done`](super::Answer::Done).
 #[must_use]
 pub fn forget(txns: &[TxnId], floor: TxnId) -> Bytes {
     let txns = txns.iter().filter_map(|txn| wire::from_txn(*txn)).collect();

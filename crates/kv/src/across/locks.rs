@@ -24,8 +24,8 @@ const KEYS: u8 = b'k';
 const AFTER_KEYS: &[u8] = b"l";
 const LEASES: u8 = b't';
 
-/// The keys that a command deletes together with their lease. Empty if the command revokes no
-/// lease.
+/// If the command revokes a lease, the keys that it deletes with the lease. Empty for all other
+/// commands.
 pub(super) fn revoked_keys(operation: &Operation, leases: &Leases) -> Vec<Bytes> {
     match operation {
         Operation::LeaseRevoke(revoke) => keys_of(leases, revoke.id),
@@ -45,9 +45,9 @@ pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec
         Operation::Put(put) => add_put(put, &mut locks),
         Operation::DeleteRange(delete) => add(&delete.key, &delete.range_end, true, &mut locks),
         Operation::Txn(txn) => add_txn(txn, &mut locks),
-        // If the store's part of a transaction names a lease that does not exist, the store's vote
-        // reports an error. This vote would become wrong if the lease were granted before the
-        // decision. So the grant must wait.
+        // A grant must wait for transactions that name the same lease id. A store may have voted
+        // with the error "lease not found". Granting the lease before the decision would make this
+        // vote wrong.
         Operation::LeaseGrant(grant) => locks.push(lease(grant.id, true)),
         Operation::LeaseRevoke(revoke) => locks = of_lease_and_keys(revoke.id, revoked_keys),
         #[cfg(feature = "mutants")]

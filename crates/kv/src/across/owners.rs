@@ -1,6 +1,5 @@
-//! The part of a store's replicated state that concerns transactions over several stores: the parts
-//! that the store has promised to carry out, its decisions, the locks, and the commands that wait
-//! for locks.
+//! A store's replicated state for transactions across stores: its prepared parts, its decisions,
+//! the locks, and the commands that wait for locks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,17 +41,18 @@ const REMEMBERED_MAX: usize = 4_096;
 /// Maximum number of decisions that the store keeps. The stored results of these transactions take
 /// up to 16 MiB.
 const DECISIONS_MAX: usize = 4_096;
-/// Maximum number of epochs per log whose finished transactions the store remembers. A coordinator
-/// gets a new epoch each time it starts.
+/// Maximum number of coordinator epochs, per decision log, for which the store remembers finished
+/// transactions. A coordinator gets a new epoch each time it starts.
 const EPOCHS_MAX: usize = 128;
-/// Maximum number of clients that wait for the answer to one command. At this limit, the client
-/// that has waited longest gets no answer and must ask again.
+/// Maximum number of clients that wait for the answer to one command. If another client arrives,
+/// the store drops the oldest client, which must ask again.
 const CLIENTS_MAX: usize = 32;
 
-/// The time that the state machines of `conclave-twopc` get with each input. These state machines
-/// need the time only to find out when a participant must ask for an outcome. Replicated state must
-/// not depend on a clock, so this time never advances. Instead, the leader's node measures how long
-/// a participant waits.
+/// The constant time that the store passes to the state machines of `conclave-twopc`. It never
+/// advances, because replicated state must not depend on a clock.
+///
+/// The state machines use the time only to decide when a participant must ask for an outcome. The
+/// leader's node measures this waiting time instead.
 const NO_TIME: Duration = Duration::ZERO;
 
 /// The kind of command that holds locks or waits for them.
@@ -61,7 +61,7 @@ pub(super) enum Role {
     /// A command that prepares the store's part of a transaction. The part is prepared, or waits
     /// for its locks.
     Part,
-    /// A request to decide a transaction. The request waits for the locks of the store's own part
+    /// A request to decide a transaction. It waits until the store has the locks for its own part
     /// of the transaction.
     Decision,
     /// An ordinary command that waits for locks.
@@ -92,8 +92,8 @@ impl Owner {
             txn,
             role,
             slot: entry.slot,
-            // Copy the payload, because it can be a small part of a large buffer, and the buffer
-            // would stay in memory.
+            // Copy the payload. It can be a small slice of a large buffer, and keeping the slice
+            // would keep the whole buffer in memory.
             command: Bytes::copy_from_slice(&entry.payload),
             coordinator: NodeId::default(),
             vote: None,
@@ -120,8 +120,8 @@ impl Owner {
         }
     }
 
-    /// The id of an ordinary command in the lock table. No log assigns the epoch 0, so no
-    /// transaction has the same id.
+    /// The id of an ordinary command in the lock table. The id has the epoch 0, which real
+    /// transactions never have, so the ids cannot collide.
     pub(super) fn id_of_command(slot: Slot) -> TxnId {
         TxnId { epoch: Epoch(0), sequence: slot.0 }
     }
@@ -136,7 +136,7 @@ pub(crate) struct Report {
     pub(crate) is_newly_pending: bool,
 }
 
-/// The part of a store's replicated state that concerns transactions across stores.
+/// A store's replicated state for transactions across stores.
 #[derive(Debug)]
 pub(crate) struct Across {
     /// The state of this store as a participant: the parts that it has promised to carry out.
@@ -197,8 +197,8 @@ impl Across {
         Decisions::new(DecisionsConfig { log, ..limits })
     }
 
-    /// Returns the state to a caller that will change it. The next report and the next checkpoint
-    /// then include the change.
+    /// Marks the state as changed and returns it for modification. The next `Report` and the next
+    /// checkpoint will include the change.
     pub(crate) fn changing(&mut self) -> &mut Self {
         (self.is_unreported, self.is_unsaved) = (true, true);
         self
@@ -209,8 +209,8 @@ impl Across {
         !self.locks.is_empty()
     }
 
-    /// Whether the store has locks, or has decided a commit that some participant might not have
-    /// carried out yet.
+    /// Whether the store has unfinished transactions. This is true if it has locks, or if it has
+    /// decided a commit that a participant might not have carried out yet.
     pub(crate) fn is_pending(&self) -> bool {
         let has_commits =
             |decisions: &Decisions| !decisions.commits(TxnId::default(), 1).is_empty();
@@ -266,8 +266,8 @@ impl Across {
         Ok(acquired == Acquired::Granted)
     }
 
-    /// Removes a command with its locks. Other commands may now have all their locks. Adds the
-    /// arrival numbers of these commands to `granted`.
+    /// Removes a command and releases its locks. If a waiting command now has all its locks, its
+    /// arrival number is added to `granted`.
     pub(super) fn release(&mut self, txn: TxnId, granted: &mut BTreeSet<u64>) {
         let Some(arrival) = self.arrivals.remove(&txn) else { return };
         if let Some(owner) = self.owners.remove(&arrival) {
@@ -283,7 +283,8 @@ impl Across {
         self.owners.get_mut(self.arrivals.get(&txn)?)
     }
 
-    /// Whether the decision of a transaction waits for the locks of the store's own part.
+    /// Whether the request to decide `txn` is still waiting for locks. The store needs these locks
+    /// for its own part of the transaction.
     pub(super) fn waits_for_decision(&mut self, txn: TxnId) -> bool {
         self.owner(txn).is_some_and(|owner| owner.role == Role::Decision)
     }
@@ -307,8 +308,8 @@ impl Across {
         self.participant.step(NO_TIME, input)?;
         let mut effects = Vec::new();
         self.participant.drain(&mut effects);
-        // The log entry that is being applied is already durable. So return a reply at once, even
-        // if the participant asks for a durable record first. Ignore all other effects, because the
+        // The participant can ask for a durable record before it replies. Return the reply at once
+        // anyway, because the current log entry is already durable. Ignore all other effects: the
         // caller carries out the outcome itself.
         let mut reply = None;
         for effect in effects {
@@ -341,9 +342,8 @@ impl Across {
         }
     }
 
-    /// Returns the answer for the coordinator if the log can no longer decide this transaction: the
-    /// earlier decision, or the reason for the refusal. Returns `None` if the log can still decide
-    /// it.
+    /// Returns `None` if the log can still decide this transaction. If it cannot, returns the
+    /// answer for the coordinator: either the earlier decision, or the reason for a refusal.
     pub(super) fn standing(&self, txn: TxnId) -> Option<Answer> {
         let Some(decisions) = &self.decisions else {
             return Some(Answer::LogRefused(LogRefusal::EpochEnded));

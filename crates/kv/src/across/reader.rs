@@ -8,12 +8,12 @@ use conclave_twopc::{Epoch, TxnId, Unfinished};
 use super::{locks, owners::Role};
 use crate::{interval::Interval, pages::View, reader::Reader, state::State};
 
-/// A part of a transaction that a store has prepared and whose outcome the store does not know yet.
+/// A part of a transaction that the store has prepared. The store does not know the outcome yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PreparedPart {
-    /// The id of the transaction. The upper half of its epoch is the number of the log that decides
-    /// the transaction.
+    /// The id of the transaction. The upper 32 bits of its epoch identify the log that decides the
+    /// transaction.
     pub txn: TxnId,
     /// The number of locks that the part holds.
     pub locks: usize,
@@ -32,11 +32,12 @@ impl State {
 }
 
 impl Reader {
-    /// The newest revision, for a linearizable read of these ranges. Each range is a key with its
-    /// `range_end`. Returns `None` if a prepared part of a transaction may write to one of the
-    /// ranges. Another store may already show the changes of this transaction. So the read must
-    /// wait until this store shows them too. The store notifies the [revision
-    /// observers](crate::RevisionObserver) when a part has ended.
+    /// The newest revision, for a linearizable read of `ranges`. Each range is a key with its
+    /// `range_end`.
+    ///
+    /// Returns `None` if a prepared transaction may write to one of the ranges. The read must then
+    /// wait, because another store may already show the transaction's changes. The store notifies
+    /// the [revision observers](crate::RevisionObserver) when its part of a transaction has ended.
     #[must_use]
     pub fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Option<View> {
         // Check the locks and choose the revision while the state cannot change. If the state could
@@ -84,9 +85,10 @@ impl Reader {
     }
 
     /// Lists commits that some participants might not have carried out yet. The list begins after
-    /// the transaction `after`, and has at most `limit` commits. It contains only the commits that
-    /// a coordinator with the epoch `own` must finish: the commits of this epoch and of ended
-    /// epochs.
+    /// the transaction `after`, and has at most `limit` commits.
+    ///
+    /// The list is for the coordinator with the epoch `own`. It has only the commits that this
+    /// coordinator must finish: those of `own` and those of ended epochs.
     #[must_use]
     pub fn unfinished(&self, own: Epoch, after: TxnId, limit: usize) -> Vec<Unfinished> {
         let state = self.shared.state.peek();

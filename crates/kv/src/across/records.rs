@@ -98,8 +98,8 @@ impl Across {
         }
         let mut across = Self::new(promises);
         (across.decisions, across.stored_records) = (decisions, stored_records);
-        // Add the owners in the stored order, because the lock table grants locks in the order in
-        // which the owners ask.
+        // Add the commands (`owners`) in their stored order, because the lock table grants locks in
+        // the order of the requests.
         for owner in owners {
             let (txn, has_voted) = (owner.txn, owner.vote.is_some());
             if owner.role == Role::Part && !has_voted {

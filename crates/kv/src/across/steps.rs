@@ -78,8 +78,8 @@ impl Execution<'_> {
         #[cfg(feature = "mutants")]
         let txn = without_anchor(txn);
         let patience = if in_turn { Patience::InTurn } else { Patience::None };
-        // The [`Owner`] of the locks already contains the part. So the state machine of the
-        // participant gets an empty part.
+        // Give the participant's state machine an empty part. It needs no copy, because the
+        // [`Owner`] of the locks already stores the part.
         let request = Request::Prepare { part: Bytes::new(), patience };
         match state.across().step(Input::Request { txn, request }) {
             Ok(None) => {}
@@ -132,8 +132,8 @@ impl Execution<'_> {
             evaluation.publish();
             response
         });
-        // A mutant, which is a deliberate bug for tests, can make the operations fail. A checker
-        // must then detect the bug, so the panic below must not end the run.
+        // A mutant (a deliberate bug for tests) can make the operations fail. In that case, skip
+        // the panic below: the run must continue so that a checker can detect the bug.
         #[cfg(feature = "mutants")]
         if ran.is_err() && Mutant::ALL.iter().any(|bug| bug.is_of_transactions() && bug.is_on()) {
             return TxnResponse::default();
@@ -215,8 +215,9 @@ impl Execution<'_> {
         if across.are_free(&locks) {
             return self.decide_with_part(state, txn, message, agent, &part).map(Some);
         }
-        // The anchor, which decides a transaction, is the store with the highest id. So the
-        // decision waits only for transactions with a higher anchor, and there is no deadlock.
+        // Waiting cannot cause a deadlock. A transaction is decided by its anchor, the store with
+        // the highest id. So this decision waits only for transactions whose anchors have a higher
+        // id.
         let owner = Owner::new(txn, Role::Decision, entry);
         match across.acquire(owner, &locks, Patience::InTurn) {
             Ok(_) => Ok(None),
@@ -365,10 +366,11 @@ fn newest(state: &State) -> View {
     View { revision: state.top, incarnation: state.incarnation }
 }
 
-/// Returns the decision about a transaction to a participant that asks for it. If there is no
-/// decision yet, records an abort. But if a request for the decision still waits for locks, returns
-/// `None`, and the participant continues to wait. An abort at this point would end a transaction
-/// that can still commit.
+/// Answers a participant that asks for the decision about a transaction. If there is no decision
+/// yet, records an abort.
+///
+/// Exception: if the request to decide the transaction still waits for locks, the transaction can
+/// still commit. The function then returns `None`, and the participant continues to wait.
 fn resolve(
     across: &mut Across,
     entry: &Entry,
@@ -379,8 +381,8 @@ fn resolve(
         across.add_client(txn, entry.id);
         return Ok(None);
     }
-    // A store that has never assigned an *epoch* (the permission to record decisions) does not know
-    // the outcome of any transaction, so it refuses the question.
+    // A store records decisions only after it has assigned an epoch to a coordinator. Before that,
+    // it knows no outcomes, so it refuses the question.
     let decisions = across.decisions.as_mut().ok_or(LogRefusal::EpochEnded);
     Ok(Some(match decisions.and_then(|decisions| decisions.resolve(txn)) {
         Ok(recorded) => Answer::Decided(recorded.answer),

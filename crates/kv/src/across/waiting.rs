@@ -26,10 +26,12 @@ use crate::{
 };
 
 impl Execution<'_> {
-    /// Applies a step of a transaction across stores, or any other command while such transactions
-    /// hold locks. If the command needs a lock that is not free, the command waits. Returns the
-    /// reply if a client waits for it. Returns `None` if no client waits, or if the client gets its
-    /// reply later.
+    /// Applies a command that must respect the locks of transactions across stores. This is a step
+    /// of such a transaction, or any command while locks exist. The command waits if it needs a
+    /// lock that is not free.
+    ///
+    /// Returns the reply if a client waits for it. Returns `None` if no client waits, or if the
+    /// client gets its reply later.
     #[inline(never)]
     pub(crate) fn apply_among_transactions(
         &mut self,
@@ -67,8 +69,9 @@ impl Execution<'_> {
         }
     }
 
-    /// Whether a command must wait if its locks are not free. A command does not wait if the store
-    /// would refuse it anyway, or if it repeats a request whose outcome the store already knows.
+    /// Whether the store would really run this command. False if the store would refuse it, or if
+    /// it repeats a request with a known outcome. Only a command that would run must wait for
+    /// locks.
     fn would_run(&mut self, state: &mut StateGuard<'_>, command: &Decoded) -> bool {
         let is_new = command.id.is_none_or(|id| self.past(state, id) == Past::Fresh);
         is_new && state.check(command.caller.as_ref(), &command.operation).is_ok()
@@ -114,8 +117,8 @@ impl Execution<'_> {
         };
         let revoked_keys = locks::revoked_keys(&operation, &state.leases);
         if revoked_keys.iter().any(|key| owner.revoked_keys.binary_search(key).is_err()) {
-            // An earlier command has added keys to the lease. Other transactions may have locked
-            // these keys, so wait for them too.
+            // While this command waited, an earlier command added keys to the lease. Other
+            // transactions may have locked the new keys, so wait for their locks too.
             let (txn, clients) = (owner.txn, owner.clients.clone());
             let locks = locks::of_operation(&operation, &revoked_keys);
             let across = state.across();
@@ -160,10 +163,11 @@ impl Execution<'_> {
 
 const TOO_MANY: KvError = KvError::Etcd(EtcdError::TooManyRequests);
 
-/// Removes from `expire` all leases that cannot end now, because a prepared transaction across
-/// stores uses the lease or one of its keys. The expiry of these leases does not wait, because a
-/// new leader could renew the leases in the meantime. Instead, the leader proposes their expiry
-/// again later.
+/// Removes a lease from `expire` if a prepared transaction uses the lease or one of its keys. The
+/// leader proposes the expiry again later.
+///
+/// The expiry must not wait for the locks instead, because a new leader could renew the lease
+/// during the wait.
 fn keep_free_leases(state: &mut State, expire: &mut ExpireLeases) {
     let State { leases, across, .. } = state;
     let Some(across) = across else { return };

@@ -32,9 +32,8 @@ impl State {
             AnyOperation::Basic(operation) => operation,
             AnyOperation::Feature(operation) => {
                 return match operation {
-                    // The members propose these commands themselves, without a caller. A client can
-                    // also request `ChangeAlarm`. In that case, the command has a caller, and this
-                    // caller must be root.
+                    // These commands need no permission, because members propose them without a
+                    // caller. A `ChangeAlarm` from a client does have a caller, who must be root.
                     FeatureOperation::RaiseFeatureLevel(_) | FeatureOperation::Mark(_) => Ok(()),
                     FeatureOperation::ChangeAlarm(_) if caller.is_none() => Ok(()),
                     // This command issues a token. The command needs no caller, because the
@@ -82,8 +81,8 @@ impl Auth {
         permitted(user.is_root() || allow(&Rights { user, leases }))
     }
 
-    /// Returns an error if the caller's permissions do not include all keys of a lease. As in etcd,
-    /// an old auth revision is an error only if the lease has keys and the caller is not root.
+    /// Returns an error unless the caller has permission for all keys of a lease. As in etcd, an
+    /// outdated auth revision is an error only if the lease has keys and the caller is not root.
     pub(super) fn lease_keys(
         &self,
         caller: Option<&Caller>,
@@ -115,9 +114,8 @@ impl Rights<'_> {
         let key = Interval::new(key, &Default::default());
         self.user.writable.contain(&key)
             && (!prev_kv || self.user.readable.contain(&key))
-            // As in etcd, a user can attach a key only to a lease that this user is allowed to
-            // revoke. Revoking a lease deletes its keys, so the user must be allowed to write all
-            // of them.
+            // As in etcd, a user can attach a key to a lease only if the user may revoke the lease.
+            // Revoking deletes the lease's keys, so it needs write permission for all of them.
             && self.leases.are_keys_in(*lease, &self.user.writable)
     }
 
@@ -129,8 +127,8 @@ impl Rights<'_> {
         self.user.writable.contain(&keys) && (!prev_kv || self.user.readable.contain(&keys))
     }
 
-    /// Checks the permissions for both branches, although only one of them runs. If permission for
-    /// one branch were enough, an error would tell the user which branch the comparison selects.
+    /// Checks the permissions for both branches, although only one of them runs. If only the
+    /// running branch were checked, a permission error would reveal the result of the comparison.
     fn permit_txn(&self, TxnRequest { compare, success, failure }: &TxnRequest) -> bool {
         let is_readable = |key: &Bytes, range_end: &Bytes| {
             self.user.readable.contain(&Interval::new(key, range_end))

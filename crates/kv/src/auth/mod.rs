@@ -89,8 +89,7 @@ pub(crate) struct Auth {
     issued: Vec<IssueToken>,
 }
 
-/// The permissions of a role. The map's key is the key and the range end for which a permission was
-/// granted.
+/// The permissions of a role: maps each `(key, range_end)` to the granted type of access.
 type Permissions = BTreeMap<(Bytes, Bytes), Type>;
 
 #[derive(Debug)]
@@ -184,8 +183,8 @@ impl Auth {
         }
     }
 
-    /// Returns the stored user of a caller that wants to access keys. Refuses a caller with an old
-    /// auth revision.
+    /// Looks up the caller's `User` for an access to keys. Refuses a caller with an outdated auth
+    /// revision.
     fn user_of_keys(&self, caller: Option<&Caller>) -> Result<&User, EtcdError> {
         let caller = identified(caller)?;
         if caller.auth_revision < self.revision {

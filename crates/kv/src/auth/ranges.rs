@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::interval::{Bounds, Interval, successor};
 
-/// A set of keys, as sorted ranges. Ranges that overlap or touch are merged. So if the set contains
-/// a whole interval, a single range contains this interval.
+/// A set of keys, as sorted ranges. Ranges that overlap or touch are merged. So any interval that
+/// is in the set lies within a single range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ranges(Vec<Range>);
 
@@ -82,9 +82,8 @@ mod tests {
 
     const FIRSTS: [&[u8]; 6] = [b"\0", b"a", b"b", b"b\0", b"c", b"d"];
     const ENDS: [&[u8]; 7] = [b"", b"\0", b"a", b"b", b"b\0", b"c", b"d"];
-    /// The test looks up only these keys. Every interval of the test starts and ends at one of
-    /// these keys. So a key between two neighbours of this list is in the same intervals as the
-    /// smaller neighbour, and needs no separate test.
+    /// The test looks up only these keys, and every tested interval starts and ends at one of them.
+    /// Other keys need no test: each behaves like the next smaller key in this list.
     const KEYS: [&[u8]; 11] =
         [b"\0", b"\0\0", b"a", b"a\0", b"b", b"b\0", b"b\0\0", b"c", b"c\0", b"d", b"d\0"];
 

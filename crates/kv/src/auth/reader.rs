@@ -28,9 +28,9 @@ const LEASES_PAGE: usize = 1024;
 /// Receives the authentication tokens that the store issues. The apply thread calls the observer,
 /// so the observer must not block.
 pub trait TokenObserver: Send + Sync + fmt::Debug {
-    /// Receives issued tokens, before their proposers get an answer. After a restart, the observer
-    /// receives the tokens of replayed commands again. If the member installs a snapshot instead of
-    /// applying commands, the observer does not receive the tokens of these commands.
+    /// Receives issued tokens, before their proposers get an answer. After a restart, replayed
+    /// commands deliver their tokens again. Commands that the member skips by installing a snapshot
+    /// deliver no tokens.
     fn issued(&self, tokens: &[IssueToken]);
 }
 
@@ -75,7 +75,7 @@ pub enum Access<'a> {
     /// Renewing a lease. The caller must be allowed to write all keys of the lease.
     RenewLease(i64),
     /// Reading these single keys. For this access, call [`authorize`](Reader::authorize) after the
-    /// read, because the caller learns only from the result which keys it has read.
+    /// read, because the keys are known only from the result.
     ReadKeys(&'a [Bytes]),
     /// Listing all leases. The caller must be allowed to read the keys of all leases.
     ListLeases,

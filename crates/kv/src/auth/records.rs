@@ -17,8 +17,8 @@ use crate::layout::{AUTH, damaged};
 /// Estimated memory of a changed record, including the pair that a checkpoint writes for it.
 const CHANGE_COST_BYTES: usize = 256;
 
-/// The key of a record with a role, a user or the settings. These keys sort in the same order as
-/// their encoded forms in the state engine.
+/// Identifies a stored record: a role, a user or the settings. The sort order matches the order of
+/// the encoded keys in the state engine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecordKey {
     Role(Box<str>),

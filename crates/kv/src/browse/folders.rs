@@ -12,7 +12,7 @@ use crate::{
     reader::Reader,
 };
 
-/// Maximum number of keys that one read returns. After a folder, the next read returns only one
+/// Maximum number of keys that one read returns. The read that follows a folder asks for only one
 /// key, because that key probably begins another folder.
 const KEYS_MAX: usize = 256;
 

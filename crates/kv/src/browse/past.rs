@@ -1,4 +1,4 @@
-//! Lists the changes of one key, also those before its last deletion.
+//! Lists the changes of one key, including changes from before its last deletion.
 
 use std::ops::Bound;
 
@@ -36,9 +36,11 @@ struct Wanted<'a> {
 }
 
 impl Reader {
-    /// The changes of a key before a revision, the newest first. The list can end with one
-    /// compacted change: the newest change at or below the compaction revision, if it is not a
-    /// deletion. To continue a list, pass the revision of its last change as `before`.
+    /// The changes of a key before the revision `before`, newest first. To get the next page, pass
+    /// the revision of the last returned change as `before`.
+    ///
+    /// Of the changes at or below the compaction revision, the list has only the newest one, and
+    /// only if it is not a deletion.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -93,9 +95,9 @@ impl Reader {
         past: &mut Past,
     ) -> Result<(), KvError> {
         let store = &*self.shared.store;
-        // The newest change in the state engine can be stored only in the index, which has the
-        // newest version of each key. Read the index before the separate pairs, because a
-        // checkpoint can move the change from the index to a separate pair at any time.
+        // The key's newest stored change may exist only in the index, without a separate key-value
+        // pair. A checkpoint can move it from the index to a separate pair at any time. Read the
+        // index first, so that the read cannot miss the change.
         if may_be_alone(store.checkpoint().as_ref())?
             && let Some((found, stored)) = alone(store, wanted.key)?
             && let (_, modified) = layout::split_generation_key(&found)?
@@ -124,8 +126,8 @@ impl Reader {
 }
 
 impl Wanted<'_> {
-    /// Call this when there is a further change. Returns true if `past` already has enough changes.
-    /// In that case, also records in `past` that there are more changes.
+    /// Returns true if `past` already has enough changes, and sets `has_more` in that case. Call
+    /// this only after finding another change.
     fn is_complete(&self, past: &mut Past) -> bool {
         past.has_more = past.changes.len() >= self.changes_max || self.read_bytes >= READ_BYTES_MAX;
         past.has_more
@@ -146,8 +148,8 @@ impl Past {
     /// readers can still see only the newest one, and only if it is not a deletion.
     fn hide_compacted(&mut self, before: i64, compacted: i64) {
         let readable = self.changes.partition_point(|change| change.kv.mod_revision > compacted);
-        // If the list continues below the compaction revision, an earlier call has already returned
-        // the last readable change.
+        // The newest change at or below the compaction revision stays visible, unless it is a
+        // deletion. But if `before <= compacted`, the previous page has already returned it.
         let is_kept = before > compacted
             && self.changes.get(readable).is_some_and(|change| change.kv.version > 0);
         let kept = readable + usize::from(is_kept);

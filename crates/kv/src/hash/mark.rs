@@ -65,8 +65,8 @@ impl Mark {
     }
 }
 
-/// A running calculation of a replica's checksum at a *mark*, a command at which all replicas
-/// compare their states. As long as this value exists, the state engine keeps the data that the
+/// A running calculation of a replica's checksum at a *mark*. A mark is a log entry at which all
+/// replicas compare their states. While this value exists, the state engine keeps the data that the
 /// calculation reads.
 pub struct Checksumming {
     hashing: Option<Hashing>,
@@ -80,9 +80,9 @@ impl std::fmt::Debug for Checksumming {
 }
 
 impl Checksumming {
-    /// Reads about `bytes_max` further bytes of the state. Returns the checksum after the whole
-    /// part is read, and `None` before that. Replicas with the same state at a *mark* (a command at
-    /// which all replicas compare their states) get the same checksum.
+    /// Reads about `bytes_max` more bytes of the state. Returns the checksum when the requested
+    /// range of keys is complete, and `None` before that. Replicas with the same state get the same
+    /// checksum.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -99,18 +99,19 @@ impl Checksumming {
 }
 
 impl Reader {
-    /// The log position of the last *mark* (a command at which all replicas compare their states)
-    /// that this replica has applied since it was opened or received a snapshot. See
-    /// [`command::mark`](crate::command::mark).
+    /// The log position of the last *mark* that this replica has applied. A mark is a command at
+    /// which all replicas compare their states; see [`command::mark`](crate::command::mark). Only
+    /// marks since the replica was opened or last received a snapshot count.
     #[must_use]
     pub fn last_mark(&self) -> Option<Slot> {
         self.shared.state.peek().mark.map(|mark| mark.slot)
     }
 
-    /// Begins to calculate the checksum of the state at the last *mark*, a command at which all
-    /// replicas compare their states. `last_mark` is the log position of this command. The checksum
-    /// includes a part of the keys, which begins after the key `after` and has about `part_bytes`
-    /// bytes. If `after` is empty, the part begins with the first key.
+    /// Begins to calculate the checksum of the state at the last *mark*. A mark is a command at
+    /// which all replicas compare their states, and `last_mark` is its log position.
+    ///
+    /// The checksum covers about `part_bytes` bytes of keys, starting after the key `after`. If
+    /// `after` is empty, it starts at the first key.
     ///
     /// # Errors
     /// `Compacted` if another mark or a compaction has followed, and errors of the state engine.

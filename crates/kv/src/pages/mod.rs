@@ -34,8 +34,8 @@ const SCAN_KEYS_MIN: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub struct View {
     pub(crate) revision: i64,
-    /// The number of snapshots that the store had installed when the revision was chosen. If the
-    /// store installs another snapshot, the read must start again.
+    /// The number of snapshots that the store had installed when the read chose its revision. If
+    /// this number changes, the read must start again.
     pub(crate) incarnation: u64,
 }
 
@@ -110,8 +110,8 @@ struct Copied {
     /// Whether the map of keys has every key of this part of the range. If this is false, the
     /// engine can have further keys.
     complete: bool,
-    /// The number of keys for which the reader must still read data from the engine: only the
-    /// value, or everything about the key's version.
+    /// The number of keys that still need a read from the engine. The missing data is either just
+    /// the value, or the key's whole state at the revision.
     in_engine: usize,
 }
 
@@ -179,10 +179,9 @@ impl Shared {
                 Seen::Absent if complete => continue,
                 Seen::Absent => KeyState::Absent,
                 Seen::InEngine => KeyState::InEngine,
-                // If the map has all keys of this part, leave out a key that the filter excludes.
-                // If the map lacks some keys, keep the excluded key, because a merge with the
-                // engine's keys follows. Without the excluded key, the merge would return an older
-                // state of this key from the engine.
+                // Drop a key that the filter excludes only if the map of keys is `complete`. If it
+                // is not, a merge with the engine's keys follows. The merge needs the excluded key,
+                // to hide the key's older state in the engine.
                 Seen::Generation(numbers, _) if complete && !filter.passes(numbers) => {
                     copied.excluded += 1;
                     continue;
@@ -194,8 +193,8 @@ impl Shared {
                     KeyState::Here(*numbers)
                 }
             };
-            // This count includes keys in the state `InEngine`, although some of them may not exist
-            // at the revision. So the page can have fewer than `keys_max` keys.
+            // Keys in the state `InEngine` count as passed, although some may not exist at the
+            // revision. So the page can end up with fewer than `keys_max` keys.
             passed += usize::from(!matches!(key_state, KeyState::Absent));
             copied.in_engine +=
                 usize::from(matches!(key_state, KeyState::ValueInEngine(_) | KeyState::InEngine));
@@ -241,9 +240,9 @@ impl Shared {
         Ok(page)
     }
 
-    /// Merges the copied keys with the engine's keys of the same part of the range. This is
-    /// necessary because the map of keys no longer has keys that were deleted after the page's
-    /// revision.
+    /// Merges the keys copied from memory with the engine's keys in the same range. The merge adds
+    /// keys that existed at the page's revision but were deleted later. The map in memory no longer
+    /// has these keys.
     fn merge(
         &self,
         copied: Copied,
