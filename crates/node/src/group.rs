@@ -11,9 +11,8 @@ use conclave_kv::Reader;
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
-/// Whether this node is the only member. `membership` must be the configuration that is in effect,
-/// not the newest configuration in the log: under Multi-Paxos, the newest one may never take
-/// effect.
+/// Whether this node is the only member. Pass the configuration that is in effect, not the newest
+/// one in the log. Under Multi-Paxos, the newest one may never take effect.
 pub(crate) fn is_sole_member(membership: &Membership, node: NodeId) -> bool {
     membership.voters.len() == 1 && membership.nodes.values().eq([&node])
 }
@@ -61,9 +60,9 @@ impl<R> Group<R> {
         *self.role.borrow()
     }
 
-    /// Waits until this member leads, and then runs the future that `lead` returns. If this member
-    /// loses the leadership, the future is dropped. Returns true after the leadership or the future
-    /// has ended, and false after the group has stopped.
+    /// Waits until this member leads, and then runs the future that `lead` returns. Drops the
+    /// future if this member loses the leadership. Returns false if the group has stopped, and true
+    /// in all other cases.
     pub(crate) async fn lead_once<F: Future<Output = ()>>(
         &self,
         lead: impl FnOnce(Ballot) -> F,
@@ -131,8 +130,8 @@ impl<R> Group<R> {
         self.handle.led_since(self.id)
     }
 
-    /// Whether the current leader has led long enough to know which replicas answer. Before that,
-    /// the leader must not change the membership.
+    /// Whether the current leader has led long enough to know which replicas are reachable. Until
+    /// it knows this, the leader must not change the membership.
     pub(crate) fn knows_replicas(&self, election_timeout: Duration) -> bool {
         let led_for = self.led_since().map(|since| self.handle.now().since(since));
         // During an election, `led_since` still returns the time at which the previous leadership

@@ -57,8 +57,8 @@ pub struct Bootstrap {
     pub founding: bool,
     /// Id of this member's replica of the store `default`.
     pub replica: u64,
-    /// The cluster's quorum sizes at the time when the cluster was created or when this member
-    /// joined. `None` means majorities.
+    /// The quorum sizes, recorded when this member created or joined the cluster. `None` means
+    /// majorities.
     pub quorums: Option<Quorums>,
     /// The random id of the data directory, chosen when the directory is created. Never zero.
     pub incarnation: u64,
@@ -139,8 +139,8 @@ pub(crate) fn new_incarnation() -> u64 {
 }
 
 /// Derives the cluster's id from the members' ids, as etcd does. The id also depends on the engine
-/// and on custom quorum sizes, so that members with different settings refuse each other's
-/// messages.
+/// and on custom quorum sizes. So members with different settings get different cluster ids, and
+/// refuse each other's messages.
 fn cluster_id(members: &[Peer], engine: Engine, quorums: Option<Quorums>) -> u64 {
     let ids = members.iter().map(|peer| peer.id.to_be_bytes().to_vec());
     let other = (engine != Engine::Raft).then(|| engine.name().as_bytes().to_vec());

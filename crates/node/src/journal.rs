@@ -47,8 +47,8 @@ mod unix {
         }
     }
 
-    /// Encodes a log line. The short fields have the form `NAME=value`. The message can contain
-    /// line ends, so the entry contains the length of the message before its text.
+    /// Encodes a log line. The short fields have the form `NAME=value`. The message is encoded with
+    /// a length prefix instead, because it can contain newlines.
     fn entry(level: Level, line: &[u8]) -> Vec<u8> {
         // The numbers are syslog's priorities.
         let priority = match level {

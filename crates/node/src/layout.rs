@@ -33,8 +33,8 @@ pub(crate) fn is_in_use(data_dir: &Path) -> bool {
     data_dir.join(IDENTITY).exists()
 }
 
-/// Whether the member must already have a log. The node creates `state` and `PEERS` after the log,
-/// so if one of them exists, a log was created before.
+/// Whether the data directory must contain a log. This is the case if `STATE` or `PEERS` exists,
+/// because the node creates both after the log.
 pub(crate) fn has_run(data_dir: &Path) -> bool {
     data_dir.join(STATE).exists() || data_dir.join(PEERS).exists()
 }

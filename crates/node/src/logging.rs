@@ -250,8 +250,7 @@ impl Visit for Fields {
     }
 }
 
-/// Formats an error and its causes in one line. Leaves out the message of a cause if the text
-/// before it already contains this message.
+/// Formats an error and its causes in one line. Skips a cause whose message is already in the line.
 fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

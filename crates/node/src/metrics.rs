@@ -220,8 +220,9 @@ pub struct BackendMetrics {
     pub leases: LeaseMetrics,
 }
 
-/// Metrics that were added after the first released version of Conclave. [`BackendMetrics`] gets no
-/// new fields, because programs may create it with a list of all its fields.
+/// Metrics that were added after the first release of Conclave. They cannot go into
+/// [`BackendMetrics`], because new fields would break programs that construct it with a struct
+/// literal.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct NewerMetrics {
@@ -279,8 +280,8 @@ pub struct StoresMetrics {
     pub revisions: u64,
     /// Number of replicas with wrong data that this member has removed as the leader of a store.
     pub wrong_replicas: u64,
-    /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups of every store
-    /// contain at least all writes before the time `saved_at`.
+    /// Back-ups by this member, or `None` if it makes no back-ups. Every store has a back-up with
+    /// all writes before `saved_at`.
     pub backups: Option<BackupMetrics>,
     /// Metrics for each store separately. The list contains only a limited number of stores.
     pub named: Vec<StoreMetrics>,

@@ -33,15 +33,15 @@ pub(crate) struct Network {
     /// The highest version of the peer protocol that this member uses.
     pub(crate) version_max: u32,
     doorkeeper: Arc<DeferredDoorkeeper>,
-    /// The transport's own thread. A long read for a client runs on another thread, so it never
-    /// delays heartbeats.
+    /// The transport has its own thread, so that a long read for a client never delays heartbeats.
     thread: Thread,
 }
 
-/// Passes the transport's questions to the real [`Doorkeeper`], which decides which nodes can
-/// connect. The transport needs a doorkeeper before it binds its ports. But the real one needs the
-/// data directory, which the node opens later. So the node creates this value first, and sets the
-/// real doorkeeper afterwards.
+/// A stand-in for the real [`Doorkeeper`], which decides which nodes can connect.
+///
+/// The transport needs a doorkeeper before it binds its ports. But the real one needs the data
+/// directory, which the node opens later. So the node gives the transport this stand-in, which
+/// forwards to the real doorkeeper once that is set.
 #[derive(Debug, Default)]
 struct DeferredDoorkeeper {
     real: OnceLock<Arc<dyn Doorkeeper>>,
@@ -50,8 +50,8 @@ struct DeferredDoorkeeper {
     forwarded: Mutex<Option<Forwarded>>,
 }
 
-/// Passes packets from peers to the shell, which runs the groups. Drops the packets that arrive
-/// before the shell runs.
+/// Passes packets from peers to the `Shell`, the threads that run the groups. Drops packets that
+/// arrive before the shell runs.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredInbound(OnceLock<Arc<dyn Inbound>>);
 
@@ -148,9 +148,9 @@ fn peer_addresses(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::peer_address).collect()
 }
 
-/// Returns the addresses at which the other members can reach this member. The data directory
-/// contains some of them, and the flags may contain newer ones. If this member accepts only TLS
-/// connections, the result contains no addresses without TLS.
+/// Returns the addresses at which the other members can reach this member. They come from the data
+/// directory and from the flags, which may be newer. Addresses without TLS are left out if this
+/// member accepts only TLS.
 fn advertised(config: &Config, bootstrap: &Bootstrap) -> Vec<String> {
     let own = bootstrap.members.iter().find(|peer| peer.id == bootstrap.identity.member_id);
     let recorded = own.map(|peer| &*peer.peer_urls).unwrap_or_default();

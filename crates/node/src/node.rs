@@ -64,8 +64,8 @@ async fn prepare_restart(
     }
     let must_leave_cluster = stored.must_leave_cluster(config);
     let bootstrap = stored.bootstrap;
-    // This call fails if another node already uses this directory. Without this check, the search
-    // below would report that the other node runs on a copy of the directory.
+    // Fail now if another node already uses this directory. Otherwise `find_duplicate` would
+    // wrongly report that the other node runs on a copy of the directory.
     drop(DataDir::open(&config.data_dir, &bootstrap, config)?);
     if let Some(address) = membership::find_duplicate(&bootstrap, &**peering).await {
         let runs = Unusable::RunsElsewhere { member: bootstrap.identity.member_id, address };
@@ -84,8 +84,8 @@ async fn prepare_restart(
     Ok(stored.map_or(bootstrap, |stored| stored.bootstrap))
 }
 
-/// Returns the error of a member that stops because the others have proved that its data is wrong.
-/// `has_rejoin` says whether the member already had the flag `--rejoin` at the time of this proof.
+/// Returns the error with which a member stops after the others have proved that its data is wrong.
+/// `has_rejoin` says whether `--rejoin` was already set when they proved it.
 fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
     let wrong = if has_rejoin { Unusable::WrongDataKept } else { Unusable::WrongData };
     wrong.for_data_dir(data_dir).into()
@@ -103,7 +103,8 @@ async fn rebuild(
         return Err(wrong_data(had_rejoin, &config.data_dir));
     }
     let data_dir = DataDir::claim(&config.data_dir)?;
-    // Listen for a moment. If a port is in use, this call fails before the cluster changes.
+    // Bind the ports briefly as a test. If a port is in use, fail now, before the cluster is
+    // changed.
     drop(Network::listen(config, &stored.bootstrap, peering).await?);
     let mut config = config.clone();
     if config.initial_cluster.len() < 2 {
@@ -146,9 +147,9 @@ impl Node {
         config.validate()?;
         let config = discovery::resolve(config).await?;
         match Self::begin(&config).await {
-            // `begin` returns `Dismissed` only if the member has no data, so it is safe to clear
-            // the directory. The directory comes from an earlier start without `--rejoin`, after
-            // the member had lost its disk.
+            // It is safe to clear the directory, because `begin` returns `Dismissed` only for a
+            // member without data. The member lost its disk, and an earlier start without
+            // `--rejoin` created this directory.
             Err(NodeError::Dismissed(refusal)) if config.rejoin => {
                 tracing::info!(%refusal, "this member has lost its data and rejoins as a new replica");
                 DataDir::claim(&config.data_dir)?.clear()?;
@@ -160,9 +161,9 @@ impl Node {
 
     async fn begin(config: &Config) -> Result<Self, NodeError> {
         let stored = StoredMember::find(&config.data_dir, config)?;
-        // Bind the ports before the node creates its data directory. The directory fixes the
-        // member's identity, so later starts ignore changes of some flags. If the ports cannot be
-        // bound, the operator must still be able to change these flags.
+        // Bind the ports before creating the data directory. Once the directory exists, later
+        // starts ignore changes to some flags. But if binding fails, the operator may need to
+        // change exactly these flags.
         let listeners = Listeners::bind(config)?;
         let peering = Arc::new(Peering::new(config)?);
         if stored.is_none() {
@@ -226,9 +227,8 @@ impl Node {
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = comparison::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {
-                    // Halt the node even if the record cannot be written. The replicated state also
-                    // contains an alarm about the wrong data, and the node finds this alarm after
-                    // its next start.
+                    // Halt the node even if the record cannot be written. The next start still
+                    // detects the wrong data, from the alarm in the replicated state.
                     tracing::error!(%error, "cannot record that the data is wrong");
                 }
                 wrong_data(has_rejoin, self.data_dir.path())

@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// configuration. A lower limit causes a warning.
 pub const RECOMMENDED_LIMIT: u64 = 4096;
 
-/// The soft limit to try if the system does not let the process raise its soft limit to the hard
-/// limit. macOS refuses this if the hard limit is "unlimited".
+/// Fallback for the soft limit, if the system refuses to raise it to the hard limit. macOS refuses
+/// if the hard limit is "unlimited".
 const PORTABLE_LIMIT: u64 = 10_240;
 
 /// File descriptors reserved for peer connections. This number is also the maximum number of
@@ -27,8 +27,8 @@ pub(crate) const PEERS_RESERVE: usize = 128;
 /// for new segments of the log.
 const STORAGE_RESERVE: u64 = 320;
 
-/// Divisor for the minimum share of the clients. The clients always get at least the number of free
-/// file descriptors divided by this value, even if too few remain for the reserves.
+/// Minimum share of the clients: they get at least `1 / CLIENTS_SHARE_MIN` of the free file
+/// descriptors, even if the reserves then get too few.
 const CLIENTS_SHARE_MIN: u64 = 4;
 
 /// Raises the process's soft limit of open files to its hard limit, as Go programs do at their

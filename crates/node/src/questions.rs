@@ -1,7 +1,10 @@
-//! Passes each request of another member to the part of the node that answers it. [`Leases`]
-//! answers requests about leases, [`Features`] about the use of newer features, [`Comparison`]
-//! about the checksums of the data, and [`StoreAnswerer`] about the stores of this node, such as
-//! the request to seal a deleted store. [`Members`] answers all other requests.
+//! Passes each request from another member to the part of the node that answers it:
+//!
+//! - [`Leases`]: requests about leases.
+//! - [`Features`]: the use of newer features.
+//! - [`Comparison`]: checksums of the data.
+//! - [`StoreAnswerer`]: the stores of this node, for example the request to seal a deleted store.
+//! - [`Members`]: all other requests.
 
 use std::{
     collections::HashMap,
@@ -35,8 +38,8 @@ pub(crate) trait StoreAnswerer: fmt::Debug + Send + Sync {
         runtime: &Handle,
     ) -> Option<Responder>;
 
-    /// Starts a task on `runtime` that answers a question from the leader of a store. The leader
-    /// asks because it compares the store's replicas.
+    /// Starts a task on `runtime` that answers a question from a store's leader during a comparison
+    /// of the store's replicas.
     fn answer_comparison(
         self: Arc<Self>,
         question: comparison::Question,

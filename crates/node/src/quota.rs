@@ -20,17 +20,17 @@ use crate::{
 /// Interval at which the leader checks the size of the store. A full store accepts writes until the
 /// next check.
 const TICK: Duration = Duration::from_millis(100);
-/// Number of checks without a change of the store, after which the leader stops its regular checks.
-/// It checks the store again after the next change, or after [`QUIET_MAX`]. So the leader does not
-/// check the sizes of thousands of idle stores.
+/// Number of consecutive checks that find the store unchanged before the leader pauses its checks.
+/// The pause ends with the next change, or after [`QUIET_MAX`]. This saves the work of checking
+/// thousands of idle stores.
 const QUIET_CHECKS: u32 = 10;
 /// Maximum time between two checks of an idle store.
 const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Pause after a failed attempt to raise or end the alarm of a full store, or to raise the feature
-/// level that the alarm needs.
+/// Pause after a failure to raise or end the alarm for a full store. It also applies after a
+/// failure to raise the feature level for alarms.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Part of the quota, in percent, above which the leader prepares the first alarm of the store: it
-/// raises the store's feature level, so that the level allows alarms.
+/// Usage of the quota, in percent, above which the leader raises the store's feature level so that
+/// alarms are allowed.
 const ALMOST_FULL_PERCENT: u64 = 80;
 /// The default quota, as in etcd.
 const DEFAULT_BYTES: u64 = 2 << 30;
@@ -144,7 +144,8 @@ impl Enforcement {
                     }
                     is_ended
                 }
-                // At the beginning of this ballot, the other members may have been down.
+                // Ask the members again. When this ballot began, the members that remember the
+                // default quota may have been down.
                 QuotaDuty::Exempt if self.is_default_quota_remembered().await => {
                     keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
                     true
@@ -161,12 +162,12 @@ impl Enforcement {
         }
     }
 
-    /// Whether the leader must prepare the first alarm now: the store is almost full, and its
-    /// feature level does not allow alarms yet. To raise this level, the leader needs an answer
-    /// from every member. When the store is full, a member may be down, so the leader asks earlier.
+    /// Whether the leader must now raise the feature level to allow alarms, because the store is
+    /// almost full. Raising the level needs an answer from every member. The leader does it early,
+    /// because a member may be down when the store becomes full.
     fn must_prepare(&self, size_bytes: u64, quota_bytes: u64) -> bool {
-        // Prepare nothing for a store that is already above the quota. There are two cases: either
-        // the leader raises the alarm soon, or the quota does not apply to this store.
+        // A store above the quota needs no preparation. Either the leader raises the alarm soon, or
+        // the store is exempt from the quota.
         let is_almost_full =
             size_bytes <= quota_bytes && size_bytes > quota_bytes / 100 * ALMOST_FULL_PERCENT;
         is_almost_full && self.group.reader.feature_level() < Feature::Alarms.level()
@@ -177,14 +178,14 @@ impl Enforcement {
         self.quota == Quota::Default && self.group.id() == DATA
     }
 
-    /// Whether the members remember that the default quota applies to the store.
+    /// Whether the members have recorded that the default quota applies to the store.
     async fn is_default_quota_remembered(&self) -> bool {
         self.is_default_quota_of_default() && self.features.has_default_quota().await
     }
 
-    /// Makes the members remember that the default quota applies to the store, although the store
-    /// is larger than the quota now. Without this, the members would believe after a restart that
-    /// the store comes from a version without quotas.
+    /// Makes the members record that the default quota applies, although the store now exceeds it.
+    /// Without this record, a restart would exempt the store from the quota, like a large store
+    /// from a version without quotas.
     async fn remember_default_quota(&self) {
         if self.is_default_quota_of_default() {
             self.features.apply_default_quota().await;

@@ -109,8 +109,8 @@ mod tests {
                 config.consensus_settings(),
             )
             .unwrap();
-        // `force_sole_member` creates several records, but the test needs only the record of the
-        // vote.
+        // `force_sole_member` is only a way to get a record of a vote. The test ignores its other
+        // records.
         core.force_sole_member(NodeId(bootstrap.identity.member_id)).unwrap();
         let mut effects = Vec::new();
         core.drain(&mut effects);

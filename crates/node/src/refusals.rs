@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 
 /// Minimum time between two log lines with the same address and reason.
 const QUIET: Duration = Duration::from_secs(60);
-/// Maximum number of remembered log lines. This is also the maximum number of lines that are logged
-/// within [`QUIET`].
+/// Maximum number of log lines within [`QUIET`]. It also bounds the map that remembers these lines.
 const LINES_MAX: usize = 256;
 
 #[derive(Debug, Default)]

@@ -135,8 +135,8 @@ impl Replicated {
     /// the leader itself, it must have been connected to a majority for that time.
     fn is_connected_for(&self, leader: NodeId, span: Duration) -> bool {
         let since = |peer: &PeerStats| peer.consensus.connected_since;
-        // After the clock was set back, the beginning of a connection can be in the future. In this
-        // case, the code assumes that the connection has lasted long enough.
+        // If the clock was set back, `since` can be in the future. Treat the connection as old
+        // enough in this case.
         let lasts =
             |since: SystemTime| since.elapsed().map_or(true, |connected_for| connected_for >= span);
         let peers = self.node.transport.stats().peers;
@@ -181,8 +181,8 @@ impl Backend for Replicated {
                     | conclave_replica::BarrierError::NoGroup => BarrierError::Stopped,
                 }
             })?;
-            // Refuse reads of a sealed store. The store is deleted, even if the catalog on this
-            // node does not show this yet.
+            // Refuse reads of a sealed store. A seal in the log means that the store is deleted,
+            // even if this node's catalog does not show the deletion yet.
             if self.store.group.reader.is_sealed() { Err(BarrierError::Stopped) } else { Ok(()) }
         })
     }
@@ -207,15 +207,14 @@ impl Backend for Replicated {
             leader: role.leader.map(|node| node.0),
             committed_index: group.committed().0,
             applied_index: group.applied().0,
-            // Clients see learners only in the store `default`. There, a learner refuses most
-            // requests, as in etcd. A replica of another store serves all requests, even if it has
-            // no vote yet.
+            // Report a learner only for the store `default`, where a learner refuses most requests,
+            // as in etcd. In other stores, a replica serves all requests even before it has a vote.
             is_learner: self.is_default() && self.node.members.is_learner(),
         }
     }
 
-    /// As in etcd, the error for a command that takes too long shows the cause: the leader has
-    /// failed, the connection was lost, or the cluster is slow.
+    /// Returns the error for a command that has timed out. As in etcd, the error names the cause:
+    /// the leader has failed, the connection was lost, or the cluster is slow.
     fn late(&self, waited: Duration) -> EtcdError {
         let group = &self.store.group;
         let led_for = group.led_since().map(|since| group.handle.now().since(since));

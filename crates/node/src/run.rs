@@ -41,8 +41,8 @@ impl From<NodeError> for RunError {
 
 /// Returns advice for an operator whose disk refuses writes.
 fn remedy(error: &NodeError) -> &'static str {
-    // The data directory, the log and the state use different error types. But all these errors
-    // contain the text of the operating system, so this function searches for that text.
+    // Search the message for the operating system's text for `EROFS`. The data directory, the log
+    // and the state have different error types, but all of them include this text.
     let read_only = io::Error::from(rustix::io::Errno::ROFS).to_string();
     match error.to_string().contains(&read_only) {
         true => "; check the disk, mount it with write access, and start the node again",
@@ -92,8 +92,7 @@ async fn serve(config: Config) -> Result<(), RunError> {
         snapshot_count = config.snapshot_count,
         snapshot_catchup_entries = config.snapshot_catchup_entries,
         max_request_bytes = config.max_request_bytes,
-        // As in etcd, the log shows the value that is in effect, even if the flag
-        // `--v2-deprecation` has another value.
+        // As in etcd, log the effective value, whatever `--v2-deprecation` says.
         v2_deprecation = "write-only",
         "starting conclave"
     );

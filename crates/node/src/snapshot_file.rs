@@ -17,17 +17,18 @@ use thiserror::Error;
 
 /// Length of the checksum at the end of a snapshot's file, in bytes.
 const HASH_BYTES: usize = 32;
-/// The length of a database is a multiple of this number. If the length of a file is not a
-/// multiple, the file ends with a checksum.
+/// The length of a database is always a multiple of `UNIT_BYTES`. So a file with any other length
+/// must end with a checksum.
 const UNIT_BYTES: u64 = 512;
 /// The name of a file for data that does not fit into memory. The name begins with a dot, because
 /// nodes ignore hidden files in a data directory.
 const SCRATCH: &str = ".snapshot.tmp";
 
-/// Reads the whole content that a store has at the time of the call. Data that does not fit into
-/// memory is sorted in a file in `directory`. This file has no name and disappears when the process
-/// ends. The file uses at most half of the free space, because the node needs the rest for its log
-/// and state.
+/// Exports the store's whole content at the time of the call.
+///
+/// Data that does not fit into memory is sorted in a temporary file in `directory`. The file has no
+/// name and disappears when the process ends. It uses at most half of the free space, because the
+/// node needs the rest for its log and state.
 ///
 /// # Errors
 /// Errors of the store and of the file.
@@ -270,8 +271,8 @@ impl SnapshotFile {
     /// See [`SnapshotFileError`].
     pub fn of(mut file: File, path: &Path, check: HashCheck) -> Result<Self, SnapshotFileError> {
         let read = |source| SnapshotFileError::Read { path: path.to_owned(), source };
-        // This check comes first, because it gives the clearest error for an incomplete copy or
-        // another kind of file.
+        // Open the database before verifying the checksum. For a truncated file or a file of
+        // another kind, this gives the clearer error.
         let database = Database::open(file.try_clone().map_err(read)?)
             .map_err(|source| SnapshotFileError::Database { path: path.to_owned(), source })?;
         let length = file.metadata().map_err(read)?.len();

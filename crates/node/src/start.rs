@@ -34,8 +34,8 @@ use crate::{
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which a shutdown checks whether a request still uses the disk.
 const RELEASE_PAUSE: Duration = Duration::from_millis(1);
-/// While many stores are busy, the leader of a store collects commands for at most this time before
-/// it proposes them together.
+/// Maximum time that a store's leader collects commands to propose them as one batch. It applies
+/// while many stores are busy.
 const GATHER_FOR: Duration = Duration::from_millis(50);
 
 /// The running parts of a node, without its services.
@@ -67,9 +67,8 @@ impl Running {
             tracing::error!("a thread still waits for the disk; its writes were not acknowledged");
         }
         network.transport.shutdown().await;
-        // The thread that reads for watches may still use the disk, and so may requests whose
-        // clients have disconnected. All of them must end before another node can start on this
-        // directory.
+        // Wait until nothing uses the disk, so that another node can start on this directory. The
+        // watch thread may still be reading, and so may requests whose clients have disconnected.
         let in_use = self.backend.node().durable.in_use();
         drop((self.backend, self.stores));
         let released = async {
@@ -235,7 +234,8 @@ fn shell_config(
     ShellConfig {
         host: HostConfig {
             parked_for: config.election_timeout * 3,
-            // These heartbeats between nodes replace the heartbeats of all idle stores.
+            // Idle stores send no heartbeats of their own. These heartbeats between nodes replace
+            // them.
             alive_every: Some(config.heartbeat_interval),
             alive_for: config.election_timeout,
             gather_for: GATHER_FOR,
@@ -253,9 +253,8 @@ fn shell_config(
     }
 }
 
-/// The part of the normal checkpoint interval after which this member takes its first checkpoint,
-/// in percent. Each member gets a different value, so that the members do not all take their
-/// checkpoints at the same time.
+/// When this member takes its first checkpoint, in percent of the normal checkpoint interval. Each
+/// member gets a different value, so that the members do not all take checkpoints at the same time.
 fn first_checkpoint_percent(bootstrap: &Bootstrap) -> u8 {
     let members = bootstrap.members.len();
     let before_us =

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum total size in bytes of the values that the store keeps in memory. Values that are not in
-/// a checkpoint yet also count, but they stay in memory even above this limit.
+/// a checkpoint yet count towards the limit, but are never evicted.
 const VALUE_CACHE_BYTES: usize = 8 << 20;
 
 /// A store that serves clients.

@@ -12,10 +12,9 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Interval at which an idle thread wakes up. These wake-ups save system calls: the runtime makes
-/// an additional system call for each new timer that is due before all other timers. The next
-/// wake-up is always due before the timeout of a new request, so new requests do not cause this
-/// call.
+/// Interval at which an idle thread wakes up. The wake-up timer saves system calls. Tokio makes a
+/// system call whenever a new timer is due before all existing timers. The wake-up timer is always
+/// due before the timeout of a new request, so requests never cause this call.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of cores that this process can use, or 1 if the number is unknown.

@@ -12,8 +12,8 @@ use tokio::task::spawn_blocking;
 pub(crate) struct Turns {
     count: usize,
     all: Arc<Semaphore>,
-    /// If several users, such as stores, share this limit: the separate queue of one of them.
-    /// `None` if the limit has only one user. See [`of_user`](Turns::of_user).
+    /// The separate queue of one user of the limit, such as a store. `None` if the limit has only
+    /// one user. See [`of_user`](Turns::of_user).
     own: Option<Arc<Semaphore>>,
 }
 
@@ -29,8 +29,8 @@ impl Turns {
         Self { count, all: Arc::new(Semaphore::new(count)), own: None }
     }
 
-    /// Creates a separate queue for one of several users of this limit, such as a store. So a user
-    /// with much work does not block the others.
+    /// Creates a handle with its own queue for one user of this limit, such as a store. The
+    /// separate queues keep a busy user from blocking the others.
     pub(crate) fn of_user(&self) -> Self {
         Self { own: Some(Arc::new(Semaphore::new(self.count))), ..self.clone() }
     }

@@ -45,9 +45,8 @@ struct Member {
 }
 
 impl Member {
-    /// Starts a new member. `version_max` is the highest version of the peer protocol that the
-    /// member uses. With the lowest version, the member acts like a member that runs the first
-    /// released version of Conclave.
+    /// Starts a new member that uses the peer protocol up to `version_max`. With the lowest
+    /// version, the member behaves like the first release of Conclave.
     async fn start(name: &str, members: &str, version_max: u32) -> Self {
         let root = tempfile::tempdir().unwrap();
         Self::run(Self::config(name, members, &root), root, version_max).await
@@ -113,8 +112,8 @@ impl Member {
         self.backend().identity().member_id
     }
 
-    /// The feature level of the store, and the level that a version must support to open the data
-    /// directory.
+    /// Returns two feature levels: the level of the store, and the level that a version of Conclave
+    /// must support to open the data directory.
     fn levels(&self) -> (u32, u32) {
         let required_level = self.data_dir.required_level().unwrap();
         (self.backend().reader().feature_level(), required_level.get())
@@ -344,8 +343,8 @@ async fn a_first_use_at_any_member_raises_the_level_of_all() {
 async fn a_request_for_a_feature_goes_to_the_next_leader_if_the_leader_fails() {
     let mut members = cluster(3).await;
     take_leader(&mut members).crash();
-    // The error `NoAnswer` shows that the request has reached the new leader, and that the failed
-    // member has not answered the new leader. Without a new leader, the request would time out.
+    // We expect `NoAnswer`: a new leader has received the request, but cannot reach the failed
+    // member. If there were no new leader, the error would be a timeout.
     let refused = members[0].backend().require(Feature::Users).await;
     assert!(matches!(refused, Err(FeatureError::NoAnswer(_))), "{refused:?}");
 }
@@ -376,7 +375,8 @@ async fn a_downgrade_needs_the_answer_of_every_member() {
     let cancelled = members[0].backend().downgrade(Downgrade::Cancel).await;
     assert!(matches!(cancelled, Err(FeatureError::NotCancelled(_))), "{cancelled:?}");
     assert!(members.iter().all(|member| !member.backend().is_downgrading()));
-    // The failed member may have promised to refuse older versions, so both steps need its answer.
+    // `Validate` and `Enable` both need an answer from the failed member, because it may have
+    // promised to refuse older versions.
     for step in [Downgrade::Validate, Downgrade::Enable] {
         let refused = members[0].backend().downgrade(step).await;
         assert!(matches!(refused, Err(FeatureError::NoAnswer(_))), "{refused:?}");

@@ -1,8 +1,8 @@
 //! Defines the messages about features that members exchange. These messages use the same channel
 //! as other requests between members.
 //!
-//! An older version does not understand these requests. The fields of its answers have other
-//! numbers, so this code decodes such an answer as empty.
+//! An older version does not understand these requests, and sends a different kind of answer. That
+//! answer uses other protobuf field numbers, so it decodes as an empty `Answer`.
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
@@ -10,8 +10,8 @@ use prost::Message as _;
 
 use crate::backend::FeatureError;
 
-/// A request from one member to another. The members exchange several kinds of questions in the
-/// same message type. This struct has only the field for features.
+/// A request from one member to another. On the wire, one protobuf message carries all kinds of
+/// questions. This struct declares only the field for questions about features.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "7")]

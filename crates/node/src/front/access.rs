@@ -1,14 +1,12 @@
-//! Checks whether the host and the origin of a request are allowed to use the HTTP endpoints. These
-//! checks prevent attacks through a browser.
+//! Checks the host and the origin of HTTP requests, to prevent attacks through a browser.
 //!
-//! - A foreign website can let a name in its own domain point to this node ("DNS rebinding").
-//!   Requests from the pages of this website contain that name. The node refuses them, because the
-//!   name is not in the list of allowed hosts.
-//! - A page of another website can read a response only if the response allows the page's origin.
-//!   The node allows only the origins in its list.
-//! - A page of another website can send a request even if it cannot read the response. If there is
-//!   a list of origins, the node refuses calls of the gateway from all other websites. The node
-//!   always refuses calls of the console's API from websites that are not in the list.
+//! - A foreign website can point its own host name at this node ("DNS rebinding"). The node refuses
+//!   requests for this name, because the name is not in the list of allowed hosts.
+//! - A foreign page can read a response only if the response allows the page's origin. The node
+//!   allows only the origins in its list.
+//! - A foreign page can send a request even if it cannot read the response. So the console's API
+//!   refuses foreign origins that are not in the list. The gateway does the same, but only if a
+//!   list of origins is configured.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -49,9 +47,8 @@ impl Access {
         Some(endpoints::plain(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Returns an error response if a page of another website makes this call of the gateway, and
-    /// the page's origin is not in the list. Other clients are not affected, because only browsers
-    /// send an origin.
+    /// Returns an error response if a gateway call comes from a foreign web page whose origin is
+    /// not allowed. The check affects only browsers, because other clients send no `Origin` header.
     pub(super) fn refuse_foreign_page<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let origin = request.headers().get(ORIGIN)?;
         let is_console = request.uri().path().contains("/console/");
@@ -79,9 +76,9 @@ impl Access {
 
 /// Whether the page comes from this node.
 fn is_own<B>(origin: &HeaderValue, request: &Request<B>) -> bool {
-    // Prefer the browser's own answer in `sec-fetch-site`: behind a proxy, the node does not know
-    // the host name that the browser uses. Browsers send this header only with TLS, or to
-    // `localhost`.
+    // Use the browser's header `sec-fetch-site` if it is present. It is more reliable, because a
+    // node behind a proxy does not know which host name the browser uses. Browsers send this header
+    // only over TLS or to `localhost`.
     if let Some(verdict) = request.headers().get("sec-fetch-site") {
         return verdict == "same-origin";
     }

@@ -32,8 +32,8 @@ pub(super) const READYZ: &[Check] = &[
     Check::Stores,
 ];
 
-/// Every health check, with the path that runs it. If both paths run a check, this list contains
-/// the check twice, because the path is a label of its metrics.
+/// All health checks, as pairs of endpoint (`livez` or `readyz`) and check. A check that belongs to
+/// both endpoints appears twice, because its metrics are counted per endpoint.
 pub(super) const CHECKS: [(&str, Check); 6] = [
     ("livez", Check::SerializableRead),
     ("readyz", Check::DataCorruption),

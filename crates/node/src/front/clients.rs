@@ -1,16 +1,17 @@
 //! Limits the number of client connections, and closes idle ones.
 //!
-//! The log, the state and the peers need some file descriptors of the process. Each of the
-//! remaining file descriptors is a *place* for one client connection
+//! The node reserves some file descriptors for the log, the state and the peers. Each remaining
+//! descriptor allows one client connection, and the code calls it a *place*
 //! ([`open_files`](crate::open_files)). If no place is free, new connections wait in the listener's
-//! queue, as in etcd, and the server closes idle connections much sooner ([`IdleLimits`]).
+//! queue, as in etcd. In this case, the server also closes idle connections much sooner
+//! ([`IdleLimits`]).
 //!
 //! A connection is idle if it has no request or stream in progress. So a connection with an open
 //! watch is never idle, even if the watch has no events. Before the server closes an HTTP/2
 //! connection, it notifies the client. So the client loses no request, and opens a new connection
 //! for its next request.
 //!
-//! A connection also ends if its client can no longer use a store (`store_access`).
+//! The server also closes a connection if its client loses access to a store (`store_access`).
 
 use std::io;
 use std::pin::Pin;
@@ -35,8 +36,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// reconnecting at the same time.
 const CLOSED_PER_SWEEP_MAX: usize = 256;
 
-/// Maximum time between the server's request to close a connection and the end of the connection.
-/// After this time, the server aborts the connection.
+/// Maximum time that a client has to close its connection after the server has asked it to. After
+/// this time, the server aborts the connection.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Minimum and maximum pause after a failed accept, for example when the system has no free file
@@ -63,18 +64,17 @@ const NORMAL: IdleLimits = IdleLimits {
     unused: Duration::from_secs(15 * 60),
     idle: Duration::from_secs(15 * 60),
 };
-/// Idle limits when the maximum number of connections is reached. The server first closes
-/// connections that never had a request. As long as such connections exist, the longer limit of
-/// [`NORMAL`] applies to all others.
+/// Idle limits while the server has the maximum number of connections. The server first closes the
+/// connections that never had a request. Until all of them are closed, the other connections keep
+/// the longer `idle` limit of [`NORMAL`].
 const FULL: IdleLimits = IdleLimits {
     silent: Duration::from_secs(1),
     unused: Duration::from_secs(3),
     idle: Duration::from_secs(5 * 60),
 };
 
-/// A set of connections with a maximum size. The addresses that serve only metrics and health
-/// checks have a separate set. So health checks work there even if clients have reached the
-/// maximum.
+/// A set of connections with a maximum size. The listeners for metrics and health checks have their
+/// own set, so they work even if the set for normal clients is full.
 #[derive(Debug)]
 pub(super) struct Clients {
     places: Arc<Semaphore>,
@@ -258,7 +258,7 @@ impl Clients {
 #[derive(Debug, Default)]
 struct Sweep {
     seen: Vec<ConnectionState>,
-    /// At the last check, the number of connections on which no request had ever arrived.
+    /// Number of connections that had not yet received any request at the last check.
     unused: usize,
 }
 
@@ -268,9 +268,9 @@ struct ConnectionState {
     begun: u64,
     /// When the connection became idle. `None` while the connection is busy.
     idle_since: Option<Instant>,
-    /// The time at which the server asked the client to close the connection. Each later write to
-    /// the client updates this time. So the server does not abort a connection that still sends
-    /// data.
+    /// When the server asked the client to close the connection. Each later write to the client
+    /// resets this time, so that the server does not abort a connection in the middle of a
+    /// response.
     closing_since: Option<Instant>,
     writes: u64,
 }

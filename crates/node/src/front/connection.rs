@@ -37,15 +37,16 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// window update.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 
-/// Maximum number of unread bytes per connection. From this number, the HTTP/2 library also derives
-/// the maximum number of small unread frames. If a client exceeds this maximum, the library closes
-/// the connection. With this window, the maximum is about 139,000 lease renewals. A single stream
-/// cannot reach it, because the window of a stream has room for only half as many renewals.
+/// Maximum number of unread bytes per connection.
+///
+/// The HTTP/2 library also uses this value to limit the number of small unread frames, here to
+/// about 139,000 lease renewals. Above that number, the library closes the connection. One stream
+/// alone cannot cause this, because its window holds only half as many renewals.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
-/// Maximum number of requests that a client can cancel on one connection before the server has
-/// accepted them. Go's server has no such limit. With the HTTP/2 library's default of 20, a program
-/// that cancels many calls at the same time loses its connection.
+/// Maximum number of requests per connection that are cancelled before the server has accepted
+/// them. The HTTP/2 library closes the connection above this limit. Its default of 20 is too low
+/// for a client that cancels many calls at once. Go's server has no limit.
 const CANCELLED_MAX: usize = 16 * 1024;
 
 /// Maximum size of a request's headers in bytes. The HTTP/2 library's default of 16 KiB is too
@@ -183,8 +184,8 @@ impl Connections {
         _token: ConnectionToken,
     ) {
         let streams = Streams::default();
-        // The configured limit of streams is for one client. This connection carries the calls of
-        // many clients, so it has no such limit.
+        // Turn off the limit of streams. The limit is meant for a single client, but this
+        // connection carries the calls of many clients.
         let options = Options { max_concurrent_streams: u32::MAX, ..self.options };
         let http = options.http(streams.clone(), HeadTimer::default());
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), dispatch));
@@ -202,8 +203,8 @@ impl Connections {
     }
 }
 
-/// The threads that serve connections, one per core. The reference count of a thread's token shows
-/// how many connections the thread serves.
+/// The threads that serve connections, one per core. Each thread has a token (an `Arc`), and each
+/// of its connections holds a clone. So the reference count shows the load of the thread.
 #[derive(Debug)]
 pub(super) struct Threads(Vec<(Thread, ConnectionToken)>);
 
@@ -231,7 +232,7 @@ impl Threads {
 
 /// Returns when the node stops or the [`Front`](super::Front) has been dropped.
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
-    // An error means that the server for clients (`Front`) was dropped. Drop the result of
-    // `wait_for` immediately, because the result locks the value.
+    // An error means that `Front` was dropped, so stop in both cases. `map` drops the guard from
+    // `wait_for` at once, because the guard locks the channel's value.
     let _ = stopping.wait_for(|stopping| *stopping).await.map(|_| ());
 }

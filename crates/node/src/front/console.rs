@@ -16,8 +16,8 @@ use crate::service::Serving;
 
 /// The path of a call with a [`Question`].
 const ASK: &str = "/conclave.members.Console/Ask";
-/// The error if the member could not be reached. The text of [`UNREACHABLE`] does not fit, because
-/// it is about the replicas of a store.
+/// Error text if the member cannot be reached. [`UNREACHABLE`] would be misleading here, because
+/// its text mentions the replicas of a store.
 const UNCONNECTED: &str = "etcdserver: there is no connection to the member";
 /// Maximum size of a question. A question about a thousand stores is the largest one.
 const QUESTION_BYTES_MAX: usize = 1 << 16;
@@ -61,7 +61,7 @@ pub(super) async fn answer(
     member_calls::answer(request, QUESTION_BYTES_MAX, Answering(console)).await
 }
 
-/// Whether another member uses this path to ask this member's console a [`Question`].
+/// Whether `path` is the gRPC path on which members send a [`Question`] to each other's console.
 pub(super) fn is_question(path: &str) -> bool {
     path == ASK
 }

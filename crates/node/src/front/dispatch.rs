@@ -156,8 +156,7 @@ impl Dispatch {
         self.shared.default.serving.clone()
     }
 
-    /// Limits this value to the requests in `offer`, for a listener that serves only these
-    /// requests.
+    /// Restricts this dispatcher to the kinds of requests that its listener serves (`offer`).
     pub(super) fn with_offer(self, offer: Offer) -> Self {
         Self { offer, ..self }
     }
@@ -167,15 +166,15 @@ impl Dispatch {
         Self { client: Some(client), ..self }
     }
 
-    /// A copy of this value for a connection from this address. `secured` is set if the connection
-    /// uses TLS.
+    /// A copy of this dispatcher for a connection from the address `from`. `secured` is set if the
+    /// connection uses TLS.
     pub(super) fn opened(self, from: Option<SocketAddr>, secured: Option<Secured>) -> Self {
         let console = self.shared.console.as_ref();
         let connected = console.map(|console| Connected::new(from, Arc::clone(&console.load)));
         Self { from, secured, connected, ..self }
     }
 
-    /// The stores that a client with these names in its certificate can use.
+    /// Returns which stores a client can use. `names` are the names in the client's certificate.
     pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
         self.shared.others.access_of(names)
     }
@@ -225,7 +224,7 @@ impl Dispatch {
             _ if METHODS[method].need == Need::Parts => self.choose_parts(&mut request, by_host),
             _ => stores::choose(&mut request, by_host).and_then(|store| match store {
                 None => self.check_default().map(|()| None),
-                // For other stores, `OtherStores` checks later whether the client can use them.
+                // `OtherStores` checks the access to stores other than `default` later.
                 store => Ok(store),
             }),
         };
@@ -237,8 +236,8 @@ impl Dispatch {
         Answer { future, of: Some((call, *message_bytes_max)) }
     }
 
-    /// Adds the data that the console needs about a request. For some requests, this is the
-    /// client's address.
+    /// Attaches data for the console to a request. Watch, lease, lock and election calls get the
+    /// client's connection. Other calls can get a `Sample`, for the load statistics.
     fn mark(&self, method: usize, request: &mut Request<CallBody>) {
         let Some(connected) = &self.connected else { return };
         if matches!(
@@ -253,8 +252,9 @@ impl Dispatch {
         }
     }
 
-    /// Tells the service which stores the parts of a request can use. Any member can serve the
-    /// request, so this member does not forward it.
+    /// For a transaction across stores, attaches the chosen store and the client's access check to
+    /// the request. Always returns `None`, because every member can serve a transaction without
+    /// forwarding it.
     fn choose_parts(
         &self,
         request: &mut Request<CallBody>,
@@ -299,10 +299,11 @@ impl Dispatch {
             Ok(())
         };
         let by_host = others.named_by_host(&request);
-        // A foreign website can point its own host name to this node, and then send requests from a
-        // user's browser. This check refuses such host names. With TLS, the browser already refuses
-        // them, because they are not in the certificate. The host name of a store needs no check,
-        // because it cannot belong to a foreign website.
+        // Refuse unknown host names, to prevent DNS rebinding: a foreign website points its host
+        // name at this node, and sends requests from a user's browser. Two cases need no check:
+        //
+        // - With TLS, the browser refuses a name that is not in the certificate.
+        // - The host name of a store cannot belong to a foreign website.
         if self.secured.is_none()
             && by_host.is_none()
             && let Some(refusal) = access.refuse(&request)
@@ -329,8 +330,8 @@ impl Dispatch {
                 gateway.answer(request, call).await
             }
             _ => {
-                // The metrics contain the names of all stores, so they are only for clients that
-                // can use `default`.
+                // Show the metrics only to clients that can use the store `default`, because the
+                // metrics reveal the names of all stores.
                 let shown =
                     if self.check_default().is_ok() { Shown::All } else { Shown::AllButMetrics };
                 endpoints.answer(request.method(), request.uri(), shown).await
@@ -392,9 +393,8 @@ impl hyper::service::Service<Request<Incoming>> for Dispatch {
                 })
             }
             (true, Offer::Everything | Offer::Grpc) => {
-                // The certificate of the connection identifies the user of a gRPC request. It does
-                // not identify the user of other HTTP requests, because they can come from a proxy
-                // that uses one certificate for many users.
+                // Only for gRPC does the client certificate identify the user. Other HTTP requests
+                // can come from a proxy that uses one certificate for many users.
                 self.add_identity(&mut request);
                 let by_host = self.shared.others.named_by_host(&request);
                 self.grpc(request.map(CallBody::Client), by_host)
@@ -455,8 +455,8 @@ impl Future for Answer {
     }
 }
 
-/// Whether tonic refused a message because of its size. Tonic then uses the code `OutOfRange`. etcd
-/// uses this code for errors about revisions, so clients would misinterpret it.
+/// Whether tonic refused a message because of its size. Tonic reports this as `OutOfRange`. etcd
+/// uses the same code for errors about revisions, so clients would misunderstand the error.
 fn is_oversized(status: &Status) -> bool {
     status.code() == Code::OutOfRange
         && status.message().starts_with("Error, decoded message length too large")

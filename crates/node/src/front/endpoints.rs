@@ -140,9 +140,12 @@ impl Endpoints {
         })
     }
 
-    /// Answers `/health`. The cluster is healthy if no alarm makes the members refuse requests, a
-    /// leader exists, and a read succeeds. With `serializable=true`, a local read is enough, and no
-    /// leader is needed. The parameter `exclude` names alarms to ignore.
+    /// Answers `/health`. The cluster is healthy if all of the following hold:
+    ///
+    /// - No alarm makes the members refuse requests. The parameter `exclude` names alarms to
+    ///   ignore.
+    /// - A leader exists. With `serializable=true`, no leader is needed.
+    /// - A read succeeds. With `serializable=true`, a local read is enough.
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let serializable = parameters(uri, "serializable").next() == Some("true");
         let is_excluded = |alarm: &str| parameters(uri, "exclude").any(|name| name == alarm);

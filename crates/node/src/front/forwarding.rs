@@ -1,15 +1,15 @@
-//! If this member has no replica of a store, forwards the calls for this store to a member with a
-//! replica.
+//! Forwards a call to another member if this member has no replica of the call's store.
 //!
-//! This member forwards the whole call, with its metadata and streams. The members use one HTTP/2
-//! connection for all forwarded calls, over a [tunnel](conclave_transport::TcpTransport::tunnel).
-//! Each member checks the identity of the other when the tunnel opens. Therefore the receiving
-//! member trusts the name of the client's certificate, which the forwarding member has verified.
-//! The forwarding member has also checked that the client can use the store (`store_access`). The
+//! The whole call is forwarded, with its metadata and streams. All forwarded calls to a member
+//! share one HTTP/2 connection, over a [tunnel](conclave_transport::TcpTransport::tunnel). The
 //! receiving member never forwards a call again.
 //!
+//! The forwarding member verifies the client's certificate, and checks that the client can use the
+//! store (`store_access`). The receiving member trusts these checks and the forwarded certificate
+//! name. This is safe because the two members authenticate each other when the tunnel opens.
+//!
 //! A member that hangs or has lost power does not close its connections. So this member sends pings
-//! over a silent connection, and closes the connection if the other member does not answer them.
+//! over a silent connection, and closes the connection if they get no answer.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -41,13 +41,12 @@ use crate::config::Config;
 /// member removes it from their calls.
 const CERTIFICATE: HeaderName = HeaderName::from_static("conclave-certificate-name");
 
-/// The host of a forwarded call whose client named no host. The receiving member ignores this
-/// value.
+/// Placeholder host for a forwarded call, if the client sent no host. The receiving member ignores
+/// this value.
 const UNNAMED: Authority = Authority::from_static("member");
 
-/// Error text for a forwarded call that ended because the connection to the other member broke. The
-/// call gets the status `Unavailable`, because this status makes clients of etcd open their watches
-/// again.
+/// Error text for a forwarded call if the connection to the other member breaks. The status is
+/// `Unavailable`, which makes etcd clients open their watches again.
 pub(super) const LOST: &str =
     "etcdserver: the connection to the member that serves this store was lost";
 
@@ -55,9 +54,8 @@ pub(super) const LOST: &str =
 /// reach the member. Without the pause, each call would wait for a member that is switched off.
 const REST_MAX: Duration = Duration::from_secs(5);
 
-/// The pause after a failed attempt is this many times as long as the attempt itself. If a member
-/// is just restarting, the attempt fails immediately. So the pause is short, and the next calls
-/// soon reach the member again.
+/// After a failed attempt to connect, the pause is `REST_FACTOR` times the duration of the attempt.
+/// An attempt to reach a restarting member fails immediately, so the pause is short in this case.
 const REST_FACTOR: u32 = 20;
 
 /// Maximum number of unread bytes on a connection to another member. This is the highest value that
@@ -83,17 +81,15 @@ pub(super) struct Forwarding {
     failed: Arc<Failed>,
 }
 
-/// For each store, the last member that was unable to answer. The next call begins with the member
-/// that follows this one in the list of members. If each call began with the same member, a damaged
-/// replica on that member could make all calls fail.
+/// For each store, the last member that failed to answer. The next call starts with the following
+/// member in the list. So one damaged replica cannot make all calls fail.
 #[derive(Default)]
 struct Failed(Mutex<HashMap<String, u64>>);
 
 impl Failed {
     fn remember(&self, store: &str, member: u64) {
         let mut failed = self.0.lock();
-        // The map reaches `STORES_MAX` entries only if some of them belong to deleted stores. In
-        // this case, remove all entries.
+        // A map with `STORES_MAX` entries must contain deleted stores. Clear it, to bound its size.
         if failed.len() >= STORES_MAX {
             failed.clear();
         }
@@ -212,8 +208,8 @@ fn address_to_member(request: &mut Request<CallBody>) {
     for name in [HOST, CONNECTION, TRANSFER_ENCODING, CERTIFICATE] {
         headers.remove(name);
     }
-    // Leave out a name with control characters: a header cannot contain it, and no user has such a
-    // name.
+    // Skip a name with control characters, because it is not a valid header value. No user has a
+    // name like that.
     if let Some(name) = name.and_then(|name| HeaderValue::from_bytes(name.as_bytes()).ok()) {
         headers.insert(CERTIFICATE, name);
     }

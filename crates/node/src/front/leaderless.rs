@@ -1,10 +1,11 @@
-//! Ends the streams of clients that require a leader, if the member has lost its leader.
+//! Ends client streams that require a leader when this member has no leader.
 //!
-//! A client requires a leader for a stream with the metadata `hasleader: true`. As in etcd, this
-//! module ends such a stream after the member has had no leader for some time. The client can then
-//! open the stream on another member, and renew its leases there before they expire.
+//! A client asks for this behaviour with the metadata `hasleader: true`. As in etcd, the stream
+//! ends after the member has had no leader for some time. The client can then open the stream on
+//! another member, and renew its leases there before they expire.
 //!
-//! One task checks whether there is a leader. The task runs only while such streams are open.
+//! One task checks whether there is a leader. It runs only while at least one of these streams is
+//! open.
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
@@ -35,7 +36,7 @@ pub(super) type ResponseFuture =
 /// Completes when the streams that require a leader must end.
 type LeaderLost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Whether the client refuses answers from a member without a leader.
+/// Whether the client has asked for an error if this member has no leader (`hasleader: true`).
 pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
@@ -90,8 +91,8 @@ impl LeaderMonitor {
             return false;
         }
         self.is_watching.store(false, SeqCst);
-        // A stream may have subscribed just before `is_watching` became false. Such a stream has
-        // not started a new task, so this task must continue.
+        // Check again: a stream may have subscribed while `is_watching` was still true. That stream
+        // started no new task, so it relies on this one.
         self.ends.receiver_count() == 0 || self.is_watching.swap(true, SeqCst)
     }
 }

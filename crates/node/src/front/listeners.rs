@@ -82,8 +82,8 @@ impl Bound {
         self.address().map_or_else(|| self.url.to_string(), |address| address.to_string())
     }
 
-    /// Whether this socket already accepts connections to `address`, for the same requests and with
-    /// the same use of TLS.
+    /// Whether this socket already serves `address`, with the same `offer` and the same TLS
+    /// setting.
     fn covers(&self, address: SocketAddr, offer: Offer, is_secure: bool) -> bool {
         let covers = match &self.socket {
             Acceptor::Tcp(listening) => listening.covers(address),
@@ -193,8 +193,8 @@ impl Listeners {
         self.certificate.as_ref().map_or(Ok(()), OwnCertificate::keep)
     }
 
-    /// The address of the first listener for clients. The address contains the actual port if port
-    /// 0 was configured. The address is `0.0.0.0:0` if clients can use only Unix sockets.
+    /// The address of the first listener for clients. If port 0 was configured, the address has the
+    /// actual port. Returns `0.0.0.0:0` if clients can use only Unix sockets.
     #[must_use]
     pub fn client_addr(&self) -> SocketAddr {
         let clients = self.bound.iter().filter(|bound| bound.offer != Offer::Metrics);

@@ -26,8 +26,8 @@ pub(super) const UNREACHABLE: &str = "etcdserver: no member with a replica of th
 /// Sends a call to the first reachable member of a list.
 struct Way {
     all: Arc<OtherStores>,
-    /// The name under which [`Forwarding`](super::forwarding::Forwarding) remembers a member that
-    /// has failed. Calls to the same members use the same name.
+    /// The key under which [`Forwarding`](super::forwarding::Forwarding) remembers which member
+    /// failed last. Calls to the same list of members use the same key.
     topic: String,
     members: Vec<u64>,
 }

@@ -30,8 +30,7 @@ use crate::service::{Serving, TransactionsService};
 
 /// The path of a call with an [`Order`].
 const ORDER: &str = "/conclave.members.Stores/Order";
-/// The path of a call that lists the prepared parts of transactions in the stores that a member
-/// leads.
+/// The gRPC path that asks a member for the prepared transaction parts in the stores that it leads.
 const PARTS: &str = "/conclave.members.Stores/Parts";
 /// The path of a call that asks a coordinator which transactions it still runs.
 const RUNNING: &str = "/conclave.members.Stores/Running";
@@ -40,8 +39,7 @@ const RUNNING: &str = "/conclave.members.Stores/Running";
 const PAUSE: Duration = Duration::from_millis(20);
 /// Maximum time to wait for another member's list of prepared parts of transactions.
 const PARTS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of bytes by which an [`Order`] can be larger than the largest request of a
-/// client.
+/// Maximum overhead of an [`Order`] in bytes, on top of the maximum size of a client request.
 const OVERHEAD_BYTES_MAX: usize = 1 << 20;
 
 /// The error of a member that has no replica of the store. The command then has no effect.
@@ -54,8 +52,8 @@ struct Order {
     store: u64,
     #[prost(bytes = "bytes", tag = "2")]
     command: Bytes,
-    /// Whether the command comes from a member itself. If the command comes from a client, this is
-    /// false, and the metadata names the user, as in a forwarded call.
+    /// True if a member issues the command on its own behalf. False if the command is for a client:
+    /// the metadata then names the user, as in a forwarded call.
     #[prost(bool, tag = "3")]
     of_member: bool,
 }
@@ -113,14 +111,13 @@ impl Order {
     }
 }
 
-/// Finds the stores for the transactions of this member's clients.
+/// Routes the commands of this member's transactions to their stores.
 #[derive(Default)]
 pub(super) struct Orders(OnceLock<Weak<OtherStores>>);
 
 impl Orders {
-    /// Sets the servers of the stores after their creation. The servers own the transactions, and
-    /// the transactions own this value. So this value must have only a weak reference to the
-    /// servers.
+    /// Sets the reference to `OtherStores`, once that exists. The reference is weak to avoid a
+    /// cycle: `OtherStores` owns the transactions, and the transactions own `self`.
     pub(super) fn set_stores(&self, all: &Arc<OtherStores>) {
         // `set` cannot fail, because this function is called only once.
         let _ = self.0.set(Arc::downgrade(all));
@@ -184,9 +181,8 @@ impl Route for Orders {
 }
 
 impl OtherStores {
-    /// Applies a command on this member or on another one. Tries the members with a replica again
-    /// and again, until the maximum time of a request has passed. For `is_step`, see
-    /// [`Route::apply_step`].
+    /// Applies a command on this member, or on another member with a replica of the store. Retries
+    /// until the request timeout has passed. For `is_step`, see [`Route::apply_step`].
     async fn apply(
         self: &Arc<Self>,
         store: u64,
@@ -266,8 +262,8 @@ impl OtherStores {
         Ok(reply)
     }
 
-    /// If a member has not answered a step of a transaction after this time, this member sends the
-    /// step to the next member.
+    /// Maximum time to wait for one member's answer to a transaction step. After this time, the
+    /// step goes to the next member.
     fn step_max(&self) -> Duration {
         2 * self.config.election_timeout
     }

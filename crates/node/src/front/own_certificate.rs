@@ -26,9 +26,12 @@ pub(super) struct OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Finds the certificate that the flags name. Without these flags, the member uses the
-    /// certificate that it made at an earlier start, because clients may already trust it. If that
-    /// certificate is missing or has expired, this function makes a new one.
+    /// Finds the certificate of the client port. In order of preference:
+    ///
+    /// 1. The certificate that the flags name.
+    /// 2. The certificate that this member made at an earlier start, if it has not expired. Clients
+    ///    may already trust it.
+    /// 3. A new certificate.
     pub(super) fn find(config: &Config) -> Result<Self, TlsError> {
         let tls = &config.client_tls;
         let fixtures = config.data_dir.join(layout::FIXTURES).join("client");
@@ -84,10 +87,9 @@ fn files(fixtures: &Path) -> [PathBuf; 2] {
     ["cert.pem", "key.pem"].map(|name| fixtures.join(name))
 }
 
-/// Replaces the files of the certificate and its key. First removes the old certificate, then
-/// writes the new key, and finally writes the new certificate. So even after a crash in between, a
-/// certificate on disk always belongs to the key beside it. If there is no certificate, the next
-/// start makes both files again.
+/// Replaces the files of the certificate and its key. The order is: remove the old certificate,
+/// write the new key, write the new certificate. So after a crash, the certificate either matches
+/// the key or is missing. If it is missing, the next start makes both files again.
 fn store(fixtures: &Path, made: &Made, certificate: &Path, key: &Path) -> io::Result<()> {
     fs::create_dir_all(fixtures)?;
     layout::remove(certificate)?;

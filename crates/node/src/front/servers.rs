@@ -104,8 +104,8 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) fn new(config: &Config, serving: Arc<Serving>, node: NodeServers) -> Self {
         // gRPC refuses messages above this limit with its own error. The limit is higher than the
-        // configured maximum size of a request, so requests that are only a little too large get
-        // etcd's error.
+        // configured maximum request size. So a request that is only a little too large reaches the
+        // service, and gets etcd's error.
         let message_bytes_max = config.message_bytes_max();
         let console =
             node.console.clone().map(|console| ConsoleService::new(serving.clone(), console));
@@ -161,8 +161,8 @@ impl Servers {
             },
             Server::Unimplemented => refused(unserved(METHODS[method].path)),
         };
-        // The call does not start here. It starts when `future` is first polled. This happens only
-        // after the check `admission` has succeeded.
+        // Wait for the `admission` check before `future` is polled. The call starts only with the
+        // first poll, so a refused call never starts.
         let future: ResponseFuture = match admission {
             Some(admission) => Box::pin(async move {
                 match admission.await {

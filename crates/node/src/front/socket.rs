@@ -1,11 +1,14 @@
 //! Wraps a client's socket, to count bytes and to combine short writes.
 //!
-//! With vectored writes, the HTTP/2 codec would need a separate system call for each frame of 256
-//! bytes or more. Therefore this socket reports no support for vectored writes, and the codec
-//! combines frames of up to a kilobyte in one buffer. If a frame is larger, the codec first writes
-//! only the frame's header. So this socket holds a short write back until the next write, and then
-//! sends both together. A flush also sends a write that was held back. The codec flushes whenever
-//! it has written all its data.
+//! The socket saves system calls in two ways:
+//!
+//! - It reports no support for vectored writes. So the HTTP/2 codec combines frames of up to a
+//!   kilobyte in one buffer. With vectored writes, each frame of 256 bytes or more would need its
+//!   own system call.
+//! - It delays a short write, and sends it together with the next write. This helps with larger
+//!   frames, where the codec first writes only the frame's header.
+//!
+//! A flush also sends the delayed write. The codec flushes whenever it has written all its data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

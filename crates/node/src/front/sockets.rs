@@ -20,7 +20,7 @@ pub(super) enum Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts a connection. The connection does not belong to the current runtime, because another
+    /// Accepts a connection. Does not register it with the current tokio runtime, because another
     /// thread will serve it.
     pub(super) async fn accept(&self) -> io::Result<Accepted> {
         match self {
@@ -33,8 +33,8 @@ impl Acceptor {
     }
 }
 
-/// Listens on a Unix socket. If the path already has a socket file, but the process that created
-/// the file has ended, this function replaces the file.
+/// Listens on a Unix socket. Replaces a stale socket file that an ended process has left at the
+/// path.
 #[cfg(unix)]
 pub(super) fn listen_on_path(path: &std::path::Path) -> io::Result<Acceptor> {
     conclave_transport::listen_on_path(path).map(Acceptor::Unix)

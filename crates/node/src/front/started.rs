@@ -1,8 +1,8 @@
-//! The servers of the stores that clients use on this member.
+//! Holds the gRPC servers of each store that is in use on this member.
 //!
 //! The servers of a store start with its first request. They end when this member stops serving the
-//! store, and also if they are not used for some time. So thousands of idle stores need no memory
-//! for their servers.
+//! store, or when they are unused for some time. So thousands of idle stores need no memory for
+//! servers.
 
 use std::collections::HashMap;
 use std::ptr;
@@ -21,8 +21,8 @@ pub(super) struct StartedServers(RwLock<HashMap<u64, Started>>);
 
 struct Started {
     servers: Arc<Servers>,
-    /// The number of references to `servers.serving` while no stream is open. A higher number shows
-    /// that streams are open, because they hold references too.
+    /// The reference count of `servers.serving` while no stream is open. Each open stream holds a
+    /// reference too, so a higher count means that streams are open.
     references: usize,
     /// Whether a request has used the servers since the last call of `remove_unused`.
     is_used: AtomicBool,
@@ -39,7 +39,7 @@ impl Started {
             || Arc::strong_count(&self.servers.serving) > self.references
     }
 
-    /// Whether the servers may know the client of a lease that still exists.
+    /// Whether the servers may hold the console's record of which client uses an existing lease.
     fn knows_lease_clients(&self) -> bool {
         let serving = &self.servers.serving;
         serving.lease_clients.as_ref().is_some_and(|clients| !clients.is_empty())
@@ -84,9 +84,12 @@ impl StartedServers {
         self.remove_if(backend, |_| true);
     }
 
-    /// Removes the servers for this backend if no request has used them since the last call, and no
-    /// stream uses them. If the store has users, the servers stay, because they know the users'
-    /// tokens. They also stay while they know clients of leases, which the console shows.
+    /// Removes the servers for this backend, unless one of the following holds:
+    ///
+    /// - A request has used them since the last call.
+    /// - A stream is open.
+    /// - The store requires authentication. The servers hold the users' tokens.
+    /// - The servers have recorded which clients use leases. The console shows these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)

@@ -1,12 +1,14 @@
 //! Checks which stores a client can use, by the names in its certificate.
 //!
-//! The catalog [contains the rules](conclave_catalog::Reader::admits). The check concerns the
-//! connection, not the user of a request. So the check also applies to the JSON gateway, and a
-//! user's token does not bypass it. The member that accepted the connection does the check, even if
-//! it forwards the call. This is possible because every member has the catalog.
+//! The catalog [contains the rules](conclave_catalog::Reader::admits). The check applies to the
+//! connection, not to the user of a request. So it covers the JSON gateway too, and a user's token
+//! cannot bypass it.
 //!
-//! If a client can no longer use a store that it has used, the member closes the connection. So the
-//! client's watches on this store also end.
+//! The member that accepted the connection does the check, even if it forwards the call. Every
+//! member has the catalog.
+//!
+//! If a client loses access to a store that it has used, the member closes the connection. This
+//! also ends the client's watches on the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,14 +36,14 @@ pub(super) struct StoreAccess {
 
 impl StoreAccess {
     pub(super) fn new(stores: Arc<dyn Stores>, names: Vec<String>) -> Self {
-        // The names in the lists of the stores have no invisible characters around them. So also
-        // remove such characters from the names of the client.
+        // Trim invisible characters from the client's names, so that they match the names in the
+        // stores' access lists. Those names are already trimmed.
         let names = names.iter().map(|name| clean(name).to_owned()).collect();
         Self { stores, names, used: Mutex::default(), checked: AtomicU64::new(0) }
     }
 
-    /// Returns the names in the client's certificate. The service `Stores` uses them to refuse a
-    /// change with which this client would lose its own access.
+    /// Returns the names in the client's certificate. The service `Stores` uses them to stop a
+    /// client from locking itself out.
     pub(super) fn own_names(&self) -> OwnNames {
         OwnNames(self.names.clone())
     }

@@ -1,13 +1,16 @@
 //! Finds the store of each gRPC request, and the servers of that store.
 //!
-//! A request chooses its store by the metadata `conclave-store`. Without this metadata, the host of
-//! the request chooses the store, if the cluster has a domain for stores and the host is
-//! `NAME.DOMAIN`. All other requests use the store `default`. A request that names an unknown store
-//! gets an error, and never uses `default`.
+//! The first rule that applies selects the store:
 //!
-//! Right after its start, a member has an old catalog. Until the catalog is current, a request
-//! waits in two cases: if its host could name a store, or if the catalog could forbid the client to
-//! use the store.
+//! 1. The metadata `conclave-store` names the store.
+//! 2. The host of the request is `NAME.DOMAIN`, where `DOMAIN` is the cluster's DNS domain for
+//!    stores.
+//! 3. The request uses the store `default`.
+//!
+//! A request that names an unknown store gets an error. It never falls back to `default`.
+//!
+//! Right after a member starts, its catalog can be outdated. A request waits for the current
+//! catalog if its host could name a store, or if the catalog could deny the client access.
 //!
 //! The servers of a store start with the first request for the store ([`started`](super::started)).
 
@@ -44,21 +47,21 @@ const STORE: HeaderName = HeaderName::from_static("conclave-store");
 const TXN_PATHS: [&str; 3] =
     ["/conclave.v1.Transactions/Txn", "/v3/transactions/txn", "/v3beta/transactions/txn"];
 
-/// Pause before a request checks again whether this member knows the DNS domain of the stores' host
-/// names.
+/// Pause between checks while a request waits for this member to learn the DNS domain of the
+/// stores.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum time that a forwarded call waits until this member can serve it. After this time, the
-/// forwarding member gets an error, and sends the next call to a different member. Clients wait
-/// longer than this, so the error arrives while the client still waits.
+/// forwarding member gets an error, and sends the next call to a different member. The limit is
+/// shorter than a client's timeout, so the client still receives the error.
 const FORWARDED_MAX: Duration = Duration::from_secs(2);
 
 /// The servers of all stores except `default`.
 pub(super) struct OtherStores {
     pub(super) stores: Arc<dyn Stores>,
     pub(super) config: Config,
-    /// The state of the store `default`. All stores share some of its limits, for example the limit
-    /// of long reads.
+    /// The state of the store `default`. It includes limits that all stores share, for example the
+    /// limit on long reads.
     pub(super) default: Arc<Serving>,
     node: NodeServers,
     pub(super) forwarding: Forwarding,
@@ -96,7 +99,7 @@ impl OtherStores {
         Some(NamedByHost { host: format!("{store}.{domain}"), store })
     }
 
-    /// The stores that a client with these names in its certificate can use.
+    /// Returns which stores a client can use. `names` are the names in the client's certificate.
     pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
         StoreAccess::new(Arc::clone(&self.stores), names)
     }
@@ -109,10 +112,13 @@ impl OtherStores {
                 || client.is_some_and(|client| self.may_be_limited(request, client)))
     }
 
-    /// Whether the catalog could forbid this client to use the store of its request. A client
-    /// without a certificate can always use `default`. The catalog can forbid such a client another
-    /// store only if this member checks certificates. Health checks are always allowed, because
-    /// they use no store.
+    /// Whether the catalog could deny this client access to the requested store. This is possible
+    /// in two cases:
+    ///
+    /// - The client has a certificate.
+    /// - This member checks certificates, and the request may use a store other than `default`.
+    ///
+    /// Health checks are always allowed, because they use no store.
     fn may_be_limited<B>(&self, request: &Request<B>, client: &Client) -> bool {
         let has_certificate = client.access().is_some_and(StoreAccess::has_certificate);
         let knows_others = self.config.client_tls.trusted_ca_file.is_some();
@@ -125,8 +131,8 @@ impl OtherStores {
             && !request.uri().path().starts_with("/grpc.health.")
     }
 
-    /// Whether the host name of a request might choose a store. This member cannot be sure while it
-    /// does not know the stores' DNS domain. The member's own addresses never choose a store.
+    /// Whether the request's host name might select a store in a DNS domain that this member has
+    /// not learnt yet. The member's own addresses never select a store.
     fn may_name_store<B>(&self, request: &Request<B>) -> bool {
         if self.named_by_host(request).is_some() {
             return false;
@@ -193,8 +199,8 @@ impl OtherStores {
         let all = Arc::clone(self);
         Box::pin(async move {
             if !members.is_empty() {
-                // Name the store in the metadata. The other member may not know the DNS domain of
-                // the stores yet, so it could not find the store by the host name of the request.
+                // Put the store's name in the metadata. The host name may not be enough, because
+                // the other member may not know the DNS domain of the stores yet.
                 if let Ok(name) = HeaderValue::from_str(&store) {
                     request.headers_mut().insert(STORE, name);
                 }
@@ -288,8 +294,8 @@ pub(super) fn choose(
     by_host: Option<NamedByHost>,
 ) -> Result<Option<String>, Status> {
     let by_metadata = by_metadata(request.headers())?;
-    // Record the host name only if it belongs to the chosen store. The metadata of the request can
-    // choose another store.
+    // Record the host name only if it selects the chosen store. The metadata has priority, and can
+    // name a different store.
     if let Some(NamedByHost { store, host }) = &by_host
         && by_metadata.as_ref().is_none_or(|name| name == store)
     {

@@ -6,9 +6,9 @@
 //! cores at the same time.
 //!
 //! The connection and its streams often wake each other. A stream wakes the connection when it has
-//! an answer, and the connection wakes a stream when HTTP/2 can send more. With the waker of the
-//! task, each of these wake-ups would schedule the task again, although it is already running. So
-//! the connection and the streams have separate wakers.
+//! an answer, and the connection wakes a stream when HTTP/2 can send more. The task's normal waker
+//! would schedule the task again each time, although it is already running. To avoid this cost, the
+//! connection and the streams get their own wakers (`Signal`).
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -27,9 +27,8 @@ use super::clients::Client;
 /// Maximum number of times that the task polls a connection before it yields to other tasks.
 const POLLS_MAX: usize = 8;
 
-/// Maximum time that streams run before the connection writes their answers. This time is long
-/// enough to combine many short answers. It is also short enough that clients do not wait while
-/// large answers accumulate.
+/// Maximum time that streams run before the connection writes their answers. It is long enough to
+/// combine many short answers, and short enough not to delay large answers.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -89,8 +88,8 @@ impl Signal {
         self.runs.store(true, SeqCst);
     }
 
-    /// The task must call this when it stops running, so that later signals wake it. Returns
-    /// whether there was a signal during the run.
+    /// Marks the end of a run, so that later signals wake the task. The task must call this method
+    /// each time it stops. Returns whether a signal arrived during the run.
     fn end(&self) -> bool {
         self.runs.store(false, SeqCst);
         self.woken.load(SeqCst)
@@ -108,9 +107,11 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Runs a connection and its streams until the connection ends. If streams are still open at
-    /// that time, they end when this [`Running`] is dropped. The caller can drop the returned
-    /// future and call this method again, for example after it has told the connection to end.
+    /// Runs a connection and its streams until the connection ends. Streams that are still open end
+    /// when this [`Running`] is dropped.
+    ///
+    /// The caller can drop the returned future and call `drive` again, for example to start a
+    /// shutdown of the connection in between.
     pub(super) async fn drive<C: Future>(&mut self, mut connection: Pin<&mut C>) -> C::Output {
         let wakers: [Waker; 2] = [self.connection.clone().into(), self.streams.clone().into()];
         // Poll the connection once at the start, although nothing has woken it.
@@ -151,8 +152,8 @@ impl Running {
             self.streams.woken.store(false, SeqCst);
             match self.running.poll_next_unpin(cx) {
                 Poll::Ready(Some(())) => {}
-                // `FuturesUnordered` can return `Pending` although some streams are ready: it takes
-                // a break after two polls in which a stream has woken itself. So poll again.
+                // Some streams may still be ready, so poll again. `FuturesUnordered` returns
+                // `Pending` early if streams have woken themselves twice during the poll.
                 Poll::Pending if self.streams.woken.load(SeqCst) && has_budget_remaining() => {}
                 Poll::Ready(None) | Poll::Pending => return,
             }

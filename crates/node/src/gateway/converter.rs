@@ -12,9 +12,8 @@ const SHORT_BYTES: usize = 64 << 10;
 /// Converts large messages on separate threads, at most one message per core at a time. This limit
 /// also bounds the memory for conversions.
 ///
-/// Further messages wait without a deadline. With a deadline, the client could get an error for a
-/// successful write, only because the conversion of the answer came too late. The wait is short,
-/// because a conversion never waits for a disk or for another machine.
+/// Further messages wait without a timeout, because a timeout could turn a successful write into an
+/// error. The wait is short, because a conversion never waits for a disk or for another machine.
 #[derive(Clone, Debug)]
 pub(super) struct Converter {
     turns: Turns,

@@ -59,8 +59,8 @@ impl MessageType {
         let message =
             DynamicMessage::deserialize_with_options(self.0.clone(), &mut reader, &INPUT)?;
         reader.end()?;
-        // In some message types, all fields are alternatives (a protobuf `oneof`). Refuse a message
-        // of such a type if it contains none of the fields. etcd never answers such a request.
+        // If the message type consists of one protobuf `oneof`, refuse a message that sets none of
+        // its fields. etcd never answers a request of this kind.
         if let Some(choice) = self.0.oneofs().next()
             && choice.fields().len() == self.0.fields().len()
             && message.fields().next().is_none()

@@ -11,11 +11,11 @@ fn is_reserved(key: &str) -> bool {
     key.starts_with("grpc-") || key == CONTENT_TYPE.as_str() || key == TE.as_str()
 }
 
-/// Creates the metadata of a gRPC call from the headers of an HTTP request.
+/// Creates the metadata of a gRPC call from the headers of an HTTP request. The metadata contains:
 ///
-/// The metadata contains the headers that begin with `Grpc-Metadata-`, without this prefix. It also
-/// contains `Authorization`, which holds a user's token, and the headers of Conclave's own
-/// protocol. These headers keep their names.
+/// - the headers that begin with `Grpc-Metadata-`, without this prefix;
+/// - `Authorization`, which holds a user's token;
+/// - the headers of Conclave's own protocol, under the same names.
 pub(super) fn of_request(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

@@ -49,8 +49,8 @@ use self::responses::{Lines, Responses, response_to_json};
 use crate::arriving::LimitedBody;
 use crate::config::Config;
 
-/// Maximum size of a JSON request, relative to the maximum size of a gRPC message. Base64 makes
-/// values a third longer, and JSON can contain escapes for some Base64 characters.
+/// Maximum size of a JSON request, as a multiple of the maximum size of a gRPC message. Base64
+/// makes values a third longer, and JSON escapes can add more bytes.
 const JSON_SHARE: usize = 2;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

@@ -43,11 +43,13 @@ fn too_large(bytes_max: usize) -> Status {
 }
 
 /// Reads the JSON text of a call that has only one request. As in etcd, an empty body stands for
-/// `{}`, and the rest of the body after the first object is ignored.
+/// `{}`, and anything after the first object is ignored.
 ///
-/// `expects` means that the client waits for permission to send its body. Such a client gets the
-/// error for an oversized body before it sends anything. `body` reserves memory for the JSON text,
-/// so drop `body` only after the text.
+/// `expects` is true if the client waits for `100 Continue` before it sends the body. If the body
+/// is too large, this client gets the error before it sends anything.
+///
+/// Keep `body` alive as long as the returned text, because `body` holds the memory reservation for
+/// it.
 pub(super) async fn only_request(
     body: &mut LimitedBody<Incoming>,
     expects: bool,

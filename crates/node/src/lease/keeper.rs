@@ -10,9 +10,9 @@ use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Leases};
 
-/// Maximum sleep between two checks of the deadlines. While the machine is suspended, the timer of
-/// this sleep stops, but the leases continue to expire. With this limit, the leader notices expired
-/// leases soon after the machine resumes.
+/// Maximum sleep between two checks of the deadlines. While the machine is suspended, the sleep
+/// timer stops, but the clock of the leases keeps running. The limit ensures that the leader
+/// notices expired leases soon after the machine resumes.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// Pause after a failed attempt to load the leases of an unused store.
 const LOAD_PAUSE: Duration = Duration::from_secs(5);
@@ -30,8 +30,8 @@ impl Leases {
         }
     }
 
-    /// Carries out the duties that the [`Keeper`] of the leases returns, during one ballot. The
-    /// caller drops this future when the ballot ends.
+    /// Runs the [`Keeper`] during one ballot, and does the work that it asks for. The caller drops
+    /// this future when the ballot ends.
     async fn run_keeper(&self, ballot: Ballot) {
         let keeper = Keeper::new(self.election_timeout, self.request_timeout);
         *self.deadlines.leadership.lock() = Some(Leadership { ballot, keeper });
@@ -77,9 +77,10 @@ impl Leases {
         }
     }
 
-    /// Loads the leases into memory. Returns false if this fails. The keeper's task must call this
-    /// function before it reads the leases. Without this call, a disk error during the read would
-    /// end the task, and no lease would expire any more.
+    /// Loads the leases into memory. Returns false if this fails.
+    ///
+    /// The keeper's task must call `load` before it reads the leases. A disk error in the read
+    /// itself would end the task, and no lease would ever expire again.
     async fn load(&self) -> bool {
         let is_loaded = self.group.reader.stats().leases == 0 || self.group.load().await;
         if !is_loaded {

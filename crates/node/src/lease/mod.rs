@@ -2,21 +2,21 @@
 //! the other members forward keep-alives to the leader.
 //!
 //! # Roles
-//! Every member applies the commands that grant and end leases. The leader also tracks the
-//! deadlines, in a [`Keeper`] that returns the duties that are due. Each leadership has a number,
-//! its *ballot*. The keeper is dropped when the leadership ends.
+//! Every member applies the commands that grant and end leases. Only the leader tracks the
+//! deadlines, in a [`Keeper`]. The keeper tells the leader which work is due. It exists for one
+//! period of leadership, which is identified by a number, the *ballot*.
 //!
 //! # Invariants
-//! 1. Before the leader answers a renewal or declares a lease expired, a quorum must confirm its
-//!    ballot. For this, the leader waits for a read barrier, and then checks that its ballot has
-//!    not changed. The barrier must begin after the renewal arrived, or after the deadline passed.
-//! 2. Some commands end leases or record their remaining time as checkpoints. The leader proposes
-//!    these commands only in the confirmed ballot, and one at a time.
+//! 1. A quorum must confirm the leader's ballot before the leader answers a renewal or declares a
+//!    lease expired. The leader waits for a read barrier, and then checks that its ballot has not
+//!    changed. The barrier must begin after the renewal arrived, or after the deadline passed.
+//! 2. The leader proposes commands that end a lease or record its remaining time (a *checkpoint*).
+//!    It proposes them one at a time, and only in the confirmed ballot.
 //! 3. If many leases expire at the same time, the leader ends them in batches. A batch has a
 //!    limited number of leases, keys and bytes, and only one batch is in progress at a time. So
 //!    other commands still get their share of the log.
-//! 4. A renewal normally writes nothing to the log. Only if the lease has a checkpoint of its
-//!    remaining time, the leader must first clear this checkpoint with a command.
+//! 4. A renewal normally writes nothing to the log. The exception is a lease with a checkpoint: the
+//!    leader must first clear the checkpoint with a command.
 
 mod keeper;
 mod renewals;
@@ -49,9 +49,8 @@ use crate::{
 
 /// Maximum number of leases in one request to the leader.
 const QUESTION_LEASES_MAX: usize = 1_024;
-/// Maximum number of renewals that wait on this member for the next request to the leader. Further
-/// renewals wait until there is room. The member does not refuse renewals, because a client that
-/// gets a refusal stops renewing its lease.
+/// Maximum number of renewals in this member's queue for the leader. If the queue is full, further
+/// renewals wait. They are not refused, because a client stops renewing its lease after a refusal.
 const RENEWALS_MAX: usize = 16_384;
 
 /// Manages the leases of one store on this member.
@@ -161,8 +160,8 @@ impl Leases {
         drop(leadership);
         self.deadlines.counts.renewed.add(renewed);
         if answer.renewed.contains(&LATER) {
-            // Wake the keeper's task, because it may have to clear the checkpoint of the lease's
-            // remaining time before the lease can be renewed.
+            // Wake the keeper's task. The renewal may have to wait until that task has cleared the
+            // lease's checkpoint (its recorded remaining time).
             self.deadlines.wake_up.notify_one();
         }
         answer
@@ -175,9 +174,11 @@ impl Leases {
         respond.send(self.answer_as_leader(&question).await.encode_to_vec().into());
     }
 
-    /// Waits for a read barrier. Returns true if a quorum has confirmed a leader since this call
-    /// began, and this member has applied everything that the leader had committed. The confirmed
-    /// leader can be another member: see [`leads_in`](Self::leads_in).
+    /// Waits for a read barrier, and returns whether it succeeded. Success means:
+    ///
+    /// - A quorum has confirmed a leader since this call began. The leader can be another member:
+    ///   see [`leads_in`](Self::leads_in).
+    /// - This member has applied everything that the leader had committed.
     async fn confirm(&self) -> bool {
         matches!(timeout(self.request_timeout, self.group.read_barrier()).await, Ok(Ok(())))
     }

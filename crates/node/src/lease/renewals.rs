@@ -19,9 +19,9 @@ use crate::durable::DATA;
 /// Maximum number of concurrent requests to the leader. At this limit, new renewals wait for the
 /// next request.
 const QUESTIONS_MAX: usize = 4;
-/// Minimum time between two requests. Renewals accumulate during this time. Leases last for
-/// seconds, so a short delay does no harm. A request costs a dozen thread switches on two members,
-/// no matter how many leases it contains.
+/// Minimum time between two requests to the leader, so that renewals are sent in batches. Batches
+/// save work: a request costs about twelve thread switches, however many leases it contains. The
+/// delay does no harm, because leases last for seconds.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before the retry of a request that the leader could not answer yet.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -121,8 +121,8 @@ impl Leases {
             Some(leader) if leader == self.member => self.answer_as_leader(&question).await,
             Some(leader) => {
                 let asked = (question.renew.len(), question.left.len());
-                // For the store `default`, send no group, because older versions know only this
-                // store and do not expect a group.
+                // Send group 0 (no group) for the store `default`. Older versions know only this
+                // store, and do not expect a group.
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
                 let lease = Some(LeaseQuestion { group, ..question });
@@ -143,9 +143,8 @@ impl Leases {
         }
     }
 
-    /// Sends renewals to the leader until the task is aborted. Each request contains all waiting
-    /// renewals. If the last request is older than [`BATCH_INTERVAL`], a new renewal does not have
-    /// to wait.
+    /// Sends the waiting renewals to the leader in batches, until the task is aborted. Requests are
+    /// at least [`BATCH_INTERVAL`] apart. After a longer quiet period, a renewal is sent at once.
     pub(super) async fn serve_renewals(
         self: Arc<Self>,
         mut pending: mpsc::Receiver<PendingRenewal>,

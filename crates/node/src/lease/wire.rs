@@ -1,11 +1,11 @@
 //! Defines the messages with which members ask the leader about leases. These messages use the same
 //! channel as other requests between members.
 //!
-//! A member of an older version answers a lease request with its name and addresses. The fields of
-//! that answer have other numbers, so this code does not mistake it for a lease answer.
+//! An older version answers a lease request with its name and addresses. That answer uses other
+//! protobuf field numbers, so it cannot be mistaken for a `LeaseAnswer`.
 
-/// A request from one member to another. The members exchange several kinds of questions in the
-/// same message type. This struct has only the field for leases.
+/// A request from one member to another. On the wire, one protobuf message carries all kinds of
+/// questions. This struct declares only the field for questions about leases.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Envelope {
     #[prost(message, optional, tag = "5")]

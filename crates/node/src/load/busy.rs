@@ -1,11 +1,11 @@
-//! Finds the prefixes and the clients that cause the most requests of a store.
+//! Finds the key prefixes and the clients with the most requests in a store.
 //!
-//! For each prefix and each client, this module adds up the weights of the sampled requests. The
-//! sums must shrink with time, so that they show the load of about the last minute. Instead of
-//! reducing all sums again and again, the code gives each new request a higher weight than the
-//! requests before it.
+//! Each prefix and each client has a sum of its sampled requests. The sums decay exponentially, so
+//! they show the load of about the last minute. The code does not reduce every sum regularly. It
+//! gets the same effect by giving each new request a higher weight than earlier requests.
 //!
-//! The number of sums is limited ([`SUMS_MAX`]). At this limit, the smaller half is removed.
+//! The number of sums is limited ([`SUMS_MAX`]). At this limit, the half with the smallest values
+//! is removed.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use super::{Kind, Sample};
 
-/// Time after which a request counts only about a third (1/e) of its original weight.
+/// Time constant of the decay: after this time, a request has 1/e (about a third) of its original
+/// weight.
 const MEMORY: Duration = Duration::from_secs(30);
 /// Maximum number of prefixes whose requests are counted. The same limit applies to the clients.
 const SUMS_MAX: usize = 256;
@@ -25,8 +26,8 @@ const SUMS_MAX: usize = 256;
 const PREFIX_BYTES_MAX: usize = 128;
 /// The byte that separates the names in a key, as in the path of a file.
 const SEPARATOR: u8 = b'/';
-/// Maximum weight of a new request. The first request has the weight 1. At this limit, all sums of
-/// weights are scaled down, and the weights start again from 1. So the numbers stay small.
+/// Maximum weight of a new request. Weights start at 1 and grow with time. At this limit, all sums
+/// are scaled down and the weights start at 1 again, so that the numbers stay small.
 const GROWTH_MAX: f64 = 1e12;
 
 /// Numbers of requests per second.
@@ -82,9 +83,9 @@ struct Sums {
 impl Sums {
     /// Returns the factor that converts a sum to requests per second at the time `now`.
     fn scale(&self, now: Instant) -> f64 {
-        // Older requests count less. So under a constant load of one request per second, the sum
-        // approaches the number of seconds in `MEMORY`. Soon after the first request, the sum is
-        // still smaller, and `whole` corrects this.
+        // At one request per second, the decaying sum approaches `MEMORY` in seconds, so divide by
+        // this number. Soon after the first request, the sum has reached only the fraction `whole`
+        // of its final value, so divide by `whole` too.
         let since = now.saturating_duration_since(self.since).max(Duration::from_secs(1));
         let whole = 1.0 - decay(since);
         decay(now.saturating_duration_since(self.base)) / (MEMORY.as_secs_f64() * whole)
@@ -96,9 +97,9 @@ fn decay(time: Duration) -> f64 {
     (-time.as_secs_f64() / MEMORY.as_secs_f64()).exp()
 }
 
-/// The prefix for which a key counts: its first two names. For example,
-/// `/registry/pods/default/web` counts for `/registry/pods/`. A key with one name counts for
-/// itself.
+/// Returns the first two path segments of a key. The load of the key is counted under this prefix.
+/// For example, `/registry/pods/default/web` gives `/registry/pods/`. A key with one segment is its
+/// own prefix.
 fn prefix_of(key: &[u8]) -> &[u8] {
     let ends = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == SEPARATOR);
     let end = ends.take(2).last().map_or(key.len(), |(at, _)| at + 1);
@@ -118,8 +119,8 @@ impl Busy {
                 total: Rates::default(),
             })
         });
-        // Scale the sums before the addition. Without this, the weight of the new request would be
-        // infinite after a pause of several hours.
+        // Scale the sums down before adding the request. After a pause of several hours, the
+        // unscaled weight of the request would overflow to infinity.
         let scale = decay(now.saturating_duration_since(sums.base));
         if scale * GROWTH_MAX < 1.0 {
             sums.base = now;

@@ -1,8 +1,8 @@
-//! Finds the names of locks, and since when their owners hold them. Both searches can take long, so
-//! this module keeps their results.
+//! Finds the names of all locks, and the revision since which each owner holds its lock. Both
+//! searches can take long, so this module caches the results.
 //!
-//! The store has no list of locks: a lock is a queue of keys `NAME/LEASE`, and each key is attached
-//! to the lease in its name. So this module finds the queues through the keys of all leases.
+//! The store has no list of locks. A lock is a queue of keys `NAME/LEASE`, and each key is attached
+//! to the lease `LEASE`. So this module finds the locks by reading the keys of all leases.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,17 +15,18 @@ use conclave_kv::queue::keys_of;
 use conclave_kv::{KvError, Reader};
 use parking_lot::Mutex;
 
-/// If a search reads fewer leases and keys, it is cheap, and its result is not kept.
+/// Minimum number of leases and keys that a search must read for its result to be cached. A smaller
+/// search is cheap to repeat.
 const READS_CHEAP: u32 = 5_000;
-/// For each lease and key that a search reads, its result is kept for this time. One read takes
-/// about a thousandth of this time.
+/// Time in the cache per lease or key that a search has read. So a result is cached for about a
+/// thousand times as long as the search took.
 const KEPT_PER_READ: Duration = Duration::from_micros(250);
 /// Maximum time for which the result of a search is kept.
 const KEPT_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of remembered owners. At this limit, all of them are forgotten.
 const OWNERS_MAX: usize = 4_096;
 
-/// The revision at which an owner became the first of its queue.
+/// The revision at which a client reached the front of a lock's queue, and so became the owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldSince {
     pub(crate) revision: i64,
@@ -36,13 +37,14 @@ pub(crate) struct HeldSince {
 /// The results of earlier searches in one store.
 #[derive(Debug, Default)]
 pub(crate) struct KnownLocks {
-    /// The folders of all queues, and the time at which they become too old.
+    /// The cached folders (`NAME/`) of all locks, and the time at which this cache entry expires.
     folders: Mutex<Option<(Instant, Arc<[Bytes]>)>>,
-    /// The key is the folder of a queue, and the revision at which the owner joined it.
+    /// The cached results of `held_since`. The map key is the lock's folder and the revision at
+    /// which the owner joined the queue.
     owners: Mutex<HashMap<(Bytes, i64), HeldSince>>,
 }
 
-/// The time for which the result of a search with this number of reads is kept.
+/// How long to cache the result of a search that has read `reads` leases and keys.
 fn kept_for(reads: u32) -> Duration {
     if reads < READS_CHEAP { Duration::ZERO } else { (KEPT_PER_READ * reads).min(KEPT_MAX) }
 }
@@ -62,8 +64,8 @@ fn search_folders(reader: &Reader) -> (Vec<Bytes>, u32) {
     (found, u32::try_from(reads).unwrap_or(u32::MAX))
 }
 
-/// Finds the first revision at which the queue has no key from before the revision `joined`. No
-/// such key can appear later, so a binary search finds this revision.
+/// Finds the first revision at which all keys created before `joined` have left the queue. A binary
+/// search works, because these older keys never come back.
 fn search_held_since(reader: &Reader, folder: &Bytes, joined: i64) -> Result<HeldSince, KvError> {
     let is_first_at = |revision| {
         let earlier = RangeRequest {
@@ -111,8 +113,8 @@ impl KnownLocks {
         self.folders.lock().take_if(|(until, _)| *until <= Instant::now());
     }
 
-    /// Since when the client that joined the queue at the revision `joined` holds the lock. This
-    /// client must be the first of the queue.
+    /// Returns since when the current owner holds the lock. `joined` is the revision at which the
+    /// owner joined the queue. The caller must ensure that this client is first in the queue.
     pub(crate) fn held_since(
         &self,
         reader: &Reader,
@@ -124,7 +126,8 @@ impl KnownLocks {
             return Ok(*known);
         }
         let found = match search_held_since(reader, folder, joined) {
-            // A compaction has overtaken the search. The next request searches again.
+            // A compaction has removed a revision that the search needs. The next request searches
+            // again.
             Err(KvError::Etcd(EtcdError::Compacted)) => {
                 return Ok(HeldSince { revision: reader.revision(), may_be_earlier: true });
             }

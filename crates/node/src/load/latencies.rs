@@ -1,4 +1,4 @@
-//! Counts durations in fine buckets. The bounds of a bucket differ by at most a quarter.
+//! A histogram of durations. The upper bound of a bucket is at most 25 % above its lower bound.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
@@ -52,8 +52,8 @@ impl Latencies {
     /// Returns the counts, and begins again with zero.
     pub(crate) fn take(&self) -> Distribution {
         Distribution(std::array::from_fn(|at| match self.0[at].load(Relaxed) {
-            // Most buckets are empty. Do not write to them: a write would slow down the threads
-            // that use the same memory.
+            // Most buckets are empty. Skip the write for them, because it would slow down other
+            // threads that use the same cache line.
             0 => 0,
             _ => self.0[at].swap(0, Relaxed),
         }))

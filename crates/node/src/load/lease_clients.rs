@@ -1,5 +1,5 @@
 //! Records which client last granted or renewed a lease through this member, and when. The store
-//! itself knows neither the clients of leases nor times.
+//! itself records neither clients nor times.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -9,8 +9,9 @@ use conclave_api::conclave::v1 as pb;
 use conclave_kv::Granted;
 use parking_lot::Mutex;
 
-/// Number of records that each new record checks. The records of ended leases are removed. So the
-/// number of records stays within a small multiple of the highest number of leases.
+/// Number of old records that are checked each time a record is added. The check removes a record
+/// if its lease has ended. So the number of records stays within a small multiple of the peak
+/// number of leases.
 const CHECKS: usize = 3;
 
 /// The sender of a grant or a renewal.
@@ -39,7 +40,8 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Records {
-    /// The key is the grant, so a later lease with the same id has its own record.
+    /// The map key is `Granted`, not only the lease id. So a later lease that reuses an id gets its
+    /// own record.
     all: BTreeMap<Granted, Record>,
     /// The last checked record.
     checked: Option<Granted>,
@@ -50,7 +52,8 @@ struct Records {
 pub(crate) struct LeaseClients(Mutex<Records>);
 
 impl LeaseClients {
-    /// Records a use of a lease. `exists` says whether another lease still exists.
+    /// Records a use of a lease. `exists` tells whether a given lease still exists, so that old
+    /// records can be removed.
     pub(crate) fn record(
         &self,
         lease: Granted,

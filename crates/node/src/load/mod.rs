@@ -44,8 +44,8 @@ pub(crate) struct Load {
     pub(crate) connections: AtomicUsize,
     /// A number that each request increases. It determines which requests are sampled.
     turn: AtomicU32,
-    /// The node samples one request out of this number of requests. The initial value 0 has the
-    /// same effect as 1.
+    /// The sampling interval: the node samples one in `stride` requests. The initial value 0 has
+    /// the same effect as 1.
     stride: AtomicU32,
 }
 
@@ -105,8 +105,8 @@ impl Load {
     /// Decides whether to sample a request that begins.
     pub(crate) fn sample(&self, from: Option<IpAddr>) -> Option<Sample> {
         let weight = self.stride.load(Relaxed).max(1);
-        // Multiply by the golden ratio, so that a regular pattern of requests does not decide which
-        // of them are sampled.
+        // Scramble the counter (Fibonacci hashing). A plain "every nth request" could always hit
+        // the same kind of request in a regular pattern.
         let turn = self.turn.fetch_add(1, Relaxed).wrapping_mul(0x9e37_79b9);
         (turn <= u32::MAX / weight).then_some(Sample { from, weight })
     }

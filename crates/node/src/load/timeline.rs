@@ -27,8 +27,8 @@ impl Timeline {
             return;
         }
         if moments.len() == MOMENTS_MAX {
-            // Remove the entry that is least important: the gap that it leaves is the smallest,
-            // relative to its age.
+            // Remove the entry whose loss matters least. Each removal leaves a gap in time, so
+            // choose the smallest ratio of gap to age.
             let since = |from: u64, to: u64| to.saturating_sub(from) as f64;
             let loss = |at: &usize| {
                 let [before, after] = [at - 1, at + 1].map(|at| moments[at].time_ms);

@@ -1,8 +1,7 @@
 //! Decides which nodes can connect to this node, and answers nodes that ask about the cluster.
 //!
-//! This module already works before this node runs its group. At that time, members without data
-//! ask each other whether they have run before ([`recognition`](super::recognition)), and this
-//! module answers them.
+//! This module works even before the node's group runs. It must, because a starting member without
+//! data asks the others whether it has run before ([`recognition`](super::recognition)).
 
 use std::{
     fmt, io,
@@ -49,8 +48,8 @@ pub(crate) struct PeerAdmission {
     required_level: Arc<RequiredLevel>,
     /// Whether this member had no data when it started.
     started_without_data: bool,
-    /// Whether the connection of another node suggests that this member has lost its data.
-    /// `confirm_data_loss` then checks this.
+    /// Whether a connection from another node was a sign that this member has lost its data.
+    /// `confirm_data_loss` then checks the suspicion.
     suspects_data_loss: AtomicBool,
     /// Why this member no longer belongs to the cluster. `None` until the other members report
     /// this.
@@ -90,8 +89,8 @@ impl PeerAdmission {
         }
     }
 
-    /// Sets the source of the data about the members. From now on, this member can answer questions
-    /// of other nodes about the cluster.
+    /// Sets the reference to `Members`. From now on, this member can answer questions from other
+    /// nodes about the cluster.
     pub(super) fn set_members(&self, members: Weak<Members>) {
         // `set` cannot fail, because this function is called only once.
         let _ = self.members.set(members);
@@ -160,9 +159,9 @@ impl Doorkeeper for PeerAdmission {
                 self.dismiss(self.data_loss_refusal());
                 false
             }
-            // This member may still have its data: perhaps its log contains the addition of the
-            // other node, and this member has not applied this entry yet. So admit the other node
-            // until this member serves as the leader.
+            // The suspicion can be wrong: the entry that adds `node` may be in this member's log,
+            // but not applied yet. Only a serving leader can rule this out, so all other members
+            // admit the node.
             DataLoss::Suspected if !members.is_some_and(|members| members.group.role().serving) => {
                 true
             }

@@ -17,12 +17,15 @@ use crate::config::{
     url::{self, Url},
 };
 
-/// Number of consecutive rounds of background work after which the leader deletes the registration
-/// of a node without a replica. There is one round per election timeout. The leader waits, because
-/// a new node gets its replica only after its registration, and because a removed node needs time
-/// to notice its removal.
+/// Number of consecutive background rounds that a node can stay registered without a replica. After
+/// that, the leader deletes the registration. There is one round per election timeout.
+///
+/// The delay has two reasons:
+///
+/// - A new node is registered before it gets its replica.
+/// - A removed node needs time to notice its removal.
 const ORPHAN_ROUNDS: u32 = 8;
-/// Number of consecutive rounds of background work without a leader after which a member asks
+/// Number of consecutive background rounds that a member waits for a leader. After that, it asks
 /// whether it still belongs to the cluster.
 const LEADERLESS_ROUNDS: u32 = 5;
 /// Maximum number of log entries that a learner may lack when it is promoted. This number must be
@@ -150,9 +153,9 @@ impl Members {
         }
     }
 
-    /// Whether this member has applied its own removal. Such a member usually stops soon. But under
-    /// Multi-Paxos, the member can miss the message that the others no longer need it. The member
-    /// then still believes that it has a leader, although it has none.
+    /// Whether this member has applied its own removal. A removed member usually stops soon. Under
+    /// Multi-Paxos, however, it can miss the message that tells it to stop. It then keeps running,
+    /// and wrongly believes that it has a leader.
     fn has_left(&self) -> bool {
         self.membership().has_removed(ReplicaId(self.admission.bootstrap.replica))
     }

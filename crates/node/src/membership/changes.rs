@@ -26,9 +26,9 @@ use crate::{
 /// Pause before this member retries a request to the leader, or a change that must wait for another
 /// change.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of pauses while the leader waits until the cluster no longer needs a quorum of
-/// the old configuration. After that, the leader reports success anyway, because the change is
-/// already committed.
+/// Maximum number of pauses while the leader waits for a change to complete. A change is complete
+/// when the old configuration's quorum is no longer needed. At the limit, the leader reports
+/// success anyway, because the change is committed.
 const COMPLETION_PAUSES: u32 = 60;
 
 impl Members {
@@ -52,8 +52,8 @@ impl Members {
             Some(_) => EtcdError::Timeout,
             None => EtcdError::TimeoutDueToConnectionLost,
         };
-        // If the leader changes during a removal, this function sends the removal again. If the new
-        // leader does not find the member, the first attempt has succeeded.
+        // A removal is sent again if the leader changes. In the retry, `MemberNotFound` means that
+        // the first attempt succeeded.
         let removed = match change {
             Change::Remove(id) => {
                 Some(id).filter(|id| self.list().iter().any(|member| member.id == *id))
@@ -86,7 +86,8 @@ impl Members {
                         seen => seen.map(|()| id),
                     };
                 }
-                // The change was certainly not executed, so the next leader can try it.
+                // After these errors, the change has certainly not been executed. So retry it with
+                // the next leader.
                 Err(EtcdError::NotLeader | EtcdError::NoLeader | EtcdError::LeaderChanged) => {}
                 Err(refused) => return Err(refused),
             }
@@ -133,8 +134,8 @@ impl Members {
             .and_then(|answer| ChangeResult::decode(answer).ok())
             .ok_or(EtcdError::Timeout)?;
         match answer.outcome() {
-            // The leader stopped before it knew the result. This member is still running, so it
-            // must not return `Stopped`.
+            // `Stopped` refers to the leader, which stopped before it knew the result. Return a
+            // different error, because the client would think that this member has stopped.
             Err(EtcdError::Stopped) => Err(EtcdError::TimeoutDueToLeaderFail),
             outcome => outcome,
         }
@@ -235,9 +236,9 @@ impl Members {
 
     async fn remove(&self, status: &Status, id: u64) -> Result<u64, EtcdError> {
         let replica = self.check_removal(status, id)?;
-        // The member leaves the group of the store `default` last. If the member is running, first
-        // wait until all other groups have removed their replicas from it. If the member is down,
-        // skip this step, because its replicas no longer run anyway.
+        // A member leaves the group of the store `default` last. So first wait until all other
+        // stores have moved their replicas off the member. Skip this step if the member is down,
+        // because its replicas are not running anyway.
         if is_active(status.replica, &status.progress, replica)
             && let Some(departures) = self.departures.get().and_then(Weak::upgrade)
         {
@@ -268,9 +269,9 @@ impl Members {
             return Err(EtcdError::LearnerNotReady);
         }
         reconfigure(&self.group, &[MembershipChange::Promote(replica)]).await?;
-        // The promotion is complete, because the configuration decides which members vote. The
-        // registry only records that the member is to become a voter, so an error here does no
-        // harm.
+        // An error here does no harm: the promotion is already complete, because the configuration
+        // decides which members vote. The registry only records the intention to make the member a
+        // voter.
         let urls = self.addresses().remove(&id).unwrap_or_default();
         if let Err(error) = register(&self.group, id, &urls, true).await {
             tracing::debug!(member = format_args!("{id:x}"), %error, "a promoted member is still registered as a learner");
@@ -287,9 +288,8 @@ impl Members {
         membership.voters.len() + membership.learners.iter().filter(learns).count()
     }
 
-    /// Whether the started voters would still be a majority after the addition of a voter that has
-    /// not started yet. For a cluster of one member, always returns true, because this rule would
-    /// never let such a cluster grow.
+    /// Whether the started voters are still a majority if one more voter is added, which has not
+    /// started yet. Always true for a cluster of one member, which could otherwise never grow.
     fn has_started_majority_after_addition(&self, voters: &[u64]) -> bool {
         let started = voters.iter().filter(|id| self.is_started(**id)).count();
         (started == 1 && voters.len() == 1) || started > voters.len().div_ceil(2)
@@ -310,8 +310,8 @@ impl Members {
     }
 }
 
-/// Waits until a completed change is visible on this member. If the node is overloaded, this
-/// function tries again, because an error would suggest that the change failed.
+/// Waits until a completed change is visible on this member. Retries if the node is overloaded,
+/// because the client would take an error to mean that the change failed.
 async fn wait_until_visible<B: Future<Output = Result<(), BarrierError>>>(
     deadline: Instant,
     timeout_error: impl Fn() -> EtcdError,
@@ -327,7 +327,7 @@ async fn wait_until_visible<B: Future<Output = Result<(), BarrierError>>>(
     }
 }
 
-/// The current replica of a member. Ignores replicas that a change in progress removes.
+/// The current replica of a member. Ignores a replica that is being removed.
 pub(crate) fn replica_of(membership: &Membership, id: u64) -> Option<ReplicaId> {
     let of = membership.nodes.iter().filter(|(_, node)| node.0 == id).map(|(replica, _)| *replica);
     of.into_iter().find(|replica| {
@@ -355,10 +355,11 @@ pub(crate) fn is_active(leader: ReplicaId, others: &[Progress], replica: Replica
     replica == leader || others.iter().any(|peer| peer.replica == replica && peer.active)
 }
 
-/// Whether enough replicas are active to complete a change. Only clusters with custom quorum sizes
-/// need this check: under Multi-Paxos, each change ends with an election, and with custom sizes an
-/// election can need more voters than a write. Returns true for an invalid change, because the
-/// engine refuses it.
+/// Whether enough replicas are active to complete a change. Returns true for an invalid change, and
+/// leaves the refusal to the engine.
+///
+/// Only clusters with custom quorum sizes need this check. Under Multi-Paxos, each change ends with
+/// an election. With custom sizes, an election can need more voters than a write.
 fn can_complete(
     membership: &Membership,
     changes: &[MembershipChange],
@@ -376,9 +377,8 @@ pub(super) fn has_quorums(
     membership.is_elect_quorum(is_here) && membership.is_commit_quorum(is_here)
 }
 
-/// Whether the active voters would still be a quorum after the addition of an inactive voter. For a
-/// cluster of one member, always returns true, because this rule would never let such a cluster
-/// grow.
+/// Whether the active voters are still a quorum if one inactive voter is added. Always true for a
+/// cluster of one member, which could otherwise never grow.
 fn has_quorum_after_addition(membership: &Membership, active: usize) -> bool {
     let voters = membership.voters.len();
     voters == 1 || active >= quorum_max(membership, voters + 1)
@@ -400,8 +400,8 @@ fn normalize_urls(urls: &[String]) -> Result<Vec<String>, EtcdError> {
     Ok(urls)
 }
 
-/// Registers a member in the replicated state, with its addresses. The registration also says
-/// whether the member is to become a voter.
+/// Registers a member and its addresses in the replicated state. The registration also records
+/// whether the member should become a voter.
 pub(super) async fn register(
     group: &Group,
     id: u64,
@@ -429,9 +429,9 @@ async fn propose(group: &Group, command: bytes::Bytes) -> Result<(), EtcdError> 
     Reply::decode(reply).map(|_| ()).map_err(|_| EtcdError::TooManyRequests)
 }
 
-/// Waits until the cluster no longer needs a quorum of the old configuration. The client must not
-/// get an answer earlier. For example, a cluster that grows from two to three members cannot
-/// tolerate the loss of a member before this point.
+/// Waits until the cluster no longer needs a quorum of the old configuration. Answering the client
+/// earlier would be misleading. For example, a cluster that grows from two to three members cannot
+/// survive the loss of a member until then.
 async fn until_complete(group: &Group) {
     for _ in 0..COMPLETION_PAUSES {
         // If this member has left the configuration, it cannot see the end of the change.
@@ -439,8 +439,8 @@ async fn until_complete(group: &Group) {
         if !group.status().await.as_ref().is_some_and(votes) {
             return;
         }
-        // Propose an empty change, which the engine always refuses. The error shows whether the
-        // previous change, or the election that follows it, is still in progress.
+        // Probe with an empty change, which the engine always refuses. The kind of error shows
+        // whether the previous change or its election is still in progress.
         match group.reconfigure(&[]).await {
             Err(
                 ReconfigureError::InProgress

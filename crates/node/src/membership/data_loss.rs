@@ -1,18 +1,16 @@
-//! Detects whether a member that created its cluster alone has lost its data. This member is the
-//! only *founder* of the cluster.
+//! Detects data loss on a member that created its cluster alone (the only *founder*).
 //!
 //! A member without data normally asks the other members whether it has run before
-//! ([`recognition`](super::recognition)). The only founder of a cluster knows no other members to
-//! ask. But if other members were added before the founder lost its disk, these members know the
-//! founder's address and keep connecting to it. So a founder without data waits for such
-//! connections before it starts. This wait is longer than the pause between two connection attempts
-//! of a member.
+//! ([`recognition`](super::recognition)). A sole founder knows nobody to ask. But members that were
+//! added later know its address, and keep connecting to it. So a sole founder without data listens
+//! for connections before it starts. It listens for longer than the pause between two connection
+//! attempts.
 //!
-//! If another member connects, but the founder has no record that a member was ever added, the
-//! founder has lost its data. The founder then stops, and sends nothing to the other member.
+//! If a member connects, but the founder has no record of adding any member, the founder must have
+//! lost its data. It then stops, and sends nothing to that member.
 //!
-//! The other members also refuse this founder because of its data directory's id
-//! ([`known_peers`](super::known_peers)).
+//! As a second protection, the other members refuse the founder, because its data directory has a
+//! new id ([`known_peers`](super::known_peers)).
 
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_transport::Refusal;
@@ -23,8 +21,8 @@ use crate::identity::Bootstrap;
 
 /// Minimum time to listen for other members. Each member tries to connect at least once a second.
 const LISTEN_MIN: Duration = Duration::from_millis(1_500);
-/// Minimum time to listen for other members after this member has begun to answer. In this time,
-/// the member answers the connections that arrived earlier.
+/// Minimum time to keep listening after this member has started to answer connections. This gives
+/// it time to answer the connections that are already waiting.
 const ANSWER_MIN: Duration = Duration::from_millis(250);
 
 /// Whether a connecting node proves that this member has lost its data.
@@ -63,8 +61,8 @@ fn has_added_members(membership: &Membership) -> bool {
 }
 
 impl PeerAdmission {
-    /// Gives other members enough time to connect. Only members that already know this member
-    /// connect to it. `listening` is the time at which this member began to listen.
+    /// Gives members that already know this member enough time to connect. `listening` is the time
+    /// at which this member began to listen.
     ///
     /// # Errors
     /// Another member has connected. So this member is not new: it has lost its data.

@@ -1,8 +1,8 @@
-//! Lets the cluster create the catalog of its stores, as soon as the cluster is allowed to use
-//! several stores.
+//! Starts the creation of the catalog of stores, as soon as the cluster is allowed to use several
+//! stores.
 //!
-//! One command in the log names the nodes that create the catalog, which are its *founders*. So all
-//! nodes agree on the founders, and no node that joins later creates a second catalog.
+//! One command in the log lists the *founders*: the nodes that create the catalog. So all nodes
+//! agree on the founders, and a node that joins later does not create a second catalog.
 
 use conclave_consensus::Status;
 use conclave_kv::{command, feature::Feature, stores::CatalogFounder};
@@ -10,8 +10,8 @@ use conclave_kv::{command, feature::Feature, stores::CatalogFounder};
 use super::Members;
 
 impl Members {
-    /// Names the founders of the catalog, which are the nodes that create it, if there are none
-    /// yet. The caller must hold the lock `changing`.
+    /// Chooses the nodes that create the catalog (its founders), unless they are already chosen.
+    /// The caller must hold the lock `changing`.
     pub(super) async fn found_catalog(&self, Status { ballot, config, .. }: &Status) {
         let reader = &self.group.reader;
         if reader.feature_level() < Feature::Stores.level() || !reader.catalog_founders().is_empty()

@@ -1,15 +1,16 @@
-//! Exchanges information between members for `MemberList`: their names and client URLs.
+//! Exchanges *introductions* between members: the names and client URLs for `MemberList`.
 //!
 //! A member asks every other member until it gets an answer, and again every [`REFRESH`]. Each
-//! request also contains the information about the sender. So the other members know a member as
-//! soon as it starts, and know its new `--advertise-client-urls` as soon as it restarts.
+//! request also carries the sender's own introduction. So the others know a member as soon as it
+//! starts, including any new `--advertise-client-urls`.
 //!
-//! The other member answers such a request immediately, so the duration of the request is one round
-//! trip. Each answer also contains the time, because members with different clocks can refuse each
-//! other's tokens and certificates.
+//! The exchange has three further uses:
 //!
-//! Requests and answers also say whether the sender's disk is almost full. If this changes, the
-//! member sends a request to all other members at once.
+//! - It measures the round trip time, because members answer immediately.
+//! - It compares clocks, because each answer contains the time. Members with different clocks can
+//!   refuse each other's tokens and certificates.
+//! - It reports whether the sender's disk is almost full. A member tells all others at once if this
+//!   changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,8 +34,8 @@ use crate::{
 
 /// Interval between requests to members that have answered.
 const REFRESH: Duration = Duration::from_secs(30);
-/// Interval between requests to members that have not answered yet, and between all requests while
-/// the disk of a member is almost full.
+/// Short interval between two rounds of requests. It applies while a member has not answered yet,
+/// or while a member's disk is almost full.
 const RETRY: Duration = Duration::from_millis(500);
 /// Maximum size in bytes of the information about a member. The receiving member ignores
 /// information that is larger.
@@ -48,8 +49,8 @@ pub(super) struct Introductions {
     this: u64,
     own: Introduction,
     received: Mutex<BTreeMap<u64, Introduction>>,
-    /// Whether the disk of at least one other member is almost full. Callers can read this without
-    /// the lock of `received`.
+    /// Whether the disk of at least one other member is almost full. This flag saves callers from
+    /// locking `received`.
     any_disk_full: AtomicBool,
     /// The members that did not answer the last request, and have sent no request since then.
     silent: Mutex<BTreeSet<u64>>,
@@ -72,8 +73,8 @@ impl Introductions {
         }
     }
 
-    /// Returns the answer to a request from another member. `room` is the room of this member's
-    /// disks.
+    /// Returns the answer to a request from another member. `room` says how much free space this
+    /// member's disks have.
     pub(super) fn answer(&self, room: Room) -> Bytes {
         let (unix_milliseconds, disk_full) = (utc::now_ms(), room != Room::Enough);
         let own = Introduction { unix_milliseconds, disk_full, ..self.own.clone() };
@@ -115,8 +116,8 @@ impl Introductions {
         received.iter().filter(|(_, said)| said.disk_full).map(|(id, _)| *id).collect()
     }
 
-    /// The members that do not answer. A member that was restarted is in this list only if it was
-    /// down during the last request.
+    /// The members that did not answer the last request. A restart between two requests goes
+    /// unnoticed.
     pub(super) fn silent(&self) -> BTreeSet<u64> {
         self.silent.lock().clone()
     }
@@ -163,9 +164,9 @@ impl Introductions {
         true
     }
 
-    /// Compares the clock of a member with the clock of this machine. `meanwhile` is the time from
-    /// the request to the answer, by this machine's clock. Returns a difference only when it is
-    /// new, so that the log does not report it again and again.
+    /// Compares a member's clock with this machine's clock. `meanwhile` is the period from the
+    /// request to the answer, by this machine's clock. Returns a difference only when it first
+    /// appears, so that it is logged only once.
     fn new_difference(
         &self,
         member: u64,
@@ -189,7 +190,8 @@ impl Introductions {
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
         join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
-        // While a disk is almost full, this member must soon notice which members answer again.
+        // Use the short pause while a disk is almost full. Writes may then depend on the silent
+        // members, so this member must notice soon when they return.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }
@@ -238,8 +240,8 @@ mod tests {
         let report = |theirs: Duration| {
             let unix_milliseconds = u64::try_from(theirs.as_millis()).unwrap();
             let said = Introduction { unix_milliseconds, ..Introduction::default() };
-            // This machine sent the request at the time 9 days, and the answer arrived two seconds
-            // later. The member read its clock at some time in between.
+            // This machine sends the request at `9 * DAY`, and gets the answer two seconds later.
+            // The member reads its clock at some time in between.
             introductions.new_difference(2, &said, &(9 * DAY..=9 * DAY + 2 * SECOND))
         };
         for similar in [9 * DAY - SECOND, 9 * DAY + SECOND, 9 * DAY + 3 * SECOND] {

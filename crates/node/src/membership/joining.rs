@@ -113,8 +113,8 @@ pub(crate) async fn find_cluster(
     let mut hosts = ResolvedHosts::default();
     loop {
         let late = Instant::now() >= until;
-        // A single answer is not reliable. A member that lags behind can still list a removed
-        // member that had the address of this member.
+        // Do not rely on a single answer. A lagging member may still list a removed member at this
+        // node's address.
         match request_cluster_info(&others, connector).await {
             Ok(ClusterAnswer { cluster, about, answered, .. }) => {
                 match find_bootstrap(config, &cluster, &about, &mut hosts).await {
@@ -202,8 +202,8 @@ pub(super) async fn find_own_member<'a>(
     cluster.member_at(own, hosts).ok_or_else(|| JoinError::NotAMember(url::join(own)))
 }
 
-/// Resolves the host names in a list and in the addresses of a cluster's members. If a name does
-/// not resolve, the next call tries it again.
+/// Resolves the host names in `listed` and in the addresses of the cluster's members. If a name
+/// does not resolve, the next call tries it again.
 async fn resolve_hosts(hosts: &mut ResolvedHosts, listed: &[Url], cluster: &ClusterInfo) {
     let known: Vec<Url> = cluster.members.iter().flat_map(MemberInfo::urls).collect();
     let names = hosts.unknown(listed.iter().chain(&known));

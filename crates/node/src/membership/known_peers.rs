@@ -1,11 +1,12 @@
-//! Records the data directory id of every other member. This member refuses a node that uses a
-//! known member id with another data directory.
+//! Records the data directory id of every other member. This member refuses a node that has a known
+//! member id but a different directory id.
 //!
-//! A member that lost its disk has also lost the record of its votes. If such a member voted again,
-//! the cluster could elect a second leader and lose acknowledged writes. So each data directory
-//! gets a random id when it is created. Members exchange these ids when they connect, and each
-//! member records the other's id before it accepts the first message. A member that lost its disk
-//! must come back as a new member.
+//! The reason is that a member that loses its disk forgets its votes. If it voted again, the
+//! cluster could elect a second leader and lose acknowledged writes. So it must come back as a new
+//! member.
+//!
+//! Each data directory gets a random id when it is created. Members exchange these ids when they
+//! connect. Each member records the other's id before it accepts the first message.
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +25,8 @@ use crate::layout::{PEERS, PEERS_NEW, replace};
 /// Maximum number of recorded members, including removed ones. At this limit, this member refuses
 /// new members. No real cluster has that many members.
 const KNOWN_MAX: usize = 4_096;
-/// Maximum time that a new connection waits while this member writes the id of a different member
-/// to disk. After this time, the connection fails.
+/// Maximum time that a new connection waits for another connection's write of the id file. After
+/// this time, the new connection fails.
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The data directory ids of the other members, and the clusters that this member has left.
@@ -37,8 +38,8 @@ pub(crate) struct KnownPeers {
     /// Locked while an id is written to disk.
     recording: Mutex<()>,
     directory: PathBuf,
-    /// The clusters that this member left because of `--force-new-cluster`. This member refuses
-    /// members of such a cluster with [`Refusal::Removed`](conclave_transport::Refusal::Removed).
+    /// The clusters that this member has left with `--force-new-cluster`. Their members are refused
+    /// with [`Refusal::Removed`](conclave_transport::Refusal::Removed).
     former_clusters: Vec<u64>,
 }
 
@@ -59,7 +60,7 @@ impl KnownPeers {
     /// unknown node. See [`Doorkeeper::recognises`](conclave_transport::Doorkeeper::recognises).
     pub(super) fn recognises(&self, node: NodeId, incarnation: u64) -> io::Result<bool> {
         if incarnation == 0 {
-            // Accept the peer, because its version does not send a directory id.
+            // Id 0 means that the peer runs a version that sends no directory id. Accept the peer.
             return Ok(true);
         }
         if let Some(recorded) = self.known.lock().get(&node.0) {

@@ -74,19 +74,18 @@ use crate::{
     metrics::HistogramSnapshot,
 };
 
-/// Prepares the removal of members. A removed member stops. So all groups except that of the store
-/// `default` must first remove their replicas from it. Without this step, these groups could lose
-/// their quorums.
+/// Prepares the removal of members. A member stops when it is removed from the group of `default`.
+/// All other groups must remove their replicas from it first, or they could lose their quorums.
 pub(crate) trait Departures: Send + Sync {
-    /// Prepares the removal of `node`. Returns after all groups except that of the store `default`
-    /// have removed their replicas from this node.
+    /// Prepares the removal of `node`. Returns when only the group of `default` still has a replica
+    /// on this node.
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>>;
 }
 
 /// Pause before this member checks again whether it is ready.
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Pause before this member checks again whether the room of its disks has changed.
+/// Interval at which this member checks whether the free space on its disks (`Room`) has changed.
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
 /// The members of the cluster, as this member knows them.
@@ -135,8 +134,8 @@ impl Settings {
     }
 }
 
-/// Notifies tasks when the store reports a change of the registry of nodes, or of the founders of
-/// the catalog (its first replicas).
+/// Notifies tasks when the registry of nodes or the list of the catalog's founders changes. The
+/// founders are the catalog's first replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistryChanges(Arc<watch::Sender<u64>>);
 
@@ -254,8 +253,8 @@ impl Members {
             membership.learners.iter().any(learner) && !voters.contains(&node)
         };
         let present = |node: &u64| {
-            // During a change of the voters, a member counts as removed if only the old
-            // configuration contains its replica.
+            // While the voters change, the old and the new configuration both exist. A member that
+            // is only in the old one counts as removed.
             membership.nodes.is_empty()
                 || membership.nodes.iter().any(|(replica, at)| {
                     at.0 == *node
@@ -276,8 +275,9 @@ impl Members {
         addresses.into_iter().filter(|(id, _)| present(id)).map(member).collect()
     }
 
-    /// Whether this member stays a learner until a client promotes it. Returns true if this member
-    /// does not know its role yet. The value is cached, because every request needs it.
+    /// Whether this member is a learner that is not promoted automatically, but only on a client's
+    /// request. Also true while this member does not know its role yet. The value is cached,
+    /// because every request needs it.
     pub(crate) fn is_learner(&self) -> bool {
         self.learns.load(Ordering::Relaxed)
     }
@@ -323,9 +323,9 @@ impl Members {
         }
     }
 
-    /// Waits until this member can serve requests, and the leader knows that this member has
-    /// started. If the leader did not know this, it could refuse the next membership change of a
-    /// client. Does not return while the cluster has no quorum.
+    /// Waits until this member can serve requests, and the leader knows that it has started. The
+    /// second condition matters because the leader may refuse membership changes while a member has
+    /// not started. Does not return while the cluster has no quorum.
     pub(crate) async fn wait_until_ready(&self) {
         loop {
             // If the barrier succeeds, the cluster has a quorum, and this member has applied all
@@ -335,8 +335,8 @@ impl Members {
                 && (leader == self.own()
                     || self.introductions.exchange(&self.group.handle, leader.0).await)
             {
-                // Update the value here, because the task that normally updates it may not have run
-                // since the barrier.
+                // Update `learns` here, because the task `follow_changes` may not have run since
+                // the barrier.
                 self.learns.store(self.find_whether_learner(), Ordering::Relaxed);
                 return;
             }
@@ -348,9 +348,14 @@ impl Members {
         self.introductions.round_trips(member.0)
     }
 
-    /// Whether too few members have enough disk space for new data in a group with this membership.
-    /// This member itself counts as a member with enough space. Returns false if all other members
-    /// have enough space: if members are down, requests get other errors.
+    /// Whether full disks on other members prevent this group from committing new data. This is the
+    /// case if both conditions hold:
+    ///
+    /// - Another member of the group has a full disk.
+    /// - The reachable members with enough space are not a quorum. This member always counts as one
+    ///   of them.
+    ///
+    /// Members that are only down do not make the result true, because they cause other errors.
     pub(crate) fn have_full_disks(&self, membership: &watch::Receiver<Membership>) -> bool {
         let full = self.introductions.full_disks();
         if full.is_empty() {
@@ -372,11 +377,11 @@ impl Members {
         loop {
             let told = self.group.handle.room();
             let pause = self.introductions.exchange_with_all(&self.group.handle, &others()).await;
-            // Read the list of members again, because it can contain a new member that has already
-            // sent its name.
+            // Call `others` again. A new member may have introduced itself during the exchange, and
+            // its entry must not be removed.
             self.introductions.retain_members(&others());
-            // A change of the registry ends the pause early, because the change may have added a
-            // member. The other members must also soon know whether this member's disk is full.
+            // End the pause early in two cases: the registry changes, which may add a member, or
+            // this member's free disk space changes, which the others must learn soon.
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = changes.changed() => {}
@@ -385,7 +390,8 @@ impl Members {
         }
     }
 
-    /// Returns when the room of this member's disks is no longer `told`.
+    /// Returns when the free space on this member's disks (`Room`) differs from `told`, the value
+    /// that the other members know.
     async fn until_room_differs(&self, told: Room) {
         while self.group.handle.room() == told {
             tokio::time::sleep(ROOM_PAUSE).await;
@@ -421,9 +427,10 @@ impl Members {
     }
 }
 
-/// The addresses in this member's initial configuration, without the addresses of removed members.
-/// A member that is missing in the applied configuration was not necessarily removed: while this
-/// member catches up, its applied configuration can be older than its initial configuration.
+/// The addresses in this member's initial configuration, except those of removed members.
+///
+/// A member can be missing from `applied` without having been removed. While this member catches
+/// up, `applied` can be older than its initial configuration.
 fn addresses_left(bootstrap: &Bootstrap, applied: &Membership) -> BTreeMap<u64, Vec<String>> {
     let urls = |peer: &Peer| peer.peer_urls.iter().map(ToString::to_string).collect();
     let has_left = |peer: &Peer| peer.replica > 0 && applied.has_removed(ReplicaId(peer.replica));

@@ -32,8 +32,8 @@ use crate::{
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for one answer while this member checks whether it was removed.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time to wait for an answer while this member looks for another node that runs on a copy
-/// of its data.
+/// Maximum time to wait for an answer in `find_duplicate`, which looks for a node that runs on a
+/// copy of this member's data.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between log lines that name the members for which this member waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -86,8 +86,8 @@ pub(crate) async fn find_duplicate(
     join_all(urls.map(|url| ask(url.peer_address()))).await.into_iter().flatten().next()
 }
 
-/// Whether a log contains neither a term nor an entry. The engine writes each vote to the log
-/// before it sends the vote. So a member with an empty log has never voted, even if its group is
+/// Whether a log contains neither a term nor an entry. A member with an empty log has never voted,
+/// because the engine logs each vote before it sends it. This also holds if the member's group is
 /// already running and waits for a quorum.
 pub(crate) fn has_no_data(log: &LogState) -> bool {
     log.meta.is_empty() && log.last == Slot(0)
@@ -95,8 +95,8 @@ pub(crate) fn has_no_data(log: &LogState) -> bool {
 
 /// Checks in the log whether this member has ever voted in a group.
 pub(crate) struct Promises {
-    /// The reference is weak, so that this value does not keep the log open. The transport can
-    /// still hold this value when the log must be closed.
+    /// The reference is weak, because the transport can hold `Promises` for longer than the log may
+    /// stay open.
     log: Weak<dyn LogStore>,
     group: GroupId,
     /// Whether the log was empty at the last check. After the first `false`, this value does not
@@ -135,8 +135,8 @@ pub(crate) async fn wait_until_recognised(
 ) -> Result<(), Refusal> {
     let bootstrap = &admission.bootstrap;
     match listening {
-        // This member is one of the first members of the cluster, has no data, and has the flag
-        // `--rejoin`. So it must return as a new replica, because the cluster may already run.
+        // A founding member without data was started with `--rejoin`. The cluster may already be
+        // running, so the member must return as a new replica.
         _ if bootstrap.founding && rejoin => Err(admission.data_loss_refusal()),
         _ if bootstrap.members.len() > 1 => {
             wait_for_recognition(bootstrap, admission, connector).await
@@ -149,20 +149,20 @@ pub(crate) async fn wait_until_recognised(
 /// Waits until the other members recognise this member, which has no data.
 ///
 /// A member without data cannot know whether it is new or has lost its data, so it asks the others.
-/// If this member had a different data directory before, the others have recorded the id of that
-/// directory, and refuse this member. A single answer is not enough, because perhaps only the
-/// members of one quorum have recorded the old directory. So this member waits until every quorum
-/// contains a member that has answered. In a cluster of three, both others must answer.
+/// If it had another data directory before, they have recorded that directory's id, and refuse the
+/// member. But possibly only one quorum has this record. So this member waits for answers from
+/// enough members to overlap with every quorum. In a cluster of three, both others must answer.
 ///
-/// There is an exception for *founders*, which are the members that create the cluster. A founder
-/// also continues if a quorum of members, including itself, has an empty log. So a new cluster can
-/// start while one founder is absent. Decision 4 in `docs/decisions` describes the drawbacks of
-/// this rule.
+/// *Founders*, the members that create the cluster, have a second way to continue. It is enough
+/// that `in_every_quorum` members (normally a majority) have an empty log, including the founder
+/// itself. So a new cluster can start while one founder is absent. Decision 4 in `docs/decisions`
+/// describes the drawbacks of this rule.
 ///
 /// # Errors
-/// Another member has recorded a different data directory for this member, or says that this member
-/// was removed. If the cluster has a leader and lists this member, this function ignores the report
-/// of a removal: the report comes from a member that has itself left the cluster.
+///
+/// - Another member has recorded a different data directory for this member.
+/// - Another member says that this member was removed. This report is ignored if the cluster has a
+///   leader and lists this member, because the sender has then left the cluster itself.
 async fn wait_for_recognition(
     bootstrap: &Bootstrap,
     doorkeeper: &dyn Doorkeeper,
@@ -170,8 +170,7 @@ async fn wait_for_recognition(
 ) -> Result<(), Refusal> {
     let count = bootstrap.members.len();
     let quorum = bootstrap.quorum_min();
-    // Every set of `in_every_quorum` members contains at least one member of each quorum, both for
-    // elections and for writes.
+    // Any `in_every_quorum` members overlap with every election quorum and with every write quorum.
     let in_every_quorum = (count / 2 + 1).max(count - quorum + 1);
     let Identity { cluster_id, member_id } = bootstrap.identity;
     let (own, incarnation) = ((NodeId(member_id), ClusterId(cluster_id)), bootstrap.incarnation);
@@ -237,11 +236,11 @@ async fn wait_for_recognition(
     }
 }
 
-/// Asks the others whether this member still belongs to the cluster. This member is dismissed if
-/// one of the others refuses it, or if more than half of them report that its replica was removed.
+/// Asks the others whether this member still belongs to the cluster. It does not belong if one of
+/// them refuses it, or if more than half of them report that its replica was removed.
 ///
-/// A member that left the cluster with `--force-new-cluster` also refuses this member. This
-/// function ignores the refusal of such a member if the cluster has a leader and lists this member.
+/// The refusal `Removed` is ignored if the cluster has a leader and lists this member. It then
+/// comes from a member that has left with `--force-new-cluster`.
 pub(super) async fn ask_whether_dismissed(
     bootstrap: &Bootstrap,
     others: &BTreeMap<u64, Vec<String>>,
@@ -273,8 +272,8 @@ pub(super) async fn ask_whether_dismissed(
                 let cluster = ClusterInfo::decode(about.about).unwrap_or_default();
                 still_member |= cluster.is_led_and_contains(own.0);
                 let listed = cluster.members.iter().any(|member| member.id == own.0);
-                // A member that lags behind may not know this member yet. So a missing entry proves
-                // a removal only if the sender already knows newer replicas.
+                // A lagging member may not know this member yet. So absence from its list proves a
+                // removal only if its `next_replica` is above this member's replica id.
                 let removed = !listed && bootstrap.replica < cluster.next_replica;
                 without_us += usize::from(removed && !cluster.members.is_empty());
             }

@@ -139,9 +139,8 @@ impl PeerAdmission {
 }
 
 impl Members {
-    /// Replaces a member that lost its disk with a new member. The new member has the addresses of
-    /// the old one. The new member becomes a voter if the old member was a voter or was to become
-    /// one.
+    /// Replaces a member that lost its disk with a new member at the same addresses. If the old
+    /// member was a voter or a future voter, the new member will become a voter.
     pub(super) async fn replace(
         &self,
         status: &Status,
@@ -171,8 +170,9 @@ impl Members {
     }
 }
 
-/// Returns the change that replaces one member with another, or `None` if this is already done. A
-/// single change contains both steps, so the member never has two replicas or none.
+/// Returns the change that replaces one member with another, or `None` if the replacement is
+/// already done. The removal and the addition are one change, so the member always has exactly one
+/// replica.
 fn replacement(
     membership: &Membership,
     leader: ReplicaId,

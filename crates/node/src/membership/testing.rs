@@ -10,10 +10,13 @@ use prost::Message as _;
 
 use super::wire::ClusterInfo;
 
-/// A simulated member. The first field is an id of a data directory: the member accepts only nodes
-/// whose data directory has this id. The second field is the member's answer to enquiries. The
-/// member ignores all packets. If it belongs to a cluster other than 9, it acts as if it had left
-/// cluster 9, and refuses the nodes of cluster 9.
+/// A simulated member, which ignores all packets.
+///
+/// - Field 0 is the only data directory id that it accepts from other nodes.
+/// - Field 1 is its answer to enquiries.
+///
+/// If its cluster id is not 9, it acts as if it had left cluster 9, and refuses the nodes of that
+/// cluster.
 #[derive(Clone, Debug)]
 pub(super) struct FakeMember(pub(super) u64, pub(super) ClusterInfo);
 

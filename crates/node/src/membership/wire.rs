@@ -80,9 +80,11 @@ pub(super) struct ClusterInfo {
     /// Whether the member's log is empty. A member with an empty log has never voted.
     #[prost(bool, tag = "2")]
     pub(super) blank: bool,
-    /// The id that the next new replica will get. These ids only increase. So if a replica has a
-    /// lower id and is not in `members`, it was removed. If several members answer, the answer with
-    /// the highest value is the newest.
+    /// The id that the next new replica will get. Replica ids only increase, which has two
+    /// consequences:
+    ///
+    /// - A replica with a lower id that is not in `members` was removed.
+    /// - Among several answers, the one with the highest value is the newest.
     #[prost(uint64, tag = "3")]
     pub(super) next_replica: u64,
     /// The name of the cluster's engine. Empty means Raft.

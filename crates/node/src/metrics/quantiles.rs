@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::HistogramSnapshot;
 
 impl HistogramSnapshot {
-    /// The observations that were added after the copy `earlier` of this distribution was made.
+    /// The observations that were added since `earlier`, which is an older copy of this
+    /// distribution.
     pub(crate) fn since(&self, earlier: &Self) -> Self {
         let mut new = self.clone();
         for (count, before) in new.0.counts.iter_mut().zip(&earlier.0.counts) {
@@ -15,9 +16,8 @@ impl HistogramSnapshot {
         new
     }
 
-    /// The duration that `percent` % of the observations did not exceed, rounded up to the upper
-    /// bound of its histogram bucket. If it is above the last bound, the result is twice this
-    /// bound. `None` if there are no observations.
+    /// The `percent`th percentile, rounded up to the upper bound of its bucket. A value above the
+    /// last bound is reported as twice that bound. `None` if there are no observations.
     pub(crate) fn percentile(&self, percent: u64) -> Option<Duration> {
         let count: u64 = self.0.counts.iter().sum();
         let wanted = (count * percent).div_ceil(100).max(1);

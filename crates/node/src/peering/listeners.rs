@@ -54,8 +54,7 @@ impl PeerListeners {
     /// The kinds of connections that the address `local` accepts.
     pub(super) fn at(&self, local: SocketAddr) -> Accepts {
         let (ip, port) = (local.ip().to_canonical(), local.port());
-        // If the configured port is 0, the system chose the port. So such an address matches every
-        // port.
+        // A configured port 0 matches every port, because the system chose the real one.
         let fits = |(at, _): &&(SocketAddr, Accepts)| {
             (at.ip().to_canonical() == ip || at.ip().is_unspecified())
                 && [0, port].contains(&at.port())
@@ -76,8 +75,8 @@ impl PeerListeners {
         self.addresses.iter().filter(|(address, _)| !address.ip().to_canonical().is_loopback())
     }
 
-    /// Logs a warning if an address without TLS ignores the TLS files. Also logs a warning if other
-    /// machines can connect without a certificate.
+    /// Logs a warning for an address without TLS, on which the TLS files have no effect. Also warns
+    /// if other machines can connect without a certificate.
     pub(super) fn warn(&self, tls: &Tls) {
         for (address, _) in self.addresses.iter().filter(|(_, accepts)| !accepts.secure) {
             // etcd logs the same words.

@@ -1,14 +1,19 @@
 //! Opens and accepts connections with other members, with TLS or without it.
 //!
-//! The address of a member shows whether it uses TLS: `https://host:port` or `host:port`, and for
-//! members on the same machine `unixs://path` or `unix://path`. A listening address can accept
-//! connections with TLS and without it. So a running cluster can change to TLS one member at a
-//! time. First, all members accept both kinds of connections. Then the registered addresses change.
-//! Finally, the members stop listening for plain text. From then on, a member uses TLS even for
-//! addresses without `https`, because its data directory or other members can still name such old
-//! addresses.
+//! A member's address shows whether it uses TLS: `https://host:port` or `host:port`. Members on the
+//! same machine can use `unixs://path` or `unix://path`.
 //!
-//! Handshakes compute signatures, which takes up to a millisecond. Handshakes run on a separate
+//! One listening address can accept both TLS and plain text. So a running cluster can switch to TLS
+//! one member at a time:
+//!
+//! 1. All members accept both kinds of connections.
+//! 2. The registered addresses change to TLS.
+//! 3. The members stop listening for plain text.
+//!
+//! After step 3, a member uses TLS even for addresses without `https`. Old addresses can remain in
+//! its data directory or at other members.
+//!
+//! A handshake computes signatures, which takes up to a millisecond. Handshakes run on a separate
 //! thread, so that many new connections do not delay heartbeats.
 
 mod listeners;
@@ -78,8 +83,8 @@ pub(crate) struct Peering {
     /// Whether all peer addresses of this member use TLS. In this case, all connections that this
     /// member opens use TLS too.
     always_secure: bool,
-    /// Checks that a member's certificate names the address from which the member connects. `None`
-    /// accepts any address.
+    /// Checks that a member connects from an address that is listed in its certificate. With
+    /// `None`, any address is accepted.
     origins: Option<Origins>,
     /// The local address of the connections that this member opens. Default: the system chooses
     /// one.
@@ -118,9 +123,9 @@ impl Peering {
                 // If the members made their certificates themselves, no member can verify them. In
                 // this case, this member accepts every server.
                 servers: (!tls.is_made()).then(trust),
-                // If the members find each other through a DNS domain and no CA is configured, each
-                // certificate must name this domain, not the host. So, as in etcd, all members can
-                // share one public certificate.
+                // With DNS discovery and without a configured CA, each certificate must contain the
+                // discovery domain instead of the host name. So all members can share one public
+                // certificate, as in etcd.
                 server_name: config.discovery_srv.clone().filter(|_| tls.trusted_ca_file.is_none()),
                 protocol: config.tls_protocol.clone(),
             };
@@ -376,9 +381,8 @@ mod tests {
         }
         let own = cpu_time() - began;
         let other = peering.handshakes.unwrap().run(async { cpu_time() }).await;
-        // The thread for handshakes must perform both the client's part and the server's part. If
-        // this thread performed one of the two parts, it would need more than twice the CPU time of
-        // the thread for handshakes.
+        // Both sides of each handshake must run on the handshake thread. If one side ran on the
+        // test's thread, `own` would be more than twice `other`.
         assert!(own < 2 * other, "{own:?} on this thread, {other:?} on the other one");
     }
 

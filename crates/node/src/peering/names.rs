@@ -1,12 +1,11 @@
-//! Checks that a member connects from an address that its certificate names, as etcd does.
+//! Checks that a member connects from an address that is listed in its certificate, as etcd does.
 //!
-//! So a stolen certificate is useless on another machine. `--peer-skip-client-san-verification`
-//! turns off this check, for networks that translate addresses.
+//! The check makes a stolen certificate useless on another machine.
+//! `--peer-skip-client-san-verification` turns it off, for networks that translate addresses.
 //!
-//! The lookup of a host name can take longer than the time limit of a handshake. So the lookup
-//! continues after the connection has failed, and the next connection uses its result. A successful
-//! result stays valid until the process ends, so that members can connect again while no name
-//! server answers.
+//! A DNS lookup can take longer than the time limit of a handshake. In this case, the connection
+//! fails, but the lookup continues, and the next connection uses its result. A successful result is
+//! cached until the process ends, so members can reconnect even while DNS is down.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,19 +20,19 @@ use crate::dns;
 /// Maximum number of successful lookups to remember. A cluster has far fewer members.
 const KNOWN_MAX: usize = 256;
 
-/// An address, and the host names of a certificate that was accepted from this address.
+/// An IP address, and the host names in a certificate that was accepted from it.
 type Known = (IpAddr, Vec<String>);
 
-/// The successful lookups. Each entry contains the address from which a member connected, and the
-/// host names in its certificate that resolved to this address.
+/// The cache of successful lookups. Each entry has a member's IP address, and the host names from
+/// its certificate.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Origins(Arc<Mutex<BTreeSet<Known>>>);
 
 impl Origins {
-    /// Checks that a certificate names the address from which its owner connects.
+    /// Checks that the peer's address is listed in the peer's certificate.
     ///
     /// # Errors
-    /// The certificate names other addresses. The text of the error is the same as in Go.
+    /// The certificate lists only other addresses. The text of the error is the same as in Go.
     pub(super) async fn check(
         &self,
         certificate: &Certificate,
@@ -77,8 +76,8 @@ async fn resolve_to(hosts: &[String], from: IpAddr) -> bool {
             return true;
         }
     }
-    // A wildcard does not resolve to addresses. So look up the names of the address, and compare
-    // these names with the wildcard.
+    // A wildcard name cannot be resolved. So do a reverse lookup of the address, and match the
+    // resulting names against the wildcard.
     let names = dns::names_of(from).await;
     names.iter().any(|name| hosts.iter().any(|host| matches(host, name)))
 }

@@ -1,13 +1,13 @@
 //! Creates a member's data directory from the data of an etcd cluster.
 //!
 //! The restore first builds the data directory in the subdirectory `UNFINISHED_RESTORE`. Then it
-//! moves the parts to their final paths. The identity file is the last part, and no node accepts
-//! the directory without this file. So an interrupted restore never looks complete.
+//! moves the parts to their final paths. It moves the identity file last, and no node accepts the
+//! directory without this file. So an interrupted restore never looks complete.
 //!
 //! # The cluster's id
-//! The id is derived from the members, the cluster's token, the restored data, and the number by
-//! which the restore increases the revision. So members refuse each other if they were restored
-//! from different data, or if only one of them was restored.
+//! The id is derived from the members, the cluster's token, the restored data and `revision_bump`.
+//! So two members get different cluster ids if they were restored from different data, or if only
+//! one was restored. They then refuse each other.
 
 mod source;
 
@@ -164,8 +164,8 @@ fn restored_cluster_id(of_members: u64, data: &[u8], revision_bump: u64) -> u64 
     first.max(1)
 }
 
-/// Writes the restored data to the state, and creates an empty log. The first entry of this log
-/// will follow the last entry that the state contains.
+/// Writes the restored data to the state, and creates an empty log that starts right after the
+/// state's last entry.
 fn fill(
     built: &DataDir,
     bootstrap: &Bootstrap,

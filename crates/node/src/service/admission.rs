@@ -49,8 +49,8 @@ impl Serving {
                 Need::Nothing | Need::Request | Need::Parts => return Ok(()),
                 Need::User => Access::Identified,
                 Need::Root | Need::Admin => Access::Root,
-                // Unlike a check of keys, this check accepts a token from before the last change
-                // of permissions.
+                // Try the role `root` first. Unlike the check of all keys below, this check accepts
+                // a token from before the last change of permissions.
                 Need::Overview if serving.permit(&credentials, Access::Root).is_ok() => {
                     return Ok(());
                 }

@@ -72,8 +72,8 @@ impl Serving {
     /// Returns the active alarms in this member's state.
     pub(crate) fn alarms(&self) -> Vec<AlarmMember> {
         let mut alarms: Vec<_> = self.backend.reader().alarms().iter().map(member).collect();
-        // Both a client and the comparison of the members' data can raise the same alarm. In this
-        // case, the list contains it only once.
+        // The same alarm can come from a client and from the automatic comparison of the members'
+        // data. List it only once.
         alarms.dedup();
         alarms
     }
@@ -84,8 +84,8 @@ impl Serving {
         alarms.iter().filter(|alarm| !alarm.by_comparison).map(member).collect()
     }
 
-    /// Refuses a command early if an alarm would make the store refuse it. So the command takes no
-    /// space in the log.
+    /// Refuses a command early if the store would refuse it because of an alarm. This keeps the
+    /// command out of the log.
     pub(super) async fn check_alarms(&self, command: &bytes::Bytes) -> Result<(), Status> {
         let reader = self.backend.reader();
         if reader.check_alarms(command).is_err() {

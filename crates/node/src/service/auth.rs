@@ -73,12 +73,12 @@ impl AuthService {
         Ok(self.0.header())
     }
 
-    /// Ensures that every member knows the commands for users. Returns `false` if the change has no
-    /// effect.
+    /// Ensures that every member supports the commands for users. Returns `false` if the change
+    /// would have no effect.
     ///
-    /// As soon as the cluster uses these commands, no member can return to the first released
-    /// version. A change that fails or has no effect must not have this consequence. So this
-    /// function checks the change first.
+    /// This step is irreversible: afterwards, no member can return to the first released version.
+    /// So the function first checks the change, and skips the step if the change would fail or do
+    /// nothing.
     async fn prepare(&self, change: &Change) -> Result<bool, Status> {
         let backend = &self.0.backend;
         let is_new = || backend.reader().feature_level() < Feature::Users.level();

@@ -17,8 +17,8 @@ use crate::config::url::Url;
 
 pub(crate) struct ClusterService(pub(crate) Arc<Serving>);
 
-/// The host name with which a request has named its store. `front` adds this value to the
-/// extensions of the request.
+/// The host name that a request used to select its store. `front` adds this value to the extensions
+/// of the request.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreHost(pub(crate) Arc<str>);
 

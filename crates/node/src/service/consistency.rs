@@ -11,8 +11,8 @@ use crate::config::flags::parse_duration;
 
 const CONSISTENCY: &str = "conclave-consistency";
 
-/// The metadata of the answer that says how fresh the answer is. Its value is a duration. The
-/// answer contains every write that was acknowledged at least this long before the client sent the
+/// Key of the response metadata that says how fresh the answer is. The value is a duration `d`: the
+/// answer contains every write that was acknowledged at least `d` before the client sent the
 /// request.
 const FRESH_WITHIN: &str = "conclave-fresh-within";
 

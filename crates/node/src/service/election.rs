@@ -1,5 +1,6 @@
 //! `v3electionpb.Election`: elects leaders by name. Each election has a queue of clients, and the
-//! first client is the leader. The value of the leader's key is the leader's proclamation.
+//! first client is the leader. The leader publishes a value in its key, which etcd calls a
+//! *proclamation*.
 
 use std::sync::Arc;
 

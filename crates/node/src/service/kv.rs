@@ -46,8 +46,8 @@ impl KvService {
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
         let read = self.0.admit_read(&request, false)?;
-        // A client can repeat a read without a request id, so ignore a valid id. But refuse a
-        // malformed id: to find out whether the server supports ids, clients send a malformed id
+        // Ignore a valid request id, because a read is always safe to repeat. But refuse a
+        // malformed id. Clients test whether the server supports ids by sending a malformed one
         // with an empty transaction.
         Origin::of(&request)?;
         let request = request.into_inner();

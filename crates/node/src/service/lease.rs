@@ -73,9 +73,9 @@ impl Serving {
                     return Ok(response);
                 }
                 Ok(_) => return Err(mismatched(origin.id)),
-                // The random lease id is already in use, so the loop tries another one. A request
-                // with `origin.id` must not be repeated: the store would recognize it, and return
-                // the same error again.
+                // The random lease id is already in use, so try another one. This does not work
+                // with a request id (`origin.id`): the store would see a retry, and return the same
+                // error.
                 Err(status)
                     if id == 0
                         && origin.id.is_none()
@@ -100,8 +100,8 @@ async fn renew(
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let id = request?.id;
     let permit = serving.permit_after_barrier(&credentials, Access::RenewLease(id)).await?;
-    // As in etcd, the header is created before the renewal. So the lease still existed at the
-    // header's revision.
+    // As in etcd, create the header before the renewal. A successful renewal then proves that the
+    // lease existed at the header's revision.
     let header = serving.header();
     serving.confirm(permit)?;
     let ttl = serving.backend.renew_lease(id).await?.unwrap_or(0);

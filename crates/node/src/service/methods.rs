@@ -179,8 +179,8 @@ pub(crate) static METHODS: [Method; 76] = [
     method("/grpc.health.v1.Health/List", Unimplemented, Nothing, UNARY),
 ];
 
-// Without this assertion, the server could serve a new method of the API without a check of
-// permissions.
+// Every method of the API must be in `METHODS`, so that no new method is served without a
+// permission check.
 const _: () = assert!(is_complete(), "METHODS lacks a method of the API");
 
 const fn is_complete() -> bool {

@@ -1,16 +1,19 @@
 //! Puts the callers of locks and elections into the queues of `conclave_kv::queue`.
 //!
-//! The keys of a queue `name/` consist of this prefix and the lease id in hexadecimal. Some
-//! clients, such as etcd's, implement the queue themselves. They use the same keys, so they share
-//! the queue with the callers of this service.
+//! Each key in the queue `name/` is `name/LEASE`, with the lease id in hexadecimal. Some clients,
+//! such as etcd's, implement the queue themselves. They use the same keys, so they share the queue
+//! with the callers of this service.
 //!
 //! - A wait ends immediately if the caller's key is deleted.
 //! - A call always puts its key, even if the lease already has a key in the queue.
-//! - A call that fails or is cancelled deletes its key, unless the key was put again since then. So
-//!   a caller that retries keeps its place.
-//! - In two cases, the key of a failed call stays until its lease ends. In the first case, it is
-//!   unknown whether the put succeeded. In the second case, the key existed before the call and is
-//!   now the first in the queue, so it may belong to the lock's owner.
+//! - A failed or cancelled call deletes its key, unless a later call has put the key again. So a
+//!   caller that retries keeps its place.
+//!
+//! In two cases, the key of a failed call stays until its lease ends:
+//!
+//! - It is unknown whether the put succeeded.
+//! - The key existed before the call and is now first in the queue. So it may belong to the lock's
+//!   owner.
 
 use std::sync::Arc;
 
@@ -126,8 +129,8 @@ impl Serving {
     }
 }
 
-/// Replaces the codes of some errors with `Unknown`, as etcd does. etcd serves locks and elections
-/// through a client inside the server, and this client passes on only the texts of these errors.
+/// Replaces the codes of some errors with `Unknown`, to match etcd. etcd serves locks and elections
+/// through an internal client, which keeps the texts of these errors but loses their codes.
 pub(super) fn with_unknown_code(refusal: Status) -> Status {
     match refusal.code() {
         Code::InvalidArgument | Code::NotFound => Status::unknown(refusal.message()),
@@ -138,7 +141,8 @@ pub(super) fn with_unknown_code(refusal: Status) -> Status {
 pub(super) fn with_fencing_token<T>(answer: T, token: i64) -> tonic::Response<T> {
     let mut response = tonic::Response::new(answer);
     let mut token = MetadataValue::from(token);
-    // Every token is different, so HTTP/2 must not store it in its table of headers.
+    // Mark the token as sensitive to keep it out of HTTP/2's header table (HPACK). Every token is
+    // different, so an entry would never be reused.
     token.set_sensitive(true);
     response.metadata_mut().insert(FENCING_TOKEN, token);
     response
@@ -191,17 +195,17 @@ impl Queue {
     pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let _ = self.permit_after_barrier().await?;
         let queue = self.clone();
-        // If the caller stops waiting, the work below still completes. The result of the work is
-        // then dropped, which deletes the key again.
+        // `put_entry` completes even if the caller stops waiting. Its `QueueEntry` is then dropped,
+        // which deletes the key again.
         Finishing::new(async move { queue.put_entry(lease, value).await }).await
     }
 
     async fn put_entry(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let Self { serving, origin, .. } = self;
         let mut rollback = Rollback { serving: serving.clone(), withdrawal: None, session: None };
-        // If a client repeats a request with an id, all attempts use the same session. This attempt
-        // may be an old one that arrives late. So it must not change the value of a key that the
-        // session already has in the queue.
+        // All attempts with the same request id share one session. This attempt may be an old one
+        // that arrives late. So if the session already has a key in the queue, keep the key's
+        // value.
         let may_be_late = lease == 0 && origin.id.is_some();
         let lease = if lease == 0 {
             let session = LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 };
@@ -258,8 +262,8 @@ impl Queue {
     ) -> Result<ResponseHeader, Status> {
         let reader = self.serving.backend.reader();
         let mut waiter = Waiter::new(self.folder.clone(), place.key.clone(), place.created);
-        // The waits for changes of the caller's key and of the key directly before it in the queue,
-        // and this previous key.
+        // A watcher for the caller's key, a watcher for the key just ahead in the queue, and the
+        // name of the key ahead.
         let mut waiting: Option<(Waiting, Waiting, Bytes)> = None;
         let owned = loop {
             match waiter.look(reader).map_err(refusal)? {
@@ -277,8 +281,8 @@ impl Queue {
                         () = own.changed() => {}
                         () = self.serving.stopped() => return Err(EtcdError::Stopped.into()),
                     },
-                    // Begin to wait for changes of both keys, and then let the loop check the queue
-                    // again. The previous key may have disappeared before the wait began.
+                    // Start watching both keys, and then check the queue again. The key ahead may
+                    // have been deleted before the watch began.
                     _ => {
                         let own = self.serving.begin_waiting(Awaited::Key((*place.key).into()))?;
                         let left = self.serving.begin_waiting(Awaited::Key((*before).into()))?;

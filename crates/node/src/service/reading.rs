@@ -31,13 +31,12 @@ const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
 const SHORT_RANGE_KEYS: i64 = 1_000;
-/// Maximum number of keys in the store for which a range request with a limit counts as short. The
-/// store also counts the matching keys beyond the limit, which takes long if there are many.
+/// Maximum number of keys in a store where a range request with a limit counts as short. In a
+/// larger store, the request can take long, because it also counts all matching keys beyond the
+/// limit.
 const COUNTED_KEYS: u64 = 200_000;
-/// A read with the consistency level `session` waits until this member has the revision that the
-/// client has already seen. After this time, the read also asks the leader whether the revision
-/// exists. This time is much longer than the usual delay of a member that is connected to the
-/// leader.
+/// Time that a `session` read waits for the client's revision before it asks the leader whether
+/// this revision exists. A member that is connected to the leader usually lags much less than this.
 const LATE_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of reads that wait for a change of the store. At this limit, the member refuses
 /// further reads.
@@ -168,8 +167,8 @@ impl Serving {
                 let request = request.clone();
                 self.blocking(move |reader| Ok(request.read(reader, view))).await?
             };
-            // This read used the newest revision, and a compaction has removed this revision in the
-            // meantime. The client cannot avoid this, so read again.
+            // A compaction removed the revision during the read. The client asked only for the
+            // newest data and is not at fault, so read again.
             if matches!(outcome, Err(KvError::Etcd(EtcdError::Compacted)))
                 && reader.is_outdated(view)
                 && attempts < ATTEMPTS_MAX
@@ -183,10 +182,9 @@ impl Serving {
         }
     }
 
-    /// Waits until this member's copy of the store is recent enough for a read, and chooses the
-    /// revision of the read. Also returns the maximum age of this revision, if it is known: the
-    /// revision contains every write that was acknowledged at least this long before the read
-    /// arrived.
+    /// Waits until this member's copy of the store is recent enough, and chooses the revision of
+    /// the read. Also returns the revision's maximum age, if it is known. An age `d` means that the
+    /// revision contains every write that was acknowledged at least `d` before the read arrived.
     pub(super) async fn choose_view(
         &self,
         read: &Read,
@@ -207,8 +205,8 @@ impl Serving {
             }
             Consistency::Stale => None,
         };
-        // Determine the age before you choose the revision. If a barrier passed between the two
-        // steps in the opposite order, the revision would look fresher than it is.
+        // Get the age first, then the revision. In the opposite order, a barrier could pass in
+        // between, and the old revision would be reported with the newer age.
         let fresh_within = read.arrived.and_then(|arrived| {
             let waited = arrived.elapsed();
             let known = self.backend.state_age().map(|age| age.saturating_sub(waited));
@@ -221,9 +219,9 @@ impl Serving {
         Ok((view, fresh_within))
     }
 
-    /// Chooses the newest revision, for a linearizable read of these ranges. If a transaction
-    /// across stores may still change the ranges, waits for this transaction, because another store
-    /// may already show its changes.
+    /// Chooses the newest revision, for a linearizable read of these ranges. First waits for any
+    /// transaction across stores that has locked the ranges, because its changes may already be
+    /// visible in another store.
     async fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Result<View, Status> {
         let reader = self.backend.reader();
         if let Some(view) = reader.unlocked_view(ranges) {
@@ -233,10 +231,9 @@ impl Serving {
         if let Ok(view) = timeout(self.request_timeout / 2, unlocked).await {
             return Ok(view?);
         }
-        // New transactions may lock the ranges again and again, so this read could wait forever.
-        // But a command in the log gets its locks in the order of arrival. So send a command that
-        // reads these ranges. At the revision of its answer, no other transaction has locked them
-        // for writing.
+        // New transactions may lock the ranges again and again, so waiting could last forever. Send
+        // the read through the log instead, where commands get their locks in the order of arrival.
+        // At the revision of the answer, the ranges have no write locks.
         let count = |(key, range_end): &(Bytes, Bytes)| {
             let (key, range_end) = (key.clone(), range_end.clone());
             let range =
@@ -292,9 +289,8 @@ impl Serving {
         }
     }
 
-    /// Returns the source of notifications about changes of the store. The store sends
-    /// notifications only while at least one read holds the returned value. So writes have no
-    /// additional cost while no read waits.
+    /// Returns the notifier for changes of the store. The store sends notifications only while a
+    /// read holds the notifier. So writes cost nothing extra while no read waits.
     fn advances(&self) -> Arc<Advances> {
         let mut shared = self.advances.lock();
         shared.upgrade().unwrap_or_else(|| {

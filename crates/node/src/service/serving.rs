@@ -40,8 +40,8 @@ const REQUEST_ID: &str = "conclave-request-id";
 /// this text.
 pub(crate) const DISK_FULL: &str = "etcdserver: no space left on the member's disk";
 
-/// The error for a command that adds data, if this member has disk space but too few other members
-/// have. The crate `conclave-client` recognizes this text too.
+/// The error for a command that adds data, if too many other members have a full disk. The crate
+/// `conclave-client` recognizes this text too.
 const OTHERS_FULL: &str = "etcdserver: no space left on the disks of other members";
 
 /// The request's id, if the client sent one.
@@ -180,8 +180,8 @@ impl Serving {
         metadata.get("hasleader").is_some_and(|value| value == "true")
     }
 
-    /// Refuses a request that this member cannot serve now. A learner serves only `local` requests.
-    /// Clients that require a leader get an error if there is none.
+    /// Refuses a request that this member cannot serve now. A learner refuses the request unless
+    /// `local` is true. A client that requires a leader gets an error if there is none.
     pub(crate) fn admit(&self, metadata: &MetadataMap, local: bool) -> Result<(), Status> {
         let requires_leader = Self::requires_leader(metadata);
         if local && !requires_leader {
@@ -252,10 +252,9 @@ impl Serving {
             }
         };
         if let Some(full) = self.disk_full(&command) {
-            // A request with an id may be the retry of a request that was already applied. So it
-            // must not get `ResourceExhausted`: the first released version of `conclave-client`
-            // would report that the request had no effect. After `Unavailable`, this version asks
-            // another member.
+            // Return `Unavailable` for a request with an id, because it may be the retry of an
+            // applied request. The first release of `conclave-client` takes `ResourceExhausted` to
+            // mean "no effect", which could be wrong. After `Unavailable`, it asks another member.
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -268,9 +267,9 @@ impl Serving {
             else {
                 return outcome.map_err(refusal);
             };
-            // The store refused the command because the permissions changed before the store
-            // applied it. This member has applied the refused command, so it already knows the new
-            // permissions.
+            // The permissions changed before the store applied the command, so the store refused
+            // it. Look up the caller again. No wait is needed: this member has applied the log up
+            // to the refused command, including the change.
             let now = self.auth.caller(&origin.credentials)?;
             if now == caller {
                 return outcome.map_err(refusal);
@@ -311,10 +310,9 @@ impl Serving {
         self.backend.reader().authorize(caller.as_ref(), access)
     }
 
-    /// Like [`permit`](Self::permit), for a call that has not waited for the read barrier. Without
-    /// the barrier, this member may not know a new permission yet. So after a refusal, the function
-    /// waits for the barrier and checks again. Without a leader, there is no barrier, and the first
-    /// refusal is final.
+    /// Like [`permit`](Self::permit), for a call that has not waited for a read barrier. This
+    /// member may not know a new permission yet. So after a refusal, the function waits for a
+    /// barrier and checks again. If there is no leader, the first refusal is final.
     pub(crate) async fn permit_after_barrier(
         &self,
         credentials: &Credentials,

@@ -77,8 +77,8 @@ impl Snapshots {
             drop(backend);
             let out = pieces.clone();
             let written = turn.run(move || write(&reader, log, &this.directory, &out)).await;
-            // This snapshot's turn has already ended, so the next snapshot can start. Even if a
-            // stalled client blocks the next line, other clients do not have to wait.
+            // The snapshot has already released its turn, so the next snapshot can start. A stalled
+            // client that blocks this `send` delays nobody else.
             if let Err(status) = written.unwrap_or_else(|error| Err(error.into())) {
                 let _ = pieces.send(Err(status)).await;
             }

@@ -46,8 +46,8 @@ impl StoresService {
         Self { serving, stores, engine, directory, snapshots: Turns::new(SNAPSHOTS_MAX) }
     }
 
-    /// Changes a store. If the client disconnects, the change still continues to its end, because a
-    /// change has several steps and must not stop between them.
+    /// Changes a store. The change continues even if the client disconnects, because it has several
+    /// steps and must not stop halfway.
     async fn change<T, F>(
         &self,
         change: impl FnOnce(Arc<dyn Stores>) -> F + Send + 'static,
@@ -109,9 +109,8 @@ impl StoresService {
         }
     }
 
-    /// Refuses a domain for the stores if a member's client URL has a host name below this domain,
-    /// such as `n1.DOMAIN`. With such a domain, a request to this member would use the store `n1`
-    /// instead of the store `default`.
+    /// Refuses a DNS domain for the stores if it contains a member's client host, such as
+    /// `n1.DOMAIN`. Requests to that member would go to a store `n1` instead of `default`.
     fn check_domain(&self, domain: &str) -> Result<(), Status> {
         let is_label = |label: &str| {
             let is_inside = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
@@ -155,13 +154,12 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// Removes invisible characters around the names in a store's list of clients. An empty name
-/// remains in the list, and the catalog refuses it.
+/// Trims invisible characters from each name in a store's list of clients. An empty name stays in
+/// the list, and the catalog refuses it later.
 ///
 /// # Errors
-/// The list contains a name of the client that sends this request. A client in such a list cannot
-/// use the store `default`. So this client could no longer administer the cluster, and could not
-/// even correct the list.
+/// The list contains a name of the calling client. A listed client cannot use the store `default`.
+/// So the caller would lock itself out of administering the cluster, and could not undo the change.
 fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<String>, Status> {
     let names: Vec<_> = names.iter().map(|name| clean(name).to_owned()).collect();
     let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);
@@ -239,9 +237,12 @@ impl stores_server::Stores for StoresService {
             return Ok(Response::new(self.default()));
         }
         let stores = self.stores.list().await?;
-        // `name` is a store's name or id. Several deleted stores can have the same name. The search
-        // prefers an active store with this name, then the store with this id, and then the newest
-        // deleted store with this name.
+        // `name` is a store's name or id. Several deleted stores can have the same name. The order
+        // of preference is:
+        //
+        // 1. the active store with this name;
+        // 2. the store with this id;
+        // 3. the newest deleted store with this name.
         let found = stores
             .iter()
             .find(|store| store.name == name && store.state() == State::Active)

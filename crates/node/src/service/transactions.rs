@@ -1,5 +1,5 @@
-//! `conclave.v1.Transactions`: runs transactions across stores, and lists the prepared parts of
-//! transactions that have no outcome yet.
+//! `conclave.v1.Transactions`: runs transactions across stores. Also lists the transaction parts
+//! that are prepared and still wait for their outcome.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -26,7 +26,7 @@ use crate::across::{Across, Failure, Metrics, PARTS_MAX, Part, Running};
 use crate::auth::Credentials;
 use crate::backend::Stores;
 
-/// The metadata key under which an error contains the name of the store that caused it.
+/// Key of the error metadata that names the store that caused the error.
 const STORE: &str = "conclave-store";
 
 /// Returns an error if a client cannot use the store with this name.
@@ -59,7 +59,7 @@ impl TransactionsService {
         Self { serving, stores, across }
     }
 
-    /// Finishes the transactions of lost coordinators until this member stops.
+    /// Finishes the transactions whose coordinator has failed. Runs until this member stops.
     pub(crate) async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(replicas) = self.stores.replicas() else { return };
         tokio::select! {
@@ -166,7 +166,8 @@ fn token_of(token: &str) -> Result<Credentials, Status> {
 /// Adds the name of the store to its error.
 fn in_store(store: &str, why: Status) -> Status {
     let mut named = Status::new(why.code(), format!("store {store}: {}", why.message()));
-    // This never fails for the name of an existing store, because a header can contain it.
+    // The conversion cannot fail for an existing store, because store names are valid header
+    // values.
     if let Ok(store) = AsciiMetadataValue::try_from(store) {
         named.metadata_mut().insert(STORE, store);
     }
@@ -234,7 +235,8 @@ impl transactions_server::Transactions for TransactionsService {
                 Err(_) => all.silent_members.push(member.name),
             }
         }
-        // The keys belong to other stores. A reader of `default` has no permission for them.
+        // Hide the keys from everyone but `root`. They belong to other stores, so the permission to
+        // read `default` does not cover them.
         if self.serving.permit(&Credentials::of(&request), Access::Root).is_err() {
             all.parts.iter_mut().for_each(|part| part.first_key.clear());
         }

@@ -20,8 +20,8 @@ use crate::{
     replicated::Replicated,
 };
 
-/// The groups that may have unfinished transactions across stores: transactions that are prepared,
-/// or commits that other stores may not have carried out.
+/// The groups that may have an unfinished transaction across stores. A transaction is unfinished
+/// while it is prepared, or while another store may not have applied its commit yet.
 #[derive(Debug, Default)]
 pub(crate) struct InTransactions {
     groups: Mutex<BTreeSet<GroupId>>,
@@ -36,8 +36,8 @@ impl InTransactions {
     }
 
     /// Removes the groups for which `is_busy` is false, and returns the remaining groups. The lock
-    /// is held during all calls of `is_busy`. So if a group becomes busy again in the meantime,
-    /// `add` adds it after the removal.
+    /// is held during the whole pass. So a concurrent `add` runs after the removal, and a group
+    /// that becomes busy again is not lost.
     fn retain(&self, is_busy: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
         let mut groups = self.groups.lock();
         groups.retain(|group| is_busy(*group));
@@ -100,18 +100,18 @@ impl Replica for NodeReplica {
     }
 }
 
-/// Whether a store has prepared transactions, or commits that other stores may not have carried
-/// out.
+/// Whether a store has a prepared transaction, or a commit that another store may not have applied
+/// yet.
 pub(super) fn is_in_transactions(reader: &Reader) -> bool {
     !reader.prepared().is_empty() || !reader.commits(TxnId::default(), 1).is_empty()
 }
 
 impl NodeStores {
-    /// Returns the other nodes that serve a store. Each node begins at a different position of the
-    /// list, so that not all nodes ask the same replica first.
+    /// Returns the other nodes that serve a store. A new replica is included only after it has
+    /// received the data. This node is never included, because callers need the list only if this
+    /// node does not serve the store.
     ///
-    /// The list never contains this node, because callers need the list only if this node does not
-    /// serve the store. New replicas are in the list only after they have received the data.
+    /// Each node rotates the list differently, so that not all nodes ask the same replica first.
     pub(super) fn others(&self, store: &Store) -> Vec<u64> {
         let serving = |replicas: &[conclave_catalog::Replica]| -> Vec<u64> {
             let voting = replicas.iter().filter(|replica| !store.arriving.contains(&replica.id));

@@ -1,11 +1,12 @@
 //! Runs this node's replica of the catalog.
 //!
-//! The *founders* of the catalog are the nodes that were members of the cluster when the catalog
-//! was created. The store `default` contains the list of the founders. All founders start their
-//! replicas of the catalog with the same first membership. Any other node starts an empty replica,
-//! and the catalog's leader adds this replica to the catalog's group. The id of a node's replica of
-//! the catalog is derived from the id of its replica of `default`. So each node knows this id in
-//! advance.
+//! The *founders* of the catalog are the nodes that were cluster members when the catalog was
+//! created. The store `default` holds the list of founders. All founders start their replicas with
+//! the same initial membership. Any other node starts an empty replica, which the catalog's leader
+//! then adds to the group.
+//!
+//! Each node knows the id of its catalog replica in advance, because it derives the id from its
+//! replica id in `default`.
 
 use std::{
     collections::BTreeSet,
@@ -56,16 +57,18 @@ pub(super) async fn catch_up<R>(group: &Group<R>) -> bool {
 }
 
 impl NodeStores {
-    /// Waits until the cluster creates the catalog, and returns the catalog's founders. While it is
-    /// certain that there is no catalog, `knows_domain` is true: without a catalog, no host name
-    /// selects a store.
+    /// Waits until the cluster creates the catalog, and returns the catalog's founders.
+    ///
+    /// During the wait, sets `knows_domain` if it is certain that no catalog exists. Without a
+    /// catalog, there is no DNS domain for stores that this node could miss.
     async fn founders(&self) -> Vec<CatalogFounder> {
         let default = &self.default.store.group;
         let mut changes = self.node.members.changes();
-        // The cluster creates the catalog only after every member has promised to support it. So if
-        // this member has not promised this yet, there is no catalog, and no read barrier is
-        // necessary. There is one exception: a new member that has no membership yet. The other
-        // members may have created the catalog before this member joined.
+        // Try to avoid a read barrier. The cluster creates the catalog only after every member has
+        // promised to support it. So if this member has not promised, there is no catalog.
+        //
+        // This does not hold for a new member without a membership: the catalog may be older than
+        // the member.
         let has_promised = self.node.features.promised_level() >= Feature::Stores.level();
         let mut is_current = !has_promised && !default.membership.borrow().nodes.is_empty();
         let mut caught_up = pin!(async {
@@ -98,8 +101,8 @@ impl NodeStores {
         let is_founder = founders.iter().any(own);
         let initial =
             if is_founder { founding_membership(&founders) } else { Membership::default() };
-        // Until the new catalog has a leader, the nodes cannot decide whether the host name of a
-        // request selects a store. So one founder begins the first election immediately.
+        // One founder starts the first election immediately. Until the new catalog has a leader,
+        // the nodes cannot tell whether a request's host name selects a store.
         let leads_first = founders.iter().find(|founder| !founder.learner).is_some_and(own)
             && has_no_data(&self.node.durable.wal.state(CATALOG));
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));

@@ -21,8 +21,8 @@ pub(super) struct Pending {
     pub(super) is_all: bool,
 }
 
-/// Receives all changes that can cause work for this node. The apply thread of the shell reports
-/// most of these changes.
+/// Collects all changes that can cause work for this node. Most of them come from the thread that
+/// applies log entries.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     pending: Mutex<Pending>,
@@ -78,14 +78,14 @@ impl CatalogObserver for Changes {
     }
 
     fn checkpointed(&self) {
-        // The checkpoint makes the removal of stores from the catalog durable. So the node can now
-        // delete the records that mark the logs of these stores as destroyed.
+        // After this checkpoint, the removal of stores from the catalog is durable. So the node can
+        // now delete its "log destroyed" records for these stores.
         self.add_all();
     }
 }
 
-/// Reports when a store is sealed after its deletion, when it is restored, and when it begins to
-/// take part in a transaction.
+/// Reports three events of a store: it is sealed (marked as deleted in its own log), it is
+/// restored, or it joins a transaction across stores.
 #[derive(Debug)]
 pub(super) struct SealObserver {
     pub(super) group: GroupId,

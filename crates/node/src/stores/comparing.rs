@@ -1,10 +1,11 @@
 //! Compares the replicas of the stores, except `default`, in the background.
 //!
-//! The leader of a store compares the replicas of this store with each other. The rules are the
-//! same as for the store `default` ([`comparison`]), with one exception: a node
-//! whose replica has wrong data does not stop. Instead, the leader removes the replica from the
-//! store's group. The replica's node then destroys the data, and the leader of the catalog adds a
-//! new replica, which copies its data from the others.
+//! Each store's leader runs the comparison, with the same rules as for `default` ([`comparison`]).
+//! The one difference is that a node with wrong data does not stop. Instead:
+//!
+//! 1. The store's leader removes the wrong replica from the group.
+//! 2. The replica's node destroys the data.
+//! 3. The catalog's leader adds a new replica, which copies its data from the others.
 //!
 //! Each node compares one store at a time, and calculates one checksum at a time. So the load does
 //! not depend on the number of stores. The node does not compare an unchanged store again.
@@ -29,13 +30,13 @@ use crate::{
 
 /// Maximum interval at which the node looks for stores to compare.
 const TICK_MAX: Duration = Duration::from_secs(10);
-/// If the leader of a store asks no question about a comparison for this time, the member drops the
-/// comparison. Normally, the leader asks several times a second.
+/// Maximum time that a member keeps a comparison without a question from the store's leader.
+/// Normally, the leader asks several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The comparisons of replicas in which this node takes part.
 pub(super) struct Comparisons {
-    /// The comparisons in which this node answers the leader of a store, and the time of the
+    /// The comparisons that a store's leader is running with this node, each with the time of the
     /// leader's last question.
     asked: Mutex<HashMap<GroupId, (Arc<Comparison>, Instant)>>,
     /// The time of each store's last comparison, and the end of the store's log at that time.
@@ -73,7 +74,7 @@ impl Comparisons {
         self.last.lock().insert(group, (now, end));
     }
 
-    /// Drops each comparison about which the store's leader has asked nothing for [`SILENCE_MAX`].
+    /// Drops each comparison whose leader has been silent for [`SILENCE_MAX`].
     fn forget_silent(&self) {
         self.asked.lock().retain(|_, (_, asked)| asked.elapsed() < SILENCE_MAX);
     }
@@ -126,8 +127,8 @@ impl NodeStores {
             wrong = comparison.compare_once(ballot) => wrong,
             _ = role.wait_for(|role| !role.serving || role.ballot != ballot) => None,
         };
-        // The comparison has put at least one *mark* into the log. A mark is a command that only
-        // marks a log position. So `last_mark` always returns a value.
+        // `last_mark` always returns a value here, because the comparison has written a *mark*: a
+        // command that only marks a log position.
         let end = group.reader.last_mark().unwrap_or_default();
         let end = if wrong.is_some() { end } else { Slot(0) };
         self.upkeep.comparisons.compared(group.id(), end, Instant::now());

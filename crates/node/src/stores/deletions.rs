@@ -1,8 +1,11 @@
 //! Decides when the data of a deleted store is removed. After that, the store cannot be restored.
 //!
-//! A clock can be wrong, so the planned time of the removal is not enough. The catalog's leader
-//! must also have known about the deletion for the whole retention time. So a wrong clock or a new
-//! leader can delay the removal, but never make it earlier.
+//! Two conditions must hold, because the wall clock can be wrong:
+//!
+//! - The planned time of the removal has come.
+//! - The catalog's current leader has known about the deletion for the whole retention time.
+//!
+//! So a wrong clock or a new leader can delay the removal, but never make it earlier.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,8 +19,8 @@ pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Pause before the next attempt to remove the data of a store that may still be in a transaction.
 const POSTPONED: Duration = Duration::from_secs(600);
 
-/// The deletions that this leader knows. The key consists of the store's group and the planned time
-/// of the removal, because a restored store can be deleted again.
+/// The deletions that this leader knows, by group and planned time of removal. The time is part of
+/// the key because a store can be restored and deleted again.
 #[derive(Debug, Default)]
 pub(super) struct Deletions(BTreeMap<(u64, u64), Known>);
 

@@ -26,9 +26,8 @@ use crate::{
 
 /// The name of the snapshot in error messages.
 const SNAPSHOT: &str = "the snapshot";
-/// Maximum number of attempts to remove the catalog's entry of a store whose snapshot cannot be
-/// used. After the last attempt, the entry stays until the retention time of a deleted store has
-/// passed.
+/// Maximum number of attempts to remove a new store from the catalog after its import has failed.
+/// If all attempts fail, the entry stays for the retention time of a deleted store.
 const REMOVALS_MAX: usize = 5;
 
 fn unusable(error: impl ToString) -> StoreError {
@@ -51,9 +50,9 @@ impl NodeStores {
         let check = || SnapshotFile::of(snapshot, Path::new(SNAPSHOT), HashCheck::Required);
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
         self.node.features.require(Feature::Stores).await?;
-        // The new store begins with one replica, on this node. The catalog's leader then adds the
-        // other replicas, except while an operator has stopped the moves of replicas. So if the
-        // store needs more than one replica, refuse the snapshot as long as the moves are stopped.
+        // Refuse the import if the store needs several replicas while an operator has stopped all
+        // moves of replicas. The store starts with one replica on this node, and the catalog's
+        // leader could not add the others.
         let replicas = self.possible_replicas(replica_count).await?;
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{NodeStores, PAUSE, catalog::propose, replicas::Hosted};
 use crate::group::Group;
 
-/// Maximum time for each step of [`lead`](NodeStores::lead). After that, the node continues when it
-/// visits the store again.
+/// Maximum time for each step of [`lead`](NodeStores::lead). An unfinished step continues in the
+/// next call for this store.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the seal that the leader must write to the store's log, so that the log matches the
-/// store's entry in the catalog. A seal tells a store whether it is deleted. Returns `None` if the
-/// log and the entry already match, or if the log has a newer seal.
+/// Returns the seal that the leader must write so that the store's log matches the catalog. A
+/// *seal* is a log entry that marks the store as deleted or as restored. Returns `None` if the log
+/// already matches, or has a newer seal.
 fn needed_seal(store: &Store, last: Option<Seal>) -> Option<Seal> {
     let deleted = store.state() == State::Deleted;
     let is_sealed = last.is_some_and(|last| last.deleted);
@@ -73,8 +73,8 @@ impl NodeStores {
     async fn change_membership(&self, store: &Store, hosted: &Hosted) {
         let (group, mut has_changed) = (&hosted.group, false);
         loop {
-            // Propose an empty change, which the engine always refuses. The engine gives the reason
-            // `Nothing` only if this node leads the group and no other change is in progress.
+            // Probe with an empty change, which the engine always refuses. The error is `Nothing`
+            // only if this node leads the group and no other change is in progress.
             let settled = Err(ReconfigureError::Change(ChangeError::Nothing));
             if group.reconfigure(&[]).await != settled {
                 if !has_changed || !group.role().serving {

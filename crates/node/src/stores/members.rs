@@ -30,9 +30,8 @@ use crate::{
 const TICK: Duration = Duration::from_millis(500);
 /// Maximum time to wait until a deleted store answers whether it still takes part in a transaction.
 const SETTLED_MAX: Duration = Duration::from_secs(3);
-/// Maximum time for the removal of a member. If the removal fails, the operator can repeat it
-/// within this time. After that, the leader cancels the removal, and the member can get replicas of
-/// stores again.
+/// Maximum time for the removal of a member. Within this time, the operator can retry a failed
+/// removal. After it, `end_departures` cancels or completes the removal.
 pub(super) const DEPARTURE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the next change to the catalog's list of nodes, or `None` if the list matches the
@@ -64,21 +63,20 @@ fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Stor
     stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
 }
 
-/// Returns an active store that still has a replica on this node. Deleted stores do not count: if
-/// the group of a deleted store has lost its quorum, the group can never remove its replica.
+/// Returns an active store that still has a replica on this node. Deleted stores are ignored,
+/// because one that has lost its quorum could never remove its replica.
 fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
 
-/// Whether all data directories with replicas of a store are lost. This is possible only after the
-/// cluster has lost its quorum, and a remaining member has continued alone (`--force-new-cluster`).
+/// Whether every replica of a store was in a data directory that is now lost. This can happen only
+/// after `--force-new-cluster`.
 pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
     let is_gone = |replica: &Replica| nodes.iter().all(|node| node.place() != replica.place());
     store.replicas.iter().chain(&store.leaving).all(is_gone)
 }
 
-/// Whether a store can never have a leader again, because too many data directories with its
-/// replicas are lost.
+/// Whether a store has lost too many replicas to ever elect a leader again.
 fn can_never_answer(store: &Store, nodes: &[Node]) -> bool {
     let is_gone = |replica: &&Replica| nodes.iter().all(|node| node.place() != replica.place());
     let (all, gone) = (store.voting().count(), store.voting().filter(is_gone).count());
@@ -114,10 +112,12 @@ impl NodeStores {
         }
     }
 
-    /// Waits until this node knows every member that an earlier leader of the catalog knew. Without
-    /// this wait, a leader that lags behind could remove a new member from the catalog. Read the
-    /// catalog before this call. A catalog that you read later can already contain newer members,
-    /// which this node may not know yet.
+    /// Waits for a read barrier on the store `default`. Afterwards, this node knows every member
+    /// that an earlier leader of the catalog knew. Without the barrier, a lagging leader could
+    /// remove a new member from the catalog.
+    ///
+    /// Read the catalog before this call. If you read it afterwards, it can contain newer members
+    /// that this node does not know yet.
     pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
         let barrier = self.default.store.group.read_barrier();
         match timeout(self.node.config.request_timeout(), barrier).await {
@@ -195,10 +195,9 @@ impl NodeStores {
         Ok(())
     }
 
-    /// Whether a deleted store has no unfinished transactions. If this is true, no other store
-    /// needs a decision from its log, and the store itself waits for no decision. Only the store
-    /// can answer this question. If the store does not answer, the result is false, so its data
-    /// stays.
+    /// Whether a deleted store has no unfinished transactions: it waits for no decision, and no
+    /// other store needs a decision from its log. Only the store itself knows this. If it does not
+    /// answer, the result is false, so its data stays.
     pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
         // A store that still waits for its snapshot has never taken part in a transaction.
         if store.awaits_snapshot || can_never_answer(store, nodes) {
@@ -239,18 +238,20 @@ impl NodeStores {
         }
     }
 
-    /// Ends each removal of a member that takes longer than [`DEPARTURE_MAX`]. If the node has
-    /// already lost its replica of the catalog, this function completes the removal. If the node
-    /// still has this replica, the function cancels the removal. `began` contains the nodes that
-    /// are being removed, and the time at which each removal began.
+    /// Ends each removal of a member that takes longer than [`DEPARTURE_MAX`]:
+    ///
+    /// - If the node has already lost its replica of the catalog, the removal is completed.
+    /// - If the node still has this replica, the removal is cancelled.
+    ///
+    /// `began` maps each node that is being removed to the start time of its removal.
     pub(super) async fn end_departures(
         &self,
         catalog: &CatalogGroup,
         began: &mut BTreeMap<u64, Instant>,
         now: Instant,
     ) {
-        // Leave out the nodes that an operator drains, because only the operator can end such a
-        // drain.
+        // Skip nodes that an operator is draining (moving all replicas away). Only the operator can
+        // end that drain.
         let is_departing = |node: &Node| node.leaving || node.draining && !node.drained;
         let nodes = catalog.reader.nodes().into_iter().filter(is_departing);
         let nodes: BTreeMap<u64, Node> = nodes.map(|node| (node.id, node)).collect();
@@ -280,9 +281,9 @@ impl Departures for NodeStores {
     /// The removal can be cancelled only before the second step.
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async move {
-            // Without the catalog, the replicas of stores cannot leave the member. So if the
-            // cluster has a catalog, but this node does not run it, the removal must fail:
-            // `current_catalog` then returns an error after a timeout.
+            // Replicas can leave a member only through the catalog. So the removal must fail if a
+            // catalog exists but this node does not run it. `current_catalog` times out with an
+            // error in this case.
             let Some(catalog) = self.current_catalog().await? else { return Ok(()) };
             let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {
                 replicas.iter().any(|id| members.nodes.get(id) == Some(&NodeId(node)))

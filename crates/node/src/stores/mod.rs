@@ -14,9 +14,9 @@
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
 //!    directory. Each replica id belongs to one directory forever.
-//! 2. When a client deletes a store, it gets the answer only after the store's own log contains a
-//!    *seal*, with which all replicas refuse the commands of clients. So no node serves the store
-//!    after the answer, not even a node with an old catalog.
+//! 2. The deletion of a store is acknowledged only after the store's own log contains a *seal*.
+//!    This entry makes all replicas refuse the commands of clients. So even a node with an old
+//!    catalog stops serving the store.
 //! 3. A failure of one store affects no other store.
 //!
 //! [`Stores`]: crate::backend::Stores
@@ -107,7 +107,7 @@ pub(crate) struct NodeStores {
     upkeep: Upkeep,
     /// The groups of new stores whose snapshot this node is still importing.
     importing: Mutex<BTreeSet<GroupId>>,
-    /// The shares in the last list of nodes, and the version of the catalog that they belong to.
+    /// The cached result of `current_shares`, with the catalog version for which it was computed.
     shares: Mutex<Option<(u64, nodes::Shares)>>,
 }
 
@@ -223,8 +223,7 @@ impl NodeStores {
         futures::join!(catalog, join_all(stores));
     }
 
-    /// Stops serving all stores. Abort the tasks that [`begin`](Self::begin) started before this
-    /// call.
+    /// Stops serving all stores. The caller must first abort the tasks from [`begin`](Self::begin).
     pub(crate) fn close(&self) {
         self.hosted.write().drain().for_each(|(_, hosted)| hosted.close());
     }

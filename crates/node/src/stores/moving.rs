@@ -17,10 +17,9 @@ use crate::backend::StoreError;
 const RECEIVING_MAX: usize = 8;
 /// If a node has not answered for this number of election timeouts, it gets no further replicas.
 const SILENT_ELECTIONS: u32 = 5;
-/// Time after the start of a move for which its new replica always counts towards
-/// [`RECEIVING_MAX`]. After that, the replica counts only if its node reports that it is receiving
-/// data for the replica. A store that has lost its quorum cannot send its data. Without this rule,
-/// the moves of such stores would block all other moves.
+/// Time for which a newly started move always counts towards [`RECEIVING_MAX`]. Later, the move
+/// counts only while the target node reports that it is receiving data. This keeps stuck moves from
+/// blocking all others: a store without a quorum cannot send its data.
 const START_MAX: Duration = Duration::from_secs(10);
 
 /// What the leader of the catalog knows about the nodes and the moves of replicas.

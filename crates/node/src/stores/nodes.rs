@@ -25,9 +25,8 @@ async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
 }
 
 impl NodeStores {
-    /// The shares of the nodes. An open console asks every few seconds, so this function plans the
-    /// moves only once for each version of the catalog. The caller has read `version` before
-    /// `nodes`.
+    /// Returns each node's share of the replicas. The result is cached per catalog version, because
+    /// an open console asks every few seconds. The caller must read `version` before `nodes`.
     async fn current_shares(&self, catalog: &Reader, version: u64, nodes: &[Node]) -> Shares {
         let known = self.shares.lock().clone().filter(|(of, _)| *of == version);
         if let Some((_, shares)) = known {
@@ -79,8 +78,8 @@ impl NodeStores {
         id: u64,
         change: NodeChange,
     ) -> Result<Node, StoreError> {
-        // If there are no stores, there are no replicas to move away from a draining node. So
-        // return before the call of `require`, which would prevent all later downgrades.
+        // Without stores, there is nothing to drain. Return now, because the call of `require`
+        // below would prevent all later downgrades.
         if change.draining.is_some() && self.current_catalog().await?.is_none() {
             return Err(StoreError::NoStores);
         }

@@ -1,8 +1,8 @@
-//! Decides when the stores allow this node to report that it is ready.
+//! Decides when this node can report that it is ready, based on the state of the stores.
 //!
-//! An operator who replaces all machines waits after each one until the new node is ready. So a
-//! node becomes ready only after every store has all its replicas, and all of them vote. Moves
-//! between healthy nodes do not delay this, because the old replicas vote until the new ones do.
+//! An operator who replaces machines one by one waits until each new node is ready. To make this
+//! safe, a node becomes ready only after every store has all its replicas, and all of them vote.
+//! Moves between healthy nodes cause no delay, because the old replicas vote until the new ones do.
 
 use std::{
     collections::HashMap,
@@ -16,21 +16,20 @@ use tokio::time::Instant;
 
 use super::{NodeStores, members::is_lost, replicas::Hosted};
 
-/// If the number of incomplete stores has not become lower for this time, the node counts as ready.
-/// A store without a quorum stays incomplete, but the node must still serve the clients of all
-/// other stores.
+/// Maximum time to wait for the number of incomplete stores to fall. After this time, the node
+/// counts as ready anyway. A store without a quorum stays incomplete, but the node must still serve
+/// all other stores.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
-/// Maximum time after the start for which a node waits for data, or for the domain that the host
-/// names of the stores have in common. Without this limit, one store without a quorum could prevent
-/// the node from ever becoming ready.
+/// Maximum time after its start that a node waits for replica data or for the DNS domain of the
+/// stores. Without this limit, one store without a quorum could keep the node unready forever.
 const EXTENSION_MAX: Duration = Duration::from_secs(2 * 3600);
 
 /// The progress of a node from its start until it is ready.
 #[derive(Debug)]
 pub(super) struct Readiness {
-    /// Whether the node is ready. After the node has become ready, this value stays true, so that a
-    /// later move of stores does not make all members unready.
+    /// Whether the node is ready. Once true, the value stays true, so that a later move of replicas
+    /// does not make all members unready.
     is_ready: bool,
     incomplete: usize,
     /// The time at which `incomplete` last became lower.
@@ -44,10 +43,11 @@ impl Readiness {
         Self { is_ready: false, incomplete: usize::MAX, since: now, began: now }
     }
 
-    /// Records the number of incomplete stores, and decides whether the node is ready. The node is
-    /// ready if no store is incomplete, or if this number has not become lower for the time
-    /// [`PATIENCE`]. Each call with `must_wait` starts this time again, until [`EXTENSION_MAX`]
-    /// after the node's start.
+    /// Records the number of incomplete stores, and decides whether the node is ready. It is ready
+    /// if the number is 0, or has not fallen for [`PATIENCE`].
+    ///
+    /// `must_wait` restarts the `PATIENCE` timer, but only within [`EXTENSION_MAX`] after the
+    /// node's start.
     fn update(&mut self, incomplete: usize, must_wait: bool, now: Instant) {
         let must_wait = must_wait && now.duration_since(self.began) < EXTENSION_MAX;
         if must_wait || incomplete < self.incomplete {

@@ -93,8 +93,8 @@ impl Hosted {
     }
 }
 
-/// Lets a new replica start an election immediately, as if it had already waited for a leader.
-/// Without this, each new store would have no leader for one election timeout.
+/// Lets a new replica start an election immediately, as if its election timeout had already passed.
+/// Otherwise each new store would have no leader for one election timeout.
 pub(super) fn hurried(boot: Boot, election_timeout: Duration) -> Boot {
     let earlier = u64::try_from(2 * election_timeout.as_nanos()).unwrap_or(u64::MAX);
     Boot { now: Time(boot.now.0.saturating_sub(earlier)), ..boot }
@@ -181,8 +181,8 @@ impl NodeStores {
         let (has_ended, service) = (AtomicBool::new(false), Mutex::default());
         let hosted = Arc::new(Hosted { group, open, has_ended, service });
         self.hosted.write().insert(id, Arc::clone(&hosted));
-        // The replica may have found unfinished transactions in its data before it was in `hosted`.
-        // So check the store for unfinished transactions now.
+        // Register the store for a check of unfinished transactions. The replica may have reported
+        // some before it was in `hosted`, and that report may be lost.
         self.changes.in_transactions.add(id);
         let (role, changes) = (hosted.group.role.clone(), Arc::clone(&self.changes));
         tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), role, changes));
@@ -190,13 +190,14 @@ impl NodeStores {
         Ok(())
     }
 
-    /// Starts or stops serving a store to clients, and sets the store's quota, as the store's entry
-    /// in the catalog says.
+    /// Brings a store in line with its catalog entry: starts or stops serving it to clients, and
+    /// sets its quota.
     pub(super) fn update_service(&self, group: GroupId) {
         let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
         let is_sealed = hosted.group.reader.is_sealed();
-        // Take the lock before the call of `runs`, so that a concurrent `close` is never undone.
+        // Take the lock before calling `runs`. In the opposite order, this call could restart a
+        // service that `close` has just stopped.
         let mut service = hosted.service.lock();
         let serves =
             entry.filter(|entry| entry.state() == State::Active && !is_sealed && hosted.runs());
@@ -268,7 +269,7 @@ impl NodeStores {
         self.remove_state(group).await
     }
 
-    /// Deletes the record in the node's log that says that this replica was destroyed.
+    /// Deletes this replica's "log destroyed" record from the node's log.
     pub(super) async fn forget_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
         // If the node stopped in the middle of `destroy_replica`, the state still exists.
         self.remove_state(group).await?;

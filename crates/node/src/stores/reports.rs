@@ -15,9 +15,8 @@ use super::{NodeStores, readiness::is_receiving};
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// A request from one member to another. The members exchange several kinds of questions in the
-/// same message type. This struct has only the field that asks for a report. Other modules define
-/// the fields for the other questions.
+/// A request from one member to another. On the wire, one protobuf message carries all kinds of
+/// questions. This struct declares only the field that asks for a report.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "13")]

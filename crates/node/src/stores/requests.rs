@@ -28,8 +28,7 @@ use crate::{
     utc,
 };
 
-/// Returns the earliest time at which the data of a store can be removed if the store is deleted
-/// now.
+/// Returns the earliest time for removing the data of a store that is deleted now.
 pub(super) fn purge_time() -> u64 {
     (utc::now() + RETENTION).as_secs()
 }
@@ -117,9 +116,9 @@ impl NodeStores {
         Ok(store)
     }
 
-    /// Returns the number of replicas that a new store gets. `chosen` is the number that the
-    /// operator has chosen, and the cluster must have enough nodes for it. If `chosen` is 0, a
-    /// store in a small cluster can have fewer than three replicas.
+    /// Returns the number of replicas for a new store. `chosen` is the operator's choice, and the
+    /// cluster must have enough nodes for it. With 0, the store gets three replicas, or fewer in a
+    /// small cluster.
     pub(super) async fn possible_replicas(&self, chosen: u32) -> Result<usize, StoreError> {
         let nodes = self.usable_nodes().await?;
         match chosen as usize {

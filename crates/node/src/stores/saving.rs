@@ -9,13 +9,12 @@
 //! The name of a store has no dots. The id distinguishes stores that had the same name at different
 //! times.
 //!
-//! The node saves one store at a time, and pauses after each one. Each store has its own time
-//! within the interval, so the back-ups are spread over the interval. If a store has not changed
-//! since its last back-up, the node does not read its data again. It only updates the modification
-//! time of the newest file.
+//! The node saves one store at a time, and pauses after each one. Each store has its own offset
+//! within the interval, to spread the load. If a store has not changed since its last back-up, the
+//! node only updates the modification time of the newest file.
 //!
-//! `conclave store restore` uses the newest files of all members. So a member that lags behind must
-//! not write its old state to a new file.
+//! A member must catch up before it writes a back-up. `conclave store restore` picks the newest
+//! file from any member, so a new file must not contain old data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,8 +55,7 @@ const TICK_MAX: Duration = Duration::from_secs(10);
 /// The last back-up of a store by this member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Saved {
-    /// The back-up contains all changes up to this time, which is counted since 1970. Zero if there
-    /// is no back-up.
+    /// The back-up contains all changes up to this Unix time. Zero if there is no back-up.
     until: Duration,
     /// The end of the store's log at the time `until`. `None` if an earlier run of this node made
     /// the back-up.
@@ -66,8 +64,8 @@ pub(super) struct Saved {
     tried: Duration,
 }
 
-/// Returns the last time at which a back-up of the store became due. Each store is due once per
-/// interval, at its own time within the interval.
+/// Returns the most recent time at which a back-up of the store became due. Each store is due once
+/// per interval, at its own offset.
 fn last_turn(group: GroupId, member: u64, interval: Duration, now: Duration) -> Duration {
     // This multiplication spreads the stores evenly over the interval, even if the ids of their
     // groups are consecutive numbers.
@@ -205,8 +203,8 @@ impl NodeStores {
         true
     }
 
-    /// Returns the name of a store or of the list of all stores, and the end of its log. Returns
-    /// `None` if the store no longer exists.
+    /// Returns the name and the last log position of a store, or of the catalog. Returns `None` if
+    /// the store no longer exists.
     fn end(&self, id: GroupId) -> Option<(String, Slot)> {
         let catalog = self.catalog.get()?;
         if id == CATALOG {

@@ -1,7 +1,6 @@
-//! Seals a store when a client deletes it, and ends the seal when a client restores the store. A
-//! *seal* is an entry in the log of the store. After this entry, the store refuses all commands.
-//! When a client deletes or restores a store, it gets its answer only after the store's log
-//! contains this change.
+//! Seals a store when a client deletes it, and lifts the seal when a client restores it. A *seal*
+//! is an entry in the store's log that makes the store refuse all later commands. The client gets
+//! its answer only after the change is in the store's log.
 //!
 //! The client can send its request to any member. If the member has no running replica of the
 //! store, it asks the members with a replica.
@@ -21,13 +20,12 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{NodeStores, PAUSE, across::is_in_transactions, catalog::propose};
 use crate::{comparison, questions::StoreAnswerer};
 
-/// Maximum time that one member has to write the seal, which is the log entry after which a deleted
-/// store refuses all commands. If this member is too slow, the node asks the next member.
+/// Maximum time to wait for one member to write a seal. After this time, the node asks the next
+/// member.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
-/// A request from one member to another. The members exchange several kinds of questions in the
-/// same message type. This struct has only the field that asks for a seal. Other modules define the
-/// fields for the other questions.
+/// A request from one member to another. On the wire, one protobuf message carries all kinds of
+/// questions. This struct declares only the field that asks for a seal.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "12")]
@@ -85,8 +83,7 @@ impl NodeStores {
         timeout(patience, sealed).await.map_err(|_| EtcdError::Timeout)
     }
 
-    /// If this node has a running replica of the store, writes the seal, which is the log entry
-    /// after which the store refuses all commands.
+    /// Writes the `Seal` entry to the store's log, if this node has a running replica of the store.
     async fn write_seal(&self, question: Question) -> Answer {
         let Question { group, version, deleted } = question;
         let hosted = self.hosted.read().get(&GroupId(group)).cloned();
@@ -94,17 +91,16 @@ impl NodeStores {
         let command = command::seal(Seal { version, deleted });
         let is_written =
             propose(&hosted.group, command, Instant::now() + ATTEMPT_MAX).await.is_ok();
-        // The seal is the log entry after which the store refuses all commands. This node has
-        // applied the seal, so it has also applied all earlier commands. The answer about
-        // transactions is therefore current.
+        // `in_transactions` is up to date: this node has applied the seal entry, and so all earlier
+        // commands too.
         Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
     }
 
-    /// Asks the other members with a replica, one after the other, until one of them has written
-    /// the seal, which is the log entry after which the store refuses all commands.
+    /// Asks the other members with a replica to write the `Seal` entry. Tries one after the other,
+    /// until one succeeds.
     async fn ask_for_seal(&self, store: &Store, question: Question) -> Answer {
-        // Also ask the replicas that will be removed from the store. If all other replicas are new,
-        // only these old ones can write the seal.
+        // Include the replicas that are leaving the store. If all other replicas are new, only the
+        // leaving ones can write the seal.
         let others = store.voting().map(|replica| replica.node);
         for node in others.filter(|node| *node != self.place.node) {
             let question = Envelope { seal: Some(question) }.encode_to_vec().into();

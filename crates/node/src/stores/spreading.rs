@@ -1,7 +1,8 @@
-//! Spreads the leaders of the stores over the nodes. The catalog says which replica of a store
-//! should lead it. If another replica leads, for example because a node was restarted, that replica
-//! transfers the leadership to the replica that the catalog names. Each node does this for a few
-//! stores at a time.
+//! Spreads the leaders of the stores over the nodes.
+//!
+//! The catalog names a preferred leader for each store. Another replica can become the leader, for
+//! example after a restart of a node. It then transfers the leadership to the preferred replica.
+//! Each node does this for a few stores at a time.
 //!
 //! All nodes use the same catalog, so the leadership never moves back and forth between healthy
 //! replicas.
@@ -18,9 +19,9 @@ use super::{NodeStores, replicas::Hosted};
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of stores whose leadership a node transfers at the same time.
 const TRANSFERS_MAX: usize = 8;
-/// Minimum time for which a node leads a store before it transfers the leadership, in election
-/// timeouts. Without this time, a node that fails again and again would get the leadership after
-/// each restart.
+/// Minimum time that a node leads a store before it transfers the leadership, in election timeouts.
+/// The delay keeps a node that crashes repeatedly from getting the leadership back after each
+/// restart.
 const LEAD_MIN: u32 = 5;
 /// Minimum pause before the next attempt to transfer the leadership of a store. After each failed
 /// transfer, the pause doubles, because the store accepts no writes during the attempt.
@@ -55,9 +56,9 @@ impl NodeStores {
         loop {
             sleep(TICK).await;
             let now = Instant::now();
-            // Keep an entry for one more pause after the time of its next attempt. If a further
-            // attempt fails before that, the pause doubles. Later attempts begin with `PAUSE_MIN`
-            // again.
+            // Keep each entry for one extra pause after its next attempt is due. A failure within
+            // this time doubles the pause. Once the entry is removed, the pause starts at
+            // `PAUSE_MIN` again.
             attempts.retain(|_, (next, pause)| *next + *pause > now);
             let mut wrong = self.wrongly_led();
             let is_due = |group| attempts.get(&group).is_none_or(|(next, _)| *next <= now);
@@ -93,7 +94,7 @@ impl NodeStores {
     }
 }
 
-/// Transfers the leadership to `heir` if this replica is ready. Returns whether it was ready.
+/// Transfers the leadership to `heir` if `heir` is ready to lead. Returns whether it was ready.
 async fn hand_over(hosted: &Hosted, heir: ReplicaId, node: NodeId) -> bool {
     let status = hosted.group.status().await;
     if !status.is_some_and(|status| can_lead(&status, heir)) {

@@ -23,17 +23,17 @@ use crate::membership::has_no_data;
 
 /// Maximum number of groups that the node starts or stops at the same time.
 const VISITS_MAX: usize = 16;
-/// Pause before the node repeats a failed action. At the same interval, the node checks whether any
-/// store that it leads needs work. Usually no store does, because the node notices changes of the
-/// catalog and of the leader immediately.
+/// Pause before the node repeats a failed action. It is also the interval of a fallback check for
+/// work on the stores that the node leads. The check rarely finds any, because changes of the
+/// catalog or the leader trigger the work immediately.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Pause before the node continues with unfinished work for a store that it leads. Such work often
 /// waits for the progress of another replica.
 const DUTY_TICK: Duration = Duration::from_millis(250);
 
 impl NodeStores {
-    /// Does the work for every group after the start of the node, and later for each group that has
-    /// changed. Runs until the task is aborted.
+    /// Visits every group once after the node starts, and later each group that has changed. Runs
+    /// until the task is aborted.
     pub(super) async fn tend(self: Arc<Self>) {
         let mut pending: BTreeSet<GroupId> = self.all_groups().await;
         let mut failed = BTreeSet::new();
@@ -147,9 +147,9 @@ impl NodeStores {
         }
     }
 
-    /// Waits until this node's catalog is up to date. After that, the node knows the
-    /// [domain](crate::backend::Stores::domain) for host names of stores. It can also delete the
-    /// records that mark the logs of removed stores as destroyed.
+    /// Waits until this node's catalog is up to date. After that, the node knows the DNS
+    /// [domain](crate::backend::Stores::domain) of the stores. It can also delete its "log
+    /// destroyed" records for removed stores.
     pub(super) async fn confirm_catalog(&self, catalog: &CatalogGroup) {
         if !catch_up(catalog).await {
             return;

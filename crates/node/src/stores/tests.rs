@@ -280,8 +280,8 @@ async fn stores_and_their_data_survive_restarts() {
     cluster.create(1, "c").await;
 }
 
-/// A removed member stops. So when a cluster of two members loses one, the stores must remove this
-/// member's replicas before it stops. If the stores did this later, they would have no quorum.
+/// A removed member stops. In a cluster of two, the stores must remove their replicas from this
+/// member first, because afterwards they have no quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_follow_the_members_of_the_cluster() {
     let mut cluster = Cluster::start(2).await;
@@ -324,7 +324,8 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     cluster.create(0, "a").await;
     cluster.create(0, "b").await;
     put(&cluster.open(0, "a").await, "k", "1").await;
-    // A slow member could learn of the creation and the removal at once, and never have a replica.
+    // Wait until every member has the store. A slow member could otherwise see the creation and the
+    // removal together, and never start a replica.
     for at in 0..3 {
         assert_eq!(get(&cluster.open(at, "a").await, "k").await, Some("1".to_owned()));
     }
@@ -389,8 +390,8 @@ async fn a_member_that_is_down_can_be_removed_and_its_replicas_too() {
         }
     };
     within("the member is removed", removed).await;
-    // The first removed member must no longer have a replica of the store. If it still had one, the
-    // last member would have only one of three replicas, and no quorum.
+    // This works only if the store has dropped its replica on the member that was removed first.
+    // With that replica, the last member would hold one of three replicas, which is no quorum.
     cluster.remove(1).await;
     put(&cluster.open(0, "a").await, "k", "1").await;
 }

@@ -23,7 +23,7 @@ use crate::{
 
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
-/// The node chooses the busiest stores by their recent changes. After this time, a change counts
+/// Half-life of a change in the measure of how busy a store is. After this time, a change counts
 /// only half.
 const HALF_LIFE: Duration = Duration::from_secs(10 * 60);
 /// After this number of stores, the collection of metrics lets other tasks run.
@@ -84,8 +84,8 @@ impl Usage {
             let has_problem =
                 !store.has_leader || store.missing_replicas > 0 || store.alarms > 0 || is_full;
             // Prefer the stores that already have separate metrics, unless another store is much
-            // busier or larger. Without this preference, the choice would change at each
-            // collection, and each new name would begin a new time series.
+            // busier or larger. Otherwise the choice would change at each collection, and create
+            // many short time series.
             let favoured = |class: u32| class + u32::from(known.is_named && class > 0);
             let (busy, large) = (class(recent as u64), class(store.size_bytes));
             let rank = (has_problem, favoured(busy), favoured(large));

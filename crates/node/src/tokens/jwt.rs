@@ -123,9 +123,8 @@ impl Claims {
         self.revision as u64
     }
 
-    /// The id of the store to which the token's user belongs. Each store has its own users, but a
-    /// cluster signs the tokens of all its stores with the same key. So the token must show to
-    /// which store its user belongs.
+    /// The id of the store to which the token's user belongs. Each store has its own users, but all
+    /// stores share one signing key. So the signature alone does not identify the store.
     #[must_use]
     pub fn store(&self) -> u64 {
         self.store.map_or(DEFAULT.0, |store| store as u64)
@@ -195,8 +194,8 @@ impl Jwt {
         Ok(Self { method, signing, verifying, settings })
     }
 
-    /// Returns a warning if every user of this machine can read the file of the private key. Such a
-    /// user could sign tokens for any user.
+    /// Returns a warning if the private key file is world-readable. Anyone who reads the key can
+    /// forge tokens for any user.
     #[must_use]
     pub fn doubt(&self) -> Option<String> {
         self.settings.private_key.as_deref().and_then(conclave_tls::open_key_warning)
@@ -234,8 +233,8 @@ impl Jwt {
         let (signed, signature) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let Header { alg, crit } = decoded(header)?;
-        // The token must not choose the method. If it could choose HMAC, an attacker could sign
-        // with the public key as the secret.
+        // Accept only the configured method. If the token's header could select HMAC, an attacker
+        // could sign it with the public key as the secret.
         if alg != self.method.name || crit.is_some() {
             return None;
         }

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-/// A simple token: `SECRET.SLOT`. The secret consists of letters. The slot is a log position. Every
-/// member that has applied this position knows the token. So a member that lags behind can
-/// distinguish an invalid token from a token that it does not know yet.
+/// A simple token: `SECRET.SLOT`. The secret consists of letters, and the slot is a log position. A
+/// member knows the token once it has applied this position. So a lagging member can tell an
+/// invalid token from one that it has not seen yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SimpleToken<'a> {
     /// The random letters that only the user and the members know.
     pub secret: &'a str,
-    /// The log position from which on the members know the token.
+    /// A member knows the token once it has applied this log position.
     pub slot: u64,
 }
 

@@ -69,13 +69,13 @@ fn a_snapshot_with_a_damaged_or_missing_page_is_refused_by_name() {
         };
         fs::write(&file, damaged).unwrap();
         match status(&file) {
-            // `status` must notice all damage except one kind: a file without its checksum, but
-            // with the complete database.
+            // `status` may accept only one kind of damage: the checksum is cut off, but the
+            // database is complete.
             Ok(found) => assert!(found == summary && intact.starts_with(damaged), "at {at}"),
             Err(why) => refused(&file, why),
         }
         refused(&file, restore(&config, &file, options).unwrap_err().to_string());
-        // Members save their back-ups with `save`, so this function must notice the same damage.
+        // `save` must notice the same damage, because members write their back-ups with it.
         let saved = snapshot_file::save(&copy, |out| {
             out.write_all(damaged).unwrap();
             Ok::<_, SnapshotFileError>(())

@@ -112,9 +112,8 @@ impl Cluster {
         self.nodes[member] = Some(Node::start(self.config(member)).await.unwrap());
     }
 
-    /// Lets a member run until its disk contains the first value in `values` and this number of
-    /// alarms. Then stops the member, and replaces the first value on its disk with the second
-    /// value.
+    /// Runs a member until its disk contains `values[0]` and `alarms` alarms. Then stops the
+    /// member, and replaces the value on its disk with `values[1]`.
     async fn stop_and_change(&mut self, member: usize, values: [&str; 2], alarms: usize) {
         loop {
             // After some more writes, the member saves its state to disk.
@@ -131,8 +130,8 @@ impl Cluster {
     }
 }
 
-/// Changes a value in the state of a stopped member. Returns false if the state does not contain
-/// the value and this number of alarms yet.
+/// Replaces the value `from` with `to` in the state of a stopped member. Returns false if the state
+/// does not yet contain `from` and `alarms` alarms.
 fn change_value(config: &Config, [from, to]: [&str; 2], alarms: usize) -> bool {
     let engine = LsmEngine::open(config.data_dir.join("state"), &LsmOptions::default()).unwrap();
     let store = engine.store(DATA, 0).unwrap();
@@ -207,9 +206,9 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
 }
 
-/// After a member has stopped because of wrong data, the flag `--rejoin` allows it to replace its
-/// data. The operator must decide this after the stop, because the majority may be wrong. So if the
-/// member already had this flag before the stop, it must keep its data.
+/// `--rejoin` lets a member with wrong data replace that data. The operator must set the flag after
+/// the member has stopped, as a deliberate decision, because the majority may be the wrong side. So
+/// a flag that was already set must not replace the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     let mut cluster = Cluster::start(3).await;
@@ -257,9 +256,8 @@ async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
 async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.change_disk(2).await;
-    // The program `conclave` stops a member as soon as there is an alarm for its data. This test
-    // lets the member run until its disk contains the alarm too. Then the test corrects the wrong
-    // value on this disk.
+    // Let the member run until the alarm is on its disk, and then correct the wrong value there.
+    // The real program would stop the member as soon as the alarm is raised.
     let raised = async { while cluster.alarms(2).await.is_empty() {} };
     timeout(PATIENCE, raised).await.expect("there is an alarm");
     cluster.stop_and_change(2, ["wrong", "right"], 1).await;

@@ -1,5 +1,5 @@
-//! Tests the consistency that a client chooses for its reads. The member gets the last write only
-//! when it passes a read barrier. So each answer shows whether the read has waited for a barrier.
+//! Tests the consistency levels of reads. The member applies the last write only when it passes a
+//! read barrier. So each answer shows whether the read waited for a barrier.
 
 use std::time::Duration;
 
@@ -131,9 +131,8 @@ async fn a_session_continues_when_its_revision_arrives_even_without_a_barrier() 
     running.front.shutdown().await;
 }
 
-/// A prepared transaction can already be committed and visible in another store. A client that has
-/// seen it there must also see it here with a linearizable read, so this read waits. Reads with a
-/// weaker consistency level do not promise this.
+/// A transaction that is only prepared here can already be committed and visible in another store.
+/// A linearizable read must not miss it, so the read waits. Weaker consistency levels do not wait.
 #[tokio::test]
 async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     for way in WAYS {
@@ -198,8 +197,8 @@ async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
         assert_eq!(told(&read(&running, way, "linearizable").await.unwrap().1), Some(0), "{way:?}");
         assert_eq!(told(&read(&running, way, "bounded=9ms").await.unwrap().1), Some(9), "{way:?}");
         let age = told(&read(&running, way, "stale").await.unwrap().1).unwrap();
-        // The freshness is about the time when the request arrived, so the time that the request
-        // has waited does not count.
+        // Freshness is measured from the arrival of the request, so the request's waiting time does
+        // not count.
         assert!((3_540_000..=3_600_000).contains(&age), "{way:?}: {age}");
     }
     let plain = running.kv().range(get()).await.unwrap();

@@ -1,5 +1,5 @@
-//! Tests members that restart, lose their disk or join during or after the first use of a newer
-//! feature.
+//! Tests members that restart, lose their disk or join. These events happen while the cluster first
+//! uses a newer feature, or afterwards.
 
 use super::{super::raising::SILENCE_MAX, *};
 

@@ -1,14 +1,14 @@
 //! Tries all orders of events in a small cluster that begins to use a newer feature.
 //!
-//! The model has two members that create the cluster, and a third member that joins later. The
-//! first member raises the feature level, which allows newer commands in the log. This member never
-//! restarts. Each other member can restart with the older or the newer version at any time. The
-//! cluster loses data if the older version runs on a log with newer commands, because that version
-//! skips them.
+//! In the model, two members create the cluster, and a third member joins later. The first member
+//! raises the feature level, which allows newer commands in the log. The first member never
+//! restarts. The other two can restart at any time, with the older or the newer version. The older
+//! version skips newer commands. So data is lost if it runs on a log that contains them.
 //!
-//! With all rules of the protocol, the cluster must keep its data in every order of events. A
-//! second test leaves out one rule at a time. Without the rule, at least one order of events must
-//! lose data. This shows that the rule is necessary.
+//! There are two tests:
+//!
+//! - With all rules of the protocol, no order of events loses data.
+//! - If any one rule is left out, some order of events loses data. So every rule is necessary.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -25,15 +25,15 @@ enum Rule {
     Promise,
     /// After its promise, a member refuses older versions (`PeerAdmission::version_min`).
     Refuse,
-    /// If only one of two connecting members has promised to refuse older versions, the other
-    /// member promises this too (`PeerAdmission::raise_version_min`).
+    /// When two members connect, a promise to refuse older versions spreads from one member to the
+    /// other (`PeerAdmission::raise_version_min`).
     PassOn,
-    /// Before the feature level rises, the leader checks that all members of the current
-    /// configuration have promised to refuse older versions. It is not enough to check the
-    /// configuration at the beginning of the attempt.
+    /// The leader reads the configuration again before it raises the feature level. All members in
+    /// it must have promised to refuse older versions. One reading at the start is not enough,
+    /// because a member can join later.
     LookAgain,
-    /// The command that raises the feature level takes effect only in the ballot in which the
-    /// leader read the configuration (`propose_in`).
+    /// The leader reads the configuration in some ballot. Its command to raise the feature level
+    /// takes effect only in the same ballot (`propose_in`).
     SameBallot,
     /// A new member starts only after the configuration contains it (`membership::find_cluster`).
     JoinFirst,
@@ -51,8 +51,8 @@ enum Version {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Member {
     runs: Option<Version>,
-    /// Whether the member has recorded in its data directory that the older version must not open
-    /// it.
+    /// Whether the member has promised to refuse the older version. The promise is stored in its
+    /// data directory, so the older version cannot open the directory.
     has_promised: bool,
     /// Whether the member's log contains commands that only the newer version understands.
     has_newer: bool,
@@ -65,13 +65,12 @@ struct Cluster {
     /// each other only when they connect, not later.
     connected: BTreeSet<(usize, usize)>,
     has_joined: bool,
-    /// Whether the member that raises the feature level is no longer the leader, but does not know
-    /// this yet.
+    /// Whether the first member, which raises the feature level, has lost the leadership without
+    /// knowing it.
     is_deposed: bool,
-    /// The members that have answered the member that raises the feature level.
+    /// The members that have answered the first member, which raises the feature level.
     answered: BTreeSet<usize>,
-    /// Whether the member that raises the feature level has seen the joining member in the
-    /// configuration.
+    /// Whether the first member has seen the joining member in the configuration.
     saw_joined: bool,
 }
 

@@ -1,15 +1,17 @@
 //! Removes malformed `:authority` fields from the header blocks that a client sends.
 //!
 //! The Go client 3.5.0 sends a list of endpoints: `#initially=[http://a:2379;http://b:2379]`. This
-//! module replaces the list with the first address, `a:2379`, which other versions of the client
-//! send. The address must not be lost, because its host can choose a store.
+//! module replaces the list with the first address, `a:2379`, as other versions of the client would
+//! send it. Removing the field would be wrong here, because the host name can select a store.
 //!
 //! In HPACK (RFC 7541), the client and the HTTP/2 library each keep a table of recent header
-//! fields. The client sends the index of an entry instead of the whole field. The library's table
-//! lacks the removed fields, so its other entries have different indexes. Therefore this module
-//! records which entries the library lacks, and corrects each index. A replacement must never be
-//! longer than the client's field. A longer replacement could fill the library's table earlier than
-//! the client's table, and the library would lose entries that the client still uses.
+//! fields. The client can send the index of an entry instead of the whole field. This has two
+//! consequences:
+//!
+//! - A removed field is in the client's table, but not in the library's table. So the indexes
+//!   differ. This module records the missing entries, and corrects each index.
+//! - A replacement must never be longer than the original field. If it were longer, the library's
+//!   table would fill up first, and drop entries that the client still uses.
 
 use http::uri::Authority;
 
@@ -160,8 +162,8 @@ impl Authorities {
         })
     }
 
-    /// Converts the client's index of a table entry to the HTTP/2 library's index. The library's
-    /// index is smaller by the number of newer entries that the library lacks.
+    /// Converts an index in the client's HPACK table to the index in the HTTP/2 library's table.
+    /// Subtracts 1 for each removed entry that is newer than the entry `number`.
     fn renumbered(&self, number: usize) -> usize {
         match number.checked_sub(NEWEST) {
             Some(age @ 0..128) => number - (self.removed & ((1 << age) - 1)).count_ones() as usize,
@@ -301,8 +303,8 @@ mod tests {
         let good = [0x83, 0x41, 1, b'a', 0x40, 1, b'x', 1, b'y'];
         assert_eq!(authorities.remove_malformed(&good), Ok(None));
         // These bytes encode `:method: POST`, `:authority: /` and `z: y`. The client's table now
-        // has the entries 62 to 65. Entry 63 is `:authority: /`. It is missing in the table of the
-        // HTTP/2 library, because this malformed field was removed.
+        // has the entries 62 to 65. Entry 63 is the malformed `:authority: /`, so the HTTP/2
+        // library's table does not get it.
         let bad = [0x83, 0x41, 1, b'/', 0x40, 1, b'z', 1, b'y'];
         assert_eq!(
             authorities.remove_malformed(&bad),
@@ -312,9 +314,8 @@ mod tests {
             authorities.remove_malformed(&[0x80 | 62, 0x80 | 63, 0x80 | 64]),
             Ok(Some(vec![0x80 | 62, 0x80 | 63]))
         );
-        // Each of these literals has a new value, but takes its name from an entry of the table:
-        // from 63 or from 65. Both entries have the name `:authority`. HPACK does not add these
-        // literals to the table.
+        // These literals have a new value, and take the name `:authority` from entry 63 or 65.
+        // HPACK does not add this kind of literal to the table.
         assert_eq!(
             authorities.remove_malformed(&[0x0f, 48, 1, b'b']),
             Ok(Some(vec![0x01, 1, b'b']))

@@ -35,8 +35,8 @@ const PRIORITY: u8 = 0x20;
 /// Maximum payload of a frame in bytes. This is the default of HTTP/2, and the HTTP/2 library uses
 /// it.
 const FRAME_BYTES_MAX: usize = 16 << 10;
-/// Maximum number of frames in one header block. The largest header block that the HTTP/2 library
-/// accepts needs fewer frames than this.
+/// Maximum number of frames in one header block. This is enough for the largest block that the
+/// HTTP/2 library accepts.
 const BLOCK_FRAMES_MAX: usize = 100;
 /// An invalid header block: it refers to entry 0, which does not exist. The HTTP/2 library closes
 /// the connection when it receives this block.
@@ -138,9 +138,8 @@ impl<S> Frames<S> {
         }
     }
 
-    /// Processes received data. The HTTP/2 library gets the first part unchanged, and the function
-    /// returns the length of this part. The rest goes to `ready`, or to `waiting` if a frame is
-    /// incomplete.
+    /// Processes received data. Returns how many bytes at the start of `new` the HTTP/2 library can
+    /// read unchanged. The rest goes to `ready`, or to `waiting` if a frame is incomplete.
     fn take(&mut self, new: &[u8]) -> usize {
         if self.waiting.is_empty() {
             let (passed, taken) = self.process(new, true);
@@ -160,10 +159,11 @@ impl<S> Frames<S> {
         0
     }
 
-    /// Processes as many bytes as possible, and returns two positions in `bytes`. The HTTP/2
-    /// library gets the bytes before the first position unchanged. The data in `ready` replaces the
-    /// bytes between the two positions. The bytes after the second position must wait for more
-    /// data.
+    /// Processes as many bytes as possible, and returns the positions `(passed, taken)`:
+    ///
+    /// - `bytes[..passed]` goes to the HTTP/2 library unchanged.
+    /// - `bytes[passed..taken]` is replaced by the data in `ready`.
+    /// - `bytes[taken..]` must wait for more data.
     fn process(&mut self, bytes: &[u8], mut is_first: bool) -> (usize, usize) {
         let (mut passed, mut taken) = (0, 0);
         while taken < bytes.len() {
@@ -246,8 +246,8 @@ impl<S> Frames<S> {
 
     /// Completes with an error if a header block is incomplete for too long.
     fn poll_block_limit(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        // The limit applies only to header blocks. As long as the start of a frame is incomplete,
-        // the type of the frame is unknown, so there is no limit yet.
+        // The time limit applies only to header blocks. With fewer than `HEAD_LEN` bytes, the type
+        // of the frame is not known yet.
         if self.waiting.len() < HEAD_LEN {
             return Poll::Pending;
         }

@@ -1,10 +1,12 @@
-//! Limits the time until the complete head of an HTTP/1.1 request has arrived.
+//! Limits how long a client can take to send the head (request line and headers) of an HTTP/1.1
+//! request.
 //!
-//! hyper starts its own timer after each response. So hyper's timer also limits the idle time
-//! between two requests. A connection can be idle for many minutes, but a head normally arrives
-//! within milliseconds. Therefore the timer in this module starts with the first data of a head.
-//! The module `clients` limits the idle time. The module `frames` limits the time until an HTTP/2
-//! header block is complete.
+//! A head normally arrives within milliseconds, but a connection can be idle for many minutes. The
+//! timer of hyper starts after each response, so it would also count the idle time. The timer in
+//! this module starts only with the first data of a head.
+//!
+//! The module `clients` limits the idle time. The module `frames` limits the time for an HTTP/2
+//! header block.
 
 use std::future::Future;
 use std::pin::Pin;

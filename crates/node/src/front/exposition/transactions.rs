@@ -7,8 +7,8 @@ use conclave_api::conclave::v1::PreparedPart;
 use crate::across::Metrics;
 use crate::metrics::Exposition;
 
-/// `parts` lists the transactions that are prepared in the stores that this member leads. Each
-/// store has its own element for a transaction.
+/// Writes the metrics of transactions across stores. `parts` covers the stores that this member
+/// leads, with one element per store and prepared transaction.
 pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedPart]) {
     let total = "conclave_transactions_total";
     out.family(

@@ -64,10 +64,13 @@ impl Calls {
         calls.durations.observe(took);
     }
 
-    /// Writes the metrics. As in etcd, the counters of all methods and codes exist from the start.
-    /// If a counter appeared only with its first error, Prometheus would not count this error as an
-    /// increase. Durations exist only for methods that were called, because the buckets of all
-    /// methods would double the size of the page.
+    /// Writes the metrics.
+    ///
+    /// As in etcd, the counters of all methods and codes exist from the start, with the value 0.
+    /// Prometheus would miss the first increase of a counter that appears later.
+    ///
+    /// Durations are written only for methods that were called. Histograms for all methods would
+    /// double the size of the page.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let texts = METHODS.iter().map(Method::texts);
         let methods: Vec<_> = texts.zip(&self.methods).collect();

@@ -25,8 +25,8 @@ const PROGRESS_PARTS: usize = 16;
 /// Minimum interval of progress notifications. The flag `--watch-progress-notify-interval` has a
 /// higher minimum (100 ms), so this minimum matters only for programs that embed a node.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause after a page of history. The thread normally pauses for as long as the read took,
-/// but a slow disk must not cause a long pause.
+/// Maximum pause after reading a page of history. The pause normally equals the duration of the
+/// read. The limit keeps it short on a slow disk.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Pause after the store has returned an error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Watches {
     shared: Arc<Shared>,
-    /// The state of the thread that reads the store. `None` after the thread has started. The
-    /// thread starts when the first stream opens, because many stores have no watches.
+    /// The state for the pump thread, until that thread starts. `None` afterwards. The thread
+    /// starts only when the first stream opens, because many stores have no watches.
     waiting: Mutex<Option<Pump>>,
     has_console: bool,
 }
@@ -231,8 +231,8 @@ impl OpenStream {
 
     fn with_current_revision(&self, asks: impl FnOnce(&mut Hub, Now)) {
         let mut inner = self.inner();
-        // Read the current revision while the hub, which manages the watches, is locked. Without
-        // the lock, the hub could deliver newer events before it handles the request.
+        // Read the current revision under the hub's lock. Without the lock, the hub could deliver
+        // newer events between this read and the request.
         let now = self.shared.reader.now();
         asks(&mut inner.hub, now);
         let has_work = inner.hub.work(now.revision).is_some();
@@ -252,9 +252,8 @@ impl OpenStream {
         if state.has_failed {
             return Next::Failed;
         }
-        // `take` makes room in the stream's queue, so the thread may now be able to read more
-        // history for this stream. If the thread already had history to read before, it needs no
-        // signal.
+        // `take` makes room in the stream's queue, which may let the pump thread read more history.
+        // Signal the thread only if it had no history to read before.
         let had_history = hub.has_history_to_read();
         let Some(frame) = hub.take(self.id) else {
             state.waker = Some(cx.waker().clone());
@@ -329,8 +328,8 @@ impl Drop for EndStreams {
 impl Pump {
     fn run(mut self) {
         let _end_streams = EndStreams(self.shared.clone());
-        // Signals before this line do not wake this thread. They are not needed, because the loop
-        // begins with a read of everything new.
+        // A signal that was sent before this line is lost. This does no harm, because the loop
+        // starts by reading all new changes.
         *self.shared.thread.lock() = Some(thread::current());
         let mut progress_at = Instant::now() + self.progress_pause;
         while !self.shared.stopped.load(SeqCst) {
@@ -365,9 +364,8 @@ impl Pump {
                 Some(work @ Work::History(_)) => {
                     let begun = Instant::now();
                     self.read_page(work);
-                    // After each page of history, the thread reads only new changes for some time:
-                    // for as long as it took to read the page, but at most for `REST_MAX`. So
-                    // normally at least half of its time remains for new changes.
+                    // Pause the reading of history for as long as this page took, but at most
+                    // `REST_MAX`. So new changes normally get at least half of the thread's time.
                     let ended = Instant::now();
                     self.history_at = ended + (ended - begun).min(REST_MAX);
                 }

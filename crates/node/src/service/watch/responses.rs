@@ -23,8 +23,7 @@ const REQUESTS_MAX: usize = 64;
 /// Maximum number of consecutive responses that the stream sends before it reads requests again.
 const RESPONSES_MAX: u32 = 64;
 
-/// The second check of the permission for a new watch. It takes place only if the first check
-/// refused the permission.
+/// A repeated permission check for a new watch, after the first check has failed.
 type SecondCheck =
     Pin<Box<dyn Future<Output = (WatchCreateRequest, Result<Permit, EtcdError>)> + Send>>;
 
@@ -40,9 +39,9 @@ pub(crate) struct Responses {
     /// The requests of the client. `None` after the client has ended its requests. The client's
     /// watches continue.
     requests: Option<Streaming<WatchRequest>>,
-    /// The second check of a request to create a watch. If this member refuses the request, it may
-    /// lag behind and not know a new permission. So it checks the request again after a read
-    /// barrier. All later requests wait for the second check.
+    /// The pending second permission check for a new watch. The first check may have failed only
+    /// because this member lags behind. So the member checks again after a read barrier. All later
+    /// requests wait for the result.
     second_check: Option<SecondCheck>,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Number of responses since requests were last read.
@@ -105,8 +104,8 @@ impl Responses {
             Some(RequestUnion::CreateRequest(create)) => self.create(create),
             Some(RequestUnion::CancelRequest(cancel)) => self.stream.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.stream.ask_progress(),
-            // The request is empty, or a later version defines its type. Ignore such a request,
-            // because an error would end all watches of the stream.
+            // The request is empty, or has a type from a later version. Ignore it, because an error
+            // would end all watches of the stream.
             None => {}
         }
     }
@@ -129,8 +128,9 @@ impl Responses {
         }));
     }
 
-    /// Sends responses before it reads requests. Requests are rare, so most checks for them would
-    /// find nothing. This matters if ten thousand streams have responses at the same time.
+    /// Sends ready responses first, and only then looks for requests. Requests are rare, so looking
+    /// first would usually be wasted work. The saving matters when ten thousand streams have
+    /// responses at once.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
         if self.responses_since_read < RESPONSES_MAX
             && let Poll::Ready(reply) = self.poll_frame(cx)

@@ -68,8 +68,8 @@ impl Cluster {
         within("a store", self.stores(0).create(request)).await.unwrap();
     }
 
-    /// Creates the stores `a` and `b`. The log of `b` decides the outcome of each transaction (`b`
-    /// is the *anchor*), because `b` has the higher id.
+    /// Creates the stores `a` and `b`. `b` has the higher id, so it is the *anchor*: its log
+    /// decides the outcome of each transaction.
     async fn create_both(&self) {
         self.create_on("a", Engine::Raft, 0).await;
         self.create_on("b", Engine::Paxos, 0).await;
@@ -113,8 +113,7 @@ struct Lost {
     vote: Vote,
 }
 
-/// Makes the timeouts so long that no leader finishes the transactions of a lost coordinator during
-/// a test.
+/// Sets very long timeouts, so that no leader recovers an abandoned transaction during the test.
 fn patient(config: &mut Config) {
     config.election_timeout = Duration::from_secs(4);
 }
@@ -253,8 +252,8 @@ async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_h
     }
 }
 
-/// The leader of `a` has no replica of the anchor, so it must ask another member for the outcome.
-/// The first member that it asks accepts connections, but never answers.
+/// The leader of `a` has no replica of the store that decides the transaction (the anchor). So it
+/// must ask other members for the outcome. The first one accepts connections, but never answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
     let mut cluster = Cluster::start(4).await;
@@ -324,8 +323,8 @@ async fn a_deleted_store_still_settles_its_transactions() {
     assert_eq!(cluster.value(0, "a", "k").await.as_deref(), Some("committed"));
 }
 
-/// The log of the deleted store `b` contains the decision to commit a transaction. When another
-/// node asks whether this decision is still needed, `b` does not answer.
+/// The deleted store `b` holds the commit decision of a transaction. Another node asks `b` whether
+/// the decision is still needed, and gets no answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions() {
     let mut cluster = Cluster::start(3).await;

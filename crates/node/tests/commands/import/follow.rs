@@ -39,8 +39,8 @@ async fn work(client: Client, is_done: Arc<AtomicBool>) {
     }
 }
 
-/// Creates more keys than a transaction can change, half of them with a lease. Then one request
-/// deletes the first half of the keys, and the end of the lease deletes the second half.
+/// Creates more keys than one transaction can change, half of them with a lease. Then deletes one
+/// half with a single request, and the other half by ending the lease.
 pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.grant(lease, HOUR).await.unwrap();
     for at in 0..150 {
@@ -142,8 +142,8 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     let mut running = Running::start(&from, &to, "--follow");
     running.until_at(&source).await;
     running.kill();
-    // Simulate an import that was killed after it had announced a transaction, but before it sent
-    // the transaction. The deletion below simulates the end of a lease at the target.
+    // Simulate an import that was killed between recording its next transaction and sending it. The
+    // deletion below simulates the end of a lease at the target.
     let record = target.get(RECORD).await.unwrap().unwrap();
     let mut json: Value = serde_json::from_slice(&record.value).unwrap();
     json["announces"] = true.into();
@@ -241,7 +241,8 @@ async fn compactions_of_the_source_lose_nothing() {
 
     // After this compaction, the source no longer has the history that the next import needs.
     running.kill();
-    // Put the key first. If it no longer existed, the deletion alone would change nothing.
+    // Put the key first, because it may no longer exist. Deleting a missing key would change
+    // nothing.
     source.put("key/1", "newer").await.unwrap();
     source.delete("key/1").await.unwrap();
     let revision = source.put("key/2", "newer").await.unwrap();
@@ -260,8 +261,8 @@ async fn without_the_source_an_import_is_not_complete() {
     let (source, target) = (client(&from), client(&to));
     let lease = source.lease(Duration::from_secs(2)).await.unwrap();
     source.write(Put::new("leased", "1").with_lease(lease.id())).await.unwrap();
-    // A source that does not answer is not idle. So the import must not end after the three seconds
-    // of `--until-idle`.
+    // An unreachable source must not count as idle. So the import must keep running after the three
+    // seconds of `--until-idle`.
     let mut running = Running::start(&from, &to, "--follow --until-idle 3s");
     running.until(|line| line["state"] == "following").await;
     from.stop_member(0).await;

@@ -24,8 +24,8 @@ async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
         source.put(format!("key/{at}"), "value").await.unwrap();
     }
     source.write(Put::new("leased", "1").with_lease(LeaseId(7))).await.unwrap();
-    // The value of `large` almost fills a transaction. The value of `larger` leaves no room in its
-    // transaction for the key in which the import records its position.
+    // `large` almost fills a transaction. `larger` leaves no room even for the key in which the
+    // import records its position.
     for (key, bytes) in [("large", (3 << 19) - 9000), ("larger", (3 << 19) - 500)] {
         source.put(key, vec![b'v'; bytes]).await.unwrap();
     }
@@ -71,8 +71,8 @@ async fn a_prefix_limits_the_copy() {
     let copied: Vec<_> = keys(&target).await.into_iter().map(|kv| kv.key).collect();
     assert_eq!(copied, ["b/1", "b/2", "b/3", "own"]);
 
-    // If the source has no keys with the prefix, the prefix is probably wrong. So the import prints
-    // a message, and does not delete the target's keys with this prefix.
+    // A prefix that matches no source keys is probably a mistake. So the import prints a message,
+    // and keeps the target's keys with this prefix.
     let (code, errors) = Running::start(&from, &to, "--prefix d/").end().await;
     assert!(code == 0 && errors.contains("no keys with the prefix \"d/\""), "{errors}");
     let (code, errors) = Running::start(&from, &to, "--prefix own --overwrite").end().await;

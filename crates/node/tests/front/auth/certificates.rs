@@ -93,7 +93,7 @@ async fn certificates_identify_users_only_with_client_cert_auth() {
     running.front.shutdown().await;
 }
 
-/// CVE-2018-16886: every call through a gateway had the identity of the gateway's certificate.
+/// CVE-2018-16886: every call through a gateway ran as the user in the gateway's certificate.
 #[tokio::test]
 async fn a_call_through_a_gateway_has_no_identity_of_a_certificate() {
     let office = Office::open();

@@ -48,8 +48,8 @@ async fn leases_and_watches_continue_with_a_new_token() {
     running.front.shutdown().await;
 }
 
-/// The first attempt gets no answer. The second attempt needs a new token, but the client gets
-/// none, because the user's password has changed.
+/// The first attempt gets no answer. The retry needs a new token, but the login fails because the
+/// user's password has changed.
 #[tokio::test]
 async fn a_write_has_an_unknown_outcome_if_its_retry_is_refused() {
     let running = start_guarded().await;

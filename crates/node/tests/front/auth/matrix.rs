@@ -147,8 +147,8 @@ fn may(user: &str, needed: &str) -> bool {
     }
 }
 
-/// Calls a method. Returns the text of the error if the server refuses the call because of a
-/// missing permission. After any other outcome, returns `None`, because the call was authorized.
+/// Calls a method. Returns the error text if the server denies permission. Returns `None` for any
+/// other outcome, including other errors.
 async fn refusal(running: &Running, path: &'static str, user: &str) -> Option<String> {
     let method = path.rsplit_once('/').unwrap().1;
     let mut call = Request::new(stream::iter([request(method, user)]));

@@ -22,8 +22,8 @@ use tonic::{Request, Status};
 
 use crate::backend::{Running, start};
 
-/// All users except root. Each user with a permission has one role, which has this permission for
-/// the keys from `k` to `l`.
+/// All users except root. If a user has a permission, it comes from one role and covers the keys
+/// from `k` to `l`.
 const USERS: [(&str, Option<Type>); 4] = [
     ("without-role", None),
     ("reader", Some(Type::Read)),

@@ -62,7 +62,8 @@ async fn a_reader_sees_only_its_keys_and_root_sees_everything() {
     }
     let (_, locks) = ask(&reader, "locks", json!({"limit": 1})).await;
     assert_eq!(rows(&locks, "locks", "name"), [base64("k/lock")], "{locks}");
-    // There must be no next page: it would contain the name of a lock that this user must not see.
+    // There must be no `next_page` token, because it would reveal the name of a lock that this user
+    // must not see.
     assert_eq!(locks["next_page"].as_str().unwrap_or_default(), "", "{locks}");
 
     assert_eq!(ask(&reader, "placement", json!({})).await.0, 403);

@@ -1,5 +1,5 @@
-//! Sends the requests of APISIX, which keeps its routes in etcd as JSON values. The tests read from
-//! each answer what APISIX and its client `lua-resty-etcd` read.
+//! Sends the requests of APISIX, which keeps its routes in etcd as JSON values. The tests check the
+//! fields of each answer that APISIX and its client `lua-resty-etcd` use.
 
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -27,8 +27,8 @@ impl Apisix {
         Self(Http::connect(running.front.client_addr()).await)
     }
 
-    /// Sends a request. The status must be below 500, because APISIX stops using a member for some
-    /// time after a higher status.
+    /// Sends a request, and checks that the status is below 500. After a 5xx status, APISIX stops
+    /// using the member for some time.
     async fn call(&mut self, path: &str, body: &Value) -> Value {
         let body = if body.is_null() { String::new() } else { text(body) };
         self.0.request("POST", &format!("/v3{path}"), HEADERS, &body).await;
@@ -108,9 +108,8 @@ async fn apisix_writes_and_reads_routes() {
         }])
     );
 
-    // This transaction has an effect only while the key has revision 3. So the same transaction has
-    // no effect the second time. The names of its fields use both notations: camel case and
-    // underscores.
+    // The transaction requires revision 3 of the key, so it succeeds only the first time. Its field
+    // names mix camel case and underscores.
     let known = json!({
         "key": base64(ROUTE), "target": "MOD", "result": "EQUAL", "mod_revision": "3",
     });
