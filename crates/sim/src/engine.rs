@@ -59,14 +59,14 @@ impl Engine {
         self == Self::Raft
     }
 
-    /// Whether a configuration already applies to the slot that contains it. If false, the
-    /// configuration applies only to later slots.
+    /// Whether a configuration already applies to its own slot. If false, it applies only to later
+    /// slots.
     pub(crate) fn governs_itself(self) -> bool {
         self == Self::Raft
     }
 
     /// Whether a group can still need its removed replicas after the new configuration is chosen.
-    /// If true, the group needs them until a core reports the new configuration as committed.
+    /// The need ends when a core reports the new configuration as committed.
     pub(crate) fn replaces_config_on_commit(self) -> bool {
         self == Self::Paxos
     }
@@ -74,8 +74,8 @@ impl Engine {
     /// Creates a core that continues from the durable state in `boot`.
     pub(crate) fn boot(self, boot: Boot, options: &Options) -> Result<Box<dyn Consensus>, String> {
         let node = &options.node;
-        // A follower writes the entries of a message to its log. The log refuses writes that are
-        // longer than half a segment, so messages must be much shorter.
+        // Messages must be much shorter than half a log segment. A follower writes the entries of a
+        // message to its log, and the log refuses writes longer than half a segment.
         let (message_bytes_max, inflight_bytes_max) =
             (node.segment_bytes as usize / 16, node.segment_bytes as usize / 8);
         let cache_kept_bytes = node.cache_kept_bytes.min(node.cache_bytes_max);

@@ -44,8 +44,8 @@ pub fn value_of(bytes: &[u8]) -> Option<Value> {
     (value_bytes(value) == bytes).then_some(value)
 }
 
-/// A request of a client. Other programs may match all variants, so do not add variants to this
-/// type. Add new kinds of requests to [`Request`].
+/// A request of a client. Do not add variants, because other programs may match this enum
+/// exhaustively. Add new kinds of requests to [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Writes a key.
@@ -101,7 +101,7 @@ pub enum Action {
         /// The guarded operation.
         then: Then,
     },
-    /// Grants a lease. No two grants have the same id.
+    /// Grants a lease. Each grant uses a new lease id.
     Grant {
         /// The id of the lease.
         lease: i64,
@@ -123,8 +123,8 @@ pub enum Action {
     Remaining,
 }
 
-/// A request of a client. [`Action`] contains the kinds of requests that the first released version
-/// had. This type adds all newer kinds.
+/// A request of a client. This type extends [`Action`], which cannot get new variants, with further
+/// kinds of requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Request {
@@ -164,7 +164,8 @@ pub enum Request {
     },
 }
 
-/// A consistency level: what the answer to a read must contain. The strongest level comes first.
+/// A consistency level, which says what the answer to a read must contain. The variants go from the
+/// strongest level to the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// The answer contains every write that was acknowledged before the read began.
@@ -174,8 +175,7 @@ pub enum Level {
         /// The revision.
         revision: i64,
     },
-    /// The answer contains every write that was acknowledged at least the time `age` before the
-    /// read began.
+    /// The answer contains every write that was acknowledged `age` or more before the read began.
     Bounded {
         /// The maximum age of the state in the answer.
         age: Duration,
@@ -201,7 +201,7 @@ impl Request {
         }
     }
 
-    /// The keys of a read at the newest revision that its consistency level allows. `None` for a
+    /// The keys that a read of the current state covers, at any consistency level. `None` for a
     /// read at a given revision, and for all other requests.
     pub(crate) fn newest_keys(&self) -> Option<Range<Key>> {
         match self {
@@ -230,7 +230,7 @@ pub enum Alarm {
 /// The guarded operation of [`Action::Guarded`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// Writes the key that the condition checks, and attaches this key to a lease.
+    /// Writes the key from the guard's condition, and attaches the key to a lease.
     Hold {
         /// The value.
         value: Value,

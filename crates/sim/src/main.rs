@@ -46,12 +46,12 @@ Usage: conclave-sim --seeds A..B [--engine NAME] [--load NAME] [--locks N] [--ho
   --verbose       print the seed's options and every event
 Exit code 1 if a check failed.";
 
-/// Number of seeds after which the program prints the totals, if `--brief` is set.
+/// With `--brief`, the number of seeds between two lines of totals.
 const SEEDS_A_WORD: u64 = 2_000;
 
 struct Arguments {
     seeds: Range<u64>,
-    /// The program stops when all seeds together have run for this simulated time.
+    /// The program stops when the simulated times of all seeds add up to this limit.
     limit: SimTime,
     /// Number of lock handovers after which the program stops. In a handover, a lock goes from one
     /// owner to the next. `None` if the command line sets no number.

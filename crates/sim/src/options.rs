@@ -1,8 +1,8 @@
 //! The options that a seed decides before a run begins: the faults, their strength, and the load.
 //!
-//! Each seed switches on a random set of faults with random strengths (*swarm testing*, Groce and
-//! others, 2012). If a run had all faults together, it would make too little progress to reach rare
-//! bugs.
+//! Each seed switches on a random subset of the faults, with random strengths (*swarm testing*,
+//! Groce and others, 2012). A run with all faults at once would make too little progress to find
+//! rare bugs.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ pub struct NetworkOptions {
     pub delay_max: SimTime,
     /// Whether packets pass through the transport's encoder and decoder.
     pub wire: bool,
-    /// Probability that the decoder also gets a damaged copy of the sent bytes, with one flipped
-    /// bit. The original bytes arrive in any case.
+    /// Probability that the decoder is tested with an extra copy of a packet in which one bit is
+    /// flipped. The damaged copy does not replace the original packet.
     pub garbled_ppm: u64,
 }
 
@@ -68,32 +68,36 @@ pub struct FaultOptions {
     pub drift_ppm: u64,
     /// Mean interval between leadership transfers.
     pub transfer_every: SimTime,
-    /// Probability, in parts per million, of a power cut shortly after an important write has
-    /// started: a new term or vote, a truncation of the log, or a snapshot. The writing node or all
-    /// nodes lose power. The same probability applies to a fault during the transfer of a snapshot
-    /// piece.
+    /// Probability, in parts per million, of a fault at one of these critical moments:
+    ///
+    /// * An important write has just started: a new term or vote, a log truncation, or a snapshot.
+    ///   The fault is a power cut of the writing node or of all nodes.
+    /// * A snapshot piece is being transferred.
     pub ambush_ppm: u64,
     /// Mean interval between kills of a node's process. The power stays on.
     pub kill_every: SimTime,
     /// Mean interval between failed syncs of a node.
     pub sync_failure_every: SimTime,
-    /// Mean interval between two moments at which a node's disk becomes full.
+    /// Mean interval between full disks. Each such fault fills the disk of one node.
     pub full_every: SimTime,
     /// Maximum time that a disk stays full.
     pub full_max: SimTime,
     /// Mean interval between bit flips on the disk of a suspect. The [suspects](Options::suspects)
     /// are the only nodes whose disks lose or damage data.
     pub rot_every: SimTime,
-    /// Mean interval between false confirmations by the disk of a [suspect](Options::suspects): the
-    /// disk confirms a write, but loses the data or writes it to the wrong place.
+    /// Mean interval between *lies* on the disk of a [suspect](Options::suspects). A lying disk
+    /// confirms a write, but loses the data or writes it to the wrong place.
     pub lie_every: SimTime,
-    /// Mean interval between losses of the disk of a [suspect](Options::suspects).
+    /// Mean interval between disk losses. Only a [suspect](Options::suspects) can lose its disk.
     pub disk_loss_every: SimTime,
     /// Mean interval between requests to the leader to change the membership.
     pub change_every: SimTime,
-    /// Probability, in parts per million, that a fault or another membership change follows
-    /// directly after a critical moment. The critical moments are the election of a leader, the end
-    /// of a joint configuration, and the deletion of a removed replica's data.
+    /// Probability, in parts per million, that a critical moment triggers a fault or another
+    /// membership change. The critical moments are:
+    ///
+    /// * A leader is elected.
+    /// * A joint configuration ends.
+    /// * A removed replica's data is deleted.
     pub change_ambush_ppm: u64,
     /// Maximum time between the removal of a replica and the wipe of its node.
     pub retire_max: SimTime,
@@ -124,9 +128,9 @@ pub struct NodeOptions {
     /// The number of entries that stay in the log although a checkpoint already contains them. Slow
     /// followers can still fetch these entries.
     pub trailing: u64,
-    /// Maximum number of entries that stay in the log for a live follower although a checkpoint
-    /// already contains them. Without these entries, a follower that has just installed a snapshot
-    /// would need another snapshot.
+    /// Maximum number of already checkpointed entries that the log keeps for a live follower.
+    /// Without these entries, a follower that has just installed a snapshot would need another
+    /// snapshot.
     pub trailing_for_live: u64,
     /// The size of a log segment.
     pub segment_bytes: u64,
@@ -136,7 +140,7 @@ pub struct NodeOptions {
     pub serve_bytes_per_second: Option<u64>,
     /// Maximum number of append messages in flight to a follower.
     pub inflight_messages_max: usize,
-    /// Maximum number of entries that wait to be applied after the core has delivered them.
+    /// Maximum number of entries that the core has delivered but that are not yet applied.
     pub apply_window_entries: u64,
     /// Size of the applied entries that a core keeps in memory.
     pub cache_kept_bytes: usize,
@@ -155,8 +159,8 @@ pub struct LoadOptions {
     pub patience: SimTime,
     /// The number of keys in use at a time.
     pub keys: u32,
-    /// The time after which the clients move on to other keys. With this limit, the history of each
-    /// key stays short enough to check.
+    /// Time for which the clients use the same keys before they switch to new ones. The switch
+    /// keeps the history of each key short enough to check.
     pub keys_for: SimTime,
     /// The frequency of each kind of operation, relative to the other kinds. The order is: put,
     /// delete, swap, put of several keys, compaction, read.
@@ -214,8 +218,8 @@ pub struct WatchOptions {
     pub slow_max: SimTime,
     /// Mean time of one step of the thread that reads changes for watches.
     pub step: SimTime,
-    /// The interval at which a member sends regular progress responses. The streams are divided
-    /// into groups, and each time only the next group gets responses.
+    /// Interval between periodic progress responses of a member. The streams are divided into
+    /// groups, and the groups take turns: each interval serves one group.
     pub progress_every: SimTime,
     /// The sizes of the queues, responses, fragments and pages with which a member serves watches.
     pub hub: conclave_kv::watch::Options,
@@ -323,9 +327,9 @@ impl Options {
         }
     }
 
-    /// Switches leader leases on. Leaders then assume that clocks drift by at most `bound_ppm`. The
-    /// simulated clocks always drift by up to 10 %. So if `bound_ppm` is lower, a leader can trust
-    /// its lease for too long, and clients can get stale reads.
+    /// Switches leader leases on, and makes leaders assume a clock drift of at most `bound_ppm`.
+    /// The simulated clocks drift by up to 10 %, whatever `bound_ppm` is. With a bound below 10 %,
+    /// a leader can trust its lease for too long and serve stale reads.
     pub fn rely_on(&mut self, bound_ppm: u32) {
         self.keep_leases(DRIFT_PPM_MAX);
         self.lease_drift_ppm = Some(bound_ppm);
@@ -373,8 +377,8 @@ impl Options {
             sessions: None,
             quota_bytes: None,
         };
-        // The following options take their random numbers from a separate stream. So these options
-        // do not change the random numbers of the rest of the run.
+        // Draw the remaining options from a separate random stream, so that they do not affect the
+        // other random numbers of the run.
         let mut apart = Rng::new(!rng.clone().bits());
         options.draw_changes(&mut apart);
         options.draw_leases(&mut apart);
@@ -386,9 +390,11 @@ impl Options {
         options
     }
 
-    /// Adds clients with sessions, and keeps at most two clients without sessions. `locks` is the
-    /// number of locks. If `locks` is `None`, the seed decides this number. If `locks` is given,
-    /// this function also makes disks and links fast.
+    /// Adds clients with sessions, and keeps at most two clients without sessions. `locks` sets the
+    /// number of locks:
+    ///
+    /// * `None`: the seed decides the number.
+    /// * `Some(n)`: the run has `n` locks, and its disks and links are made fast.
     pub fn add_sessions(&mut self, rng: &mut Rng, locks: Option<u32>) {
         let drawn = rng.between(1, 10) as u32;
         if locks.is_some() {
@@ -438,8 +444,8 @@ impl Options {
         }
     }
 
-    /// Chooses whether leaders use leases. Leases are safe only if no clock exceeds the drift
-    /// bound, so this function then disables clock jumps.
+    /// Chooses whether leaders use leases. A run with leases has no clock jumps, because leases are
+    /// safe only while all clocks stay within the drift bound.
     fn draw_leases(&mut self, rng: &mut Rng) {
         if rng.chance(250_000) {
             let drift = if rng.bits() & 1 == 0 { DRIFT_PPM_MAX } else { self.faults.drift_ppm };

@@ -1,14 +1,13 @@
 //! Measures how long writes are blocked after links or the leader are lost. Also measures the
 //! latency of writes in a healthy cluster.
 //!
-//! Five healthy nodes run under one seed, with the default timing of a node: an election timeout of
-//! 1 s and heartbeats every 100 ms. Then links or nodes are lost permanently. From that moment on,
-//! every node repeatedly receives writes until one write is acknowledged.
+//! Each seed starts five healthy nodes with the default timing: an election timeout of 1 s and
+//! heartbeats every 100 ms. Then links or nodes are lost permanently. From that moment on, clients
+//! keep sending writes to every node until one write is acknowledged.
 //!
-//! The partitions are those of Ng, Haridi and Carbone, *Omni-Paxos* (2023), section 2. These
-//! partitions do not simply split the nodes into groups: some nodes can communicate only through a
-//! third node. In each partition at least one node still reaches a quorum. [`Case`] describes the
-//! partitions.
+//! The partitions come from Ng, Haridi and Carbone, *Omni-Paxos* (2023), section 2, and [`Case`]
+//! describes them. They are partial partitions: some nodes can communicate only through a third
+//! node. In each partition, at least one node still reaches a quorum.
 
 use std::fmt;
 
@@ -30,8 +29,8 @@ pub const NODES: u64 = 5;
 /// Maximum number of election timeouts to wait for a write.
 pub const PATIENCE_ELECTIONS: u32 = 20;
 
-/// After the first acknowledged write, the measurement continues for this number of election
-/// timeouts, and counts further changes of the leader.
+/// How long the measurement continues after the first acknowledged write, in election timeouts.
+/// During this time, it counts further leader changes.
 const REST_ELECTIONS: u32 = 20;
 
 /// Number of writes that each node receives per election timeout.

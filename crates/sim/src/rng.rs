@@ -1,8 +1,8 @@
 //! The simulator's pseudo-random numbers: xoshiro256** seeded by SplitMix64 (Blackman and Vigna,
 //! 2018).
 //!
-//! The generator is implemented here, because a new version of a library might return other
-//! numbers. With other numbers, a stored seed would no longer repeat its run.
+//! The crate has its own generator, so that a stored seed always repeats its run. A library might
+//! return different numbers in a new version.
 
 /// A stream of pseudo-random numbers, completely determined by its seed.
 #[derive(Clone, Debug)]
@@ -78,9 +78,9 @@ impl Rng {
     /// A random interval with the mean `mean`, never 0. The distribution of the intervals is nearly
     /// exponential. No interval is longer than eight times the mean.
     pub fn interval(&mut self, mean: u64) -> u64 {
-        // An exact exponential distribution needs floating-point logarithms, which other machines
-        // can round differently. The sum of these random steps has a similar distribution, because
-        // the loop ends after each step with a probability of 1/2.
+        // Avoid floating-point logarithms, because their rounding can differ between machines.
+        // Instead, add up random steps, and stop after each step with a probability of 1/2. The sum
+        // is distributed almost exponentially.
         let mut total = 0;
         for _ in 0..8 {
             total += self.below(mean.max(1));

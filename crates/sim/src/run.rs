@@ -1,23 +1,25 @@
-//! Runs a seed, from the first boot to the final checks.
+//! Runs a seed, from the first boot to the final checks. A run has these phases:
 //!
 //! 1. *Safety*: the load and the faults run. Some checkers already work during this phase.
 //! 2. *Repair*: the faults end.
-//! 3. *Room*: if the store has a quota or clients have raised alarms, an operator empties the store
-//!    and ends the clients' alarms. If the quota has also raised an alarm, this alarm must then end
-//!    in time.
+//! 3. *Room*: this phase runs only if the store has a quota or clients have raised alarms. An
+//!    operator empties the store and ends the clients' alarms. An alarm that the quota raised must
+//!    then end within a time limit.
 //! 4. *Liveness*: a write through every node is acknowledged within [`LIVENESS_ELECTIONS`] election
 //!    timeouts. For a node that lacks entries, this time starts when the node has caught up.
-//! 5. *Drills*: one fault happens while a majority is healthy, and the other nodes must continue.
+//! 5. *Drills*: one fault happens while a majority is healthy, and the healthy nodes must continue.
 //!    If leaders use leases for reads, further drills cut the leader off.
 //! 6. *Durability*: all nodes lose power at the same time. Afterwards each node must hold exactly
 //!    the data that results from the chosen entries. So every acknowledged write must be present.
 //!
 //! Then the checkers examine the whole history.
 //!
-//! Each seed runs these phases in two separate clusters. The clients of the first cluster read and
-//! write keys. Most clients of the second cluster have sessions, and its phase with faults is
-//! shorter. The second cluster has no drills. Instead, its leases must end in time after the
-//! repair, even if the leader changes.
+//! Each seed runs these phases in two separate clusters:
+//!
+//! * In the first cluster, clients read and write keys.
+//! * In the second cluster, most clients have sessions. The phase with faults is shorter, and there
+//!   are no drills. Instead, the run checks that leases end in time after the repair, even if the
+//!   leader changes.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -40,8 +42,7 @@ use crate::{
     world::{Counters, Drill, KEYS_END, World},
 };
 
-/// Maximum time from the repair, which ends all faults, to the next successful write. In election
-/// timeouts.
+/// Maximum time from the end of all faults to the next successful write, in election timeouts.
 pub const LIVENESS_ELECTIONS: u32 = 5;
 
 /// Time to wait after the faults have ended. Effects of the faults, such as a stalled sync or a
@@ -75,18 +76,17 @@ impl Load {
     }
 }
 
-/// In the cluster with sessions, the phase with faults lasts for [`Plan::duration`] divided by this
-/// number.
+/// The cluster with sessions has faults for only [`Plan::duration`] divided by this number.
 const SESSIONS_PART: SimTime = 4;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed, which decides everything that the other fields leave open.
+    /// The seed. It decides everything that the other fields do not set.
     pub seed: u64,
     /// The consensus engine.
     pub engine: Engine,
-    /// The kind of clients. With `None`, each kind runs in a separate cluster.
+    /// The kind of clients. With `None`, the seed runs one cluster for each kind.
     pub load: Option<Load>,
     /// The number of locks that the clients with sessions take. With `None`, the seed decides.
     pub locks: Option<u32>,
@@ -96,10 +96,12 @@ pub struct Plan {
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
-    /// Whether to run without faults, without drills (in a drill, one fault happens while a
-    /// majority is healthy), and without blackouts (all nodes lose power). `cargo xtask mutants`
-    /// uses such runs to check that a mutant is detected only under faults. The checker of the
-    /// durable log is off in these runs, because it can detect a mutant even without faults.
+    /// Whether the run is free of faults. A calm run also skips the drills (single faults while a
+    /// majority is healthy) and the power cut of all nodes.
+    ///
+    /// `cargo xtask mutants` uses calm runs to check that a mutant is detected only under faults.
+    /// Calm runs switch off the `DurableLog` checker, because it can detect a mutant even without
+    /// faults.
     pub calm: bool,
     /// The maximum clock drift, in parts per million, that leaders assume when they use leases. The
     /// simulated clocks drift by up to 10 %, even if this value is lower.
@@ -202,8 +204,8 @@ pub fn run_twice(plan: &Plan) -> Report {
 fn phases(plan: &Plan, seen: &mut Report) -> Result<(), Violation> {
     let is_wanted = |load: &Load| match plan.load {
         Some(only) => only == *load,
-        // `lease_bound_ppm` affects only reads under a leader lease. So a run with this bound needs
-        // no cluster with sessions.
+        // `lease_bound_ppm` affects only reads under a leader lease. So if it is set, skip the
+        // cluster with sessions.
         None => plan.lease_bound_ppm.is_none() || *load == Load::Keys,
     };
     Load::ALL.into_iter().filter(is_wanted).try_for_each(|load| in_world(plan, load, seen))

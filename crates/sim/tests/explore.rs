@@ -10,9 +10,9 @@ fn hold(engine: Engine, bounds: Bounds) -> Report {
     println!("{engine:?}: {report}");
     assert!(report.violation.is_none(), "{engine:?}: {report}");
     assert!(report.complete, "{engine:?}: {report}");
-    // An `opening` is a list of steps before the exploration. In these tests, an exploration with
-    // an `opening` begins with a single replica, and no other replica can lead before the first one
-    // has added it. So such an exploration has fewer leaders, and the test does not count them.
+    // Count the leaders only if there is no `opening` (fixed steps before the exploration). In
+    // these tests, a run with an `opening` starts with a single replica. Other replicas can lead
+    // only after they are added, so the run has fewer leaders.
     if bounds.opening.is_empty() {
         assert_eq!(
             report.leaders,
@@ -51,8 +51,7 @@ fn three_replicas_pass_all_checks_in_every_schedule() {
 }
 
 /// The group begins with one replica, and a second node is empty. The replica tries to add the
-/// second node. The test explores every possible course of this change, and of an election after
-/// it.
+/// second node. The test explores every schedule of this change and of a following election.
 #[test]
 fn a_membership_change_passes_all_checks_in_every_schedule() {
     for (engine, terms, chosen, added) in [(Raft, 2, 4, 65_536), (Paxos, 1, 2, 2)] {
@@ -143,9 +142,11 @@ mod mutants {
         Lose,
     ];
 
-    /// These moves lead to the following state: replica 3 has a command at slot 2 that no other
-    /// replica has received. Replica 2 is the leader and does not know this command. At slot 1,
-    /// replica 2 has proposed to remove replica 1, and replica 1 has accepted this entry.
+    /// These moves lead to the following state:
+    ///
+    /// * Replica 3 has a command at slot 2 that no other replica has received.
+    /// * Replica 2 is the leader, and does not know this command.
+    /// * At slot 1, replica 2 has proposed to remove replica 1. Replica 1 has accepted this entry.
     const STOPPED: &[Move] = &[
         Elect(1),
         Propose(1),

@@ -3,9 +3,8 @@
 
 use conclave_sim::commit::{Bounds, Run, cases, explore, run_twice};
 
-/// In each case with one transaction, a crash or a duplicated message happens at every possible
-/// moment. In the smaller cases, a crash is also combined with a duplicated message or with a
-/// timeout.
+/// Each case with one transaction is tested with a crash or a duplicated message at every possible
+/// moment. The smaller cases also combine a crash with a duplicated message or with a timeout.
 #[test]
 fn transactions_are_atomic_in_every_schedule_within_small_bounds() {
     let none =

@@ -1,6 +1,6 @@
-//! Compares two rates: how many batches per second the write-ahead log makes durable, and how many
-//! batches per second plain writes with `fdatasync` make durable. In both cases, the same thread
-//! writes the same number of bytes into preallocated files of the same file system.
+//! Compares the write-ahead log with plain writes plus `fdatasync`, in durable batches per second.
+//! In both cases, the same thread writes the same number of bytes into preallocated files of the
+//! same file system.
 //!
 //! `cargo run --release -p conclave-storage --example log_rate -- [directory] [seconds per
 //! measurement]`
@@ -116,8 +116,8 @@ impl Log {
         )?;
         let payload = Bytes::from(vec![0x5a; ENTRY_BYTES]);
         let mut this = Self { log, payload, entries: WARM_UP_ENTRIES, slot: 1 };
-        // Measure only after the log reuses its segments. From then on, the log writes only into
-        // blocks that were written before, as `Raw` does.
+        // Start to measure only when the log reuses its segments. From then on, the log only
+        // overwrites existing blocks, like `Raw`.
         while this.log.stats().segments_recycled < 2 {
             this.step()?;
         }

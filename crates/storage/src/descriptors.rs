@@ -29,8 +29,8 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 /// Opens a file. Waits for a free descriptor if necessary.
 ///
 /// # Errors
-/// Errors that do not report a shortage are returned immediately. If the shortage lasts too long,
-/// the error says how to raise the limit of open files.
+/// If no descriptor becomes free in time. This error says how to raise the limit of open files. All
+/// other errors are returned immediately.
 pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     wait(&mut attempt, is_shortage).map_err(|error| {
         if is_shortage(&error) {
@@ -43,9 +43,9 @@ pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<
     })
 }
 
-/// Waits until there are enough free descriptors for all files of an ingestion, which adds a
-/// checkpoint to the state engine. An ingestion that runs out of descriptors fails and cannot be
-/// resumed.
+/// Waits until there are enough free descriptors for an *ingestion*, which adds a checkpoint to the
+/// state engine. The wait comes first, because an ingestion that runs out of descriptors fails and
+/// cannot be resumed.
 pub(crate) fn await_room() {
     let room =
         || (0..FILES_OF_A_CHANGE).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>();

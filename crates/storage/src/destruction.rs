@@ -1,9 +1,10 @@
 //! Marks the log of a group as destroyed.
 //!
-//! A destroyed log no longer contains what its replica has promised, such as votes. So the replica
-//! must never start again. The mark is an ordinary cut of the log below the highest possible slot,
-//! so every released version can read it. The log keeps the mark until a caller [forgets] the
-//! group.
+//! A destroyed log has lost the promises of its replica, such as votes. So the replica must never
+//! start again.
+//!
+//! The mark is an ordinary `LogOp::CutBelow` with the highest possible slot, so every released
+//! version can read it. The log keeps the mark until a caller [forgets] the group.
 //!
 //! [forgets]: crate::LogStore::forget
 

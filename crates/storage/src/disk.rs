@@ -54,9 +54,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Like [`space`](Self::space), but only for the file system that contains the files of this
-    /// disk. If a [`RealDisk`](crate::RealDisk) has a second directory, `space` also measures the
-    /// file system of that directory.
+    /// The space of the file system that contains this disk's own files. In contrast,
+    /// [`space`](Self::space) also considers the second directory of a
+    /// [`RealDisk`](crate::RealDisk), if there is one.
     fn own_space(&self) -> Option<DiskSpace> {
         self.space()
     }

@@ -16,11 +16,11 @@ use rustix::{
 
 use crate::{Disk, DiskFile, DiskSpace, descriptors};
 
-/// Maximum number of zero bytes that one write adds to a new file. The kernel seldom interrupts a
-/// write, so other threads could wait for the core during a long write.
+/// Maximum number of zero bytes in one write to a new file. The kernel seldom interrupts a write,
+/// so a long write could keep other threads waiting for the CPU.
 const ZEROS_BYTES: usize = 64 << 10;
-/// Maximum number of zero bytes that are written between two syncs. Without these syncs, the next
-/// sync of the log would have to wait until the disk has written a whole segment of zeros.
+/// Maximum number of zero bytes that are written between two syncs. Without these intermediate
+/// syncs, a whole segment of zeros could pile up and delay the next sync of the log.
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 const LOCK_NAME: &str = "LOCK";
 
@@ -92,10 +92,11 @@ impl RealDisk {
         Ok(Self { path, neighbour: None, directory, _lock: lock })
     }
 
-    /// Adds a second directory, which can be on another file system. [`Disk::space`] then returns
-    /// the space of the fuller file system. If the state engine stores its data on a separate file
-    /// system, add the state engine's directory here. The log then also notices when only that file
-    /// system is full.
+    /// Adds a second directory, which can be on another file system. [`Disk::space`] then reports
+    /// the fuller of the two file systems.
+    ///
+    /// Pass the state engine's directory if it is on a separate file system. The log then notices
+    /// when either file system is full.
     #[must_use]
     pub fn with_neighbour(self, directory: impl Into<PathBuf>) -> Self {
         Self { neighbour: Some(directory.into()), ..self }
@@ -132,9 +133,8 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str, size_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        // If the file does not fit, return an error before any block is allocated. Without this
-        // check, some file systems first use up all free space and then fail. Until they fail,
-        // other threads cannot write.
+        // Fail early if the file does not fit. Without this check, some file systems use up all
+        // free space before the allocation fails. During that time, other threads cannot write.
         let lacks_space = |space: DiskSpace| space.size_bytes > 0 && space.free_bytes < size_bytes;
         if DiskSpace::of(&self.path).is_ok_and(lacks_space) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -186,9 +186,9 @@ impl Disk for RealDisk {
     }
 }
 
-/// Allocates the blocks of a new file. So the log notices a full disk before it writes megabytes of
-/// zeros. If the file system cannot allocate blocks in advance, the write of the zeros fails
-/// instead.
+/// Allocates the blocks of a new file, so that a full disk is noticed before megabytes of zeros are
+/// written. Some file systems cannot allocate blocks in advance. On those, a full disk is noticed
+/// only while the zeros are written.
 fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
     if size_bytes == 0 {
         return Ok(());

@@ -1,9 +1,9 @@
-//! Measures the free space of a file system, and defines the reserve that ordinary writes leave
-//! free.
+//! Measures the free space of a file system, and defines a *reserve*: space that ordinary writes
+//! must leave free.
 //!
-//! Even the deletion of data needs free space: the log first stores the deletion, and a merge
-//! writes its result before it deletes the old tables. So a node refuses writes of clients while
-//! the free space is smaller than the reserve.
+//! The reserve exists because even deleting data needs free space. The log first stores the
+//! deletion, and a merge writes its result before it deletes the old tables. So a node refuses
+//! client writes while the free space is below the reserve.
 
 use std::{io, path::Path};
 

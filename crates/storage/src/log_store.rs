@@ -27,8 +27,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     fn append(&self, batch: &[(GroupId, Vec<LogOp>)]) -> Result<(), LogError>;
 
     /// Like [`append`](Self::append), but a full disk is not an error. On a full disk, the log
-    /// appends only the first elements of the batch. The caller appends the other elements later,
-    /// before anything else. The default implementation calls `append`.
+    /// appends only a prefix of the batch. The caller must append the remaining elements later,
+    /// before any new elements. The default implementation calls `append`.
     ///
     /// # Errors
     /// The errors of `append`.
@@ -40,9 +40,9 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// Makes all completed appends durable. One `fdatasync` is enough for any number of groups.
     ///
     /// # Errors
-    /// [`LogError::Full`] after [`try_append`](Self::try_append) if the disk has no space for the
-    /// appended bytes. Nothing was synced, and the caller repeats the call later. After any other
-    /// error the log refuses all calls permanently.
+    /// [`LogError::Full`] if the disk has no space for bytes that [`try_append`](Self::try_append)
+    /// accepted. Nothing was synced, and the caller must repeat the call later. After any other
+    /// error, the log refuses all calls permanently.
     fn sync(&self) -> Result<(), LogError>;
 
     /// Reads a contiguous run of entries from `range.from` on: at most `bytes_max` bytes, but at
@@ -63,8 +63,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// Used disk space in bytes, for metrics.
     fn size_bytes(&self) -> u64;
 
-    /// The slot below which the group should cut its log, because old entries take too much of the
-    /// disk. The group must still keep all entries that are in no durable checkpoint. `None`, the
+    /// Asks the group to cut its log below the returned slot, because old entries take too much
+    /// disk space. The group must cut only entries that a durable checkpoint covers. `None`, the
     /// default, means that the disk has room for all entries.
     fn wanted_cut(&self, _group: GroupId) -> Option<Slot> {
         None
@@ -85,9 +85,9 @@ pub struct Appended {
     /// The number of appended elements. If this number is lower than the length of the batch, the
     /// disk is full.
     pub elements: usize,
-    /// Whether the log has space for many more appends. If this is false, append only operations
-    /// that free space, and operations without which the group stops, such as those of an election.
-    /// To get the current value, append an empty batch.
+    /// Whether the log has space for many more appends. If false, append only two kinds of
+    /// operations: those that free space, and those that keep the group running, such as votes. To
+    /// get the current value, append an empty batch.
     pub has_reserve: bool,
 }
 

@@ -10,8 +10,8 @@ use conclave_consensus::{Entry, ProposalId, Slot, SnapshotMeta};
 /// Replies for the clients of this node. Each reply has the id of the client's command.
 pub type Replies = Vec<(ProposalId, Bytes)>;
 
-/// Replies that clients get later than usual. A client usually gets the reply when its command is
-/// applied. But a command can wait for a later entry.
+/// Replies that come after their command was applied. Usually, a client gets the reply as soon as
+/// its command is applied. But some commands must wait for a later entry.
 #[derive(Debug, Default)]
 pub struct LateReplies {
     /// Commands of the last call of [`apply`](StateMachine::apply) whose replies come later.
@@ -26,10 +26,12 @@ pub struct LateReplies {
 /// The host's apply thread owns the state machine. The state machine itself decides which data it
 /// shares with readers in other threads.
 pub trait StateMachine: Send + fmt::Debug {
-    /// Applies entries. The first entry follows the last entry of the previous call. If a client of
-    /// this node waits for a command, `waits` returns true for the command's id. For each such
-    /// command, the state machine adds a reply to `replies`. If a reply is missing, the host sends
-    /// an empty reply to the client. Entries that are not commands change no data.
+    /// Applies entries, continuing directly after the entries of the previous call. Entries that
+    /// are not commands change no data.
+    ///
+    /// `waits(id)` says whether a client of this node waits for the command `id`. If so, the state
+    /// machine adds a reply to `replies`. If the reply is missing, the host sends an empty reply to
+    /// the client.
     fn apply(
         &mut self,
         entries: &[Entry],
@@ -37,10 +39,13 @@ pub trait StateMachine: Send + fmt::Debug {
         replies: &mut Replies,
     );
 
-    /// Returns the commands of the last call of [`apply`](Self::apply) whose replies come later.
-    /// Also returns the replies that were postponed and are now ready. The host calls this method
-    /// after each call of `apply`. Use this method if a command must wait for a later entry. By
-    /// default, every command gets its reply at once.
+    /// Lets a command wait for a later entry before it gets its reply. The host calls this method
+    /// after each call of [`apply`](Self::apply). The result contains:
+    ///
+    /// * the commands whose replies that call has postponed,
+    /// * the postponed replies that are now ready.
+    ///
+    /// By default, every command gets its reply at once.
     fn take_late_replies(&mut self) -> LateReplies {
         LateReplies::default()
     }
@@ -56,18 +61,18 @@ pub trait StateMachine: Send + fmt::Debug {
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;
 
-    /// Minimum [pending bytes](Self::pending_bytes) that make a checkpoint worth its cost. If the
-    /// host's own limit is lower, the host uses this number instead. So a state machine with much
-    /// data can have fewer and larger checkpoints. The default is 0.
+    /// Minimum number of [pending bytes](Self::pending_bytes) that is worth a checkpoint. The host
+    /// uses the higher of this number and its own threshold. So a state machine with much data can
+    /// ask for fewer and larger checkpoints. The default is 0.
     fn checkpoint_bytes_min(&self) -> usize {
         0
     }
 
-    /// Whether the state machine needs another checkpoint, even if no entry is applied. Return true
-    /// if the state machine still has work that it does only during checkpoints, such as the
-    /// removal of old data. As long as the result is true, the host takes checkpoints with pauses
-    /// between them. Several of these checkpoints can have the same slot. The host calls this
-    /// method often. The default is false.
+    /// Whether the state machine needs another checkpoint even without new entries. Return true
+    /// while there is work that runs only during checkpoints, such as the removal of old data. The
+    /// host then keeps taking checkpoints, with pauses between them, possibly at the same slot.
+    ///
+    /// The host calls this method often. The default is false.
     fn needs_checkpoint(&self) -> bool {
         false
     }
@@ -81,14 +86,14 @@ pub trait StateMachine: Send + fmt::Debug {
     /// machine can then drop the data of this checkpoint from memory.
     fn checkpointed(&mut self);
 
-    /// Frees the memory of data that was not used for some time, if the last checkpoint contains
-    /// this data. The next use loads the data again. The host can call this regularly while it
-    /// applies no entries. By default, this does nothing.
+    /// Drops data from memory that has not been used for some time. Only data in the last
+    /// checkpoint may be dropped. The next use loads the data again. The host can call this method
+    /// regularly while it applies no entries. The default does nothing.
     fn unload(&mut self) {}
 
-    /// Returns a job that loads the data that the next command needs. The host runs this job on
+    /// Returns a job that loads the data for the next command into memory. The host runs the job on
     /// another thread before it applies the command, so that other groups do not wait. `None`, the
-    /// default, means that the data is in memory, or that it takes no time to load.
+    /// default, means that the data is already in memory or loads instantly.
     fn load(&self) -> Option<Box<dyn Job>> {
         None
     }
@@ -117,9 +122,9 @@ pub trait Job: Send + fmt::Debug {
     /// Runs the job.
     ///
     /// # Errors
-    /// Errors of the state engine. After [`StateError::Full`], the host runs a [copy](Self::again)
-    /// of the job later, if there is a copy. After most other errors the host stops. Without
-    /// successful checkpoints, the log could never be cut, and would fill the disk.
+    /// Errors of the state engine. After [`StateError::Full`], the host retries later with a
+    /// [copy](Self::again) of the job, if the job provides one. After most other errors the host
+    /// stops: without checkpoints it could never cut the log, and the log would fill the disk.
     fn run(self: Box<Self>) -> Result<(), StateError>;
 
     /// A copy of the job. The host runs this copy later if the job fails because the disk is full.

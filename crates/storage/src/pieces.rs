@@ -13,8 +13,9 @@ use prost::Message;
 
 use crate::{Checkpoint, Scan, SnapshotSink, SnapshotSource, StateBuilder, StateError, StateView};
 
-/// Maximum slot and maximum ballot round in a snapshot. The replica continues to count from these
-/// numbers. The sink refuses larger numbers, so that the replica's counters never overflow.
+/// Maximum slot and maximum ballot round in a snapshot. The receiving replica counts upwards from
+/// the snapshot's values. The sink refuses larger values, so that the replica's counters never
+/// overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 /// Maximum number of bytes that a key-value pair needs in a piece, in addition to its key and
 /// value.

@@ -39,14 +39,14 @@ struct Disk {
     /// The number of the last opened handle.
     last_life: u64,
     full: bool,
-    /// The store crashes before a later change. 1 means that it crashes before the next change, 2
-    /// before the change after that, and so on.
+    /// Countdown to a simulated crash: 1 means before the next change, 2 before the change after
+    /// that, and so on.
     crash_in: Option<u64>,
     crashed: bool,
 }
 
-/// The whole state of a group, under one generation number. Views and scans share this value with
-/// the store. If one of them still uses the value, an ingestion changes a copy.
+/// One generation: a complete state of a group. Views and scans share this value with the store, so
+/// an ingestion copies it on write.
 #[derive(Clone, Default)]
 struct Generation {
     pairs: BTreeMap<Bytes, Bytes>,
@@ -164,8 +164,8 @@ impl Disk {
 }
 
 impl MemoryState {
-    /// The group's current state. Returns an empty state if the group was opened again and the
-    /// state of this handle was deleted.
+    /// The group's current state. The result is empty if a later opening of the group has deleted
+    /// the state that this handle used.
     fn present(&self) -> Arc<Generation> {
         let disk = self.disk.lock();
         disk.groups
@@ -364,8 +364,9 @@ pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     }
 }
 
-/// Scans a generation, which is one version of a group's whole state. Each step searches the map
-/// for the next pair. So the scan needs no reference into the map, and can own the generation.
+/// Scans a *generation*, which is one complete state of a group. The scan owns the generation, so
+/// it cannot also keep a reference into the map. Instead, each step searches the map for the next
+/// pair.
 fn scan(
     generation: Arc<Generation>,
     from: Bound<&[u8]>,

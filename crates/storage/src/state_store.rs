@@ -35,12 +35,14 @@ pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, StateError>> + Send + '
 
 /// Stores the state of all groups of a process.
 pub trait StateEngine: Send + Sync + fmt::Debug {
-    /// Opens a generation of a group. `generation` must be the number in the group's last durable
-    /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has none. The engine
-    /// deletes all other generations of the group, even finished ones. Generation zero is created
-    /// empty if it does not exist. The engine does not notice if the data of an earlier checkpoint
-    /// is missing. So if the log no longer starts at the first slot, the caller must check that the
-    /// store has a checkpoint.
+    /// Opens one generation of a group, and deletes all its other generations, even finished ones.
+    ///
+    /// `generation` must be the number in the group's last durable
+    /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has none.
+    ///
+    /// If generation zero does not exist, the engine creates it empty. The engine cannot tell a new
+    /// group from a group that has lost its checkpoint. So if the log no longer starts at the first
+    /// slot, the caller must check that the store has a checkpoint.
     ///
     /// # Errors
     /// [`StateError::NoGeneration`] if a generation above zero was never finished,
@@ -75,14 +77,16 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     fn scan(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, reverse: bool) -> Scan<'static>;
 
     /// Adds a run of changes to the store, together with the checkpoint record. The keys of the run
-    /// are strictly ascending. `Some` replaces the value of a key, and `None` removes the key. The
-    /// change is atomic, and durable when the call returns. The call waits for the disk. It also
-    /// waits if too many earlier runs are not merged yet. Reads continue.
+    /// are strictly ascending. `Some` replaces the value of a key, and `None` removes the key.
+    ///
+    /// The change is atomic, and durable when the call returns. The call blocks on the disk, and
+    /// also while too many earlier runs are unmerged. It does not block reads.
     ///
     /// # Errors
-    /// After most errors the store is unchanged, and a later ingestion can succeed. After
-    /// [`StateError::Full`], the later ingestion needs free space. If it is unknown whether the
-    /// store has changed, the error is permanent: every later ingestion returns the same error.
+    /// After most errors the store is unchanged, and the caller can try again. After
+    /// [`StateError::Full`], a retry succeeds only once there is free space. If it is unknown
+    /// whether the store has changed, the error is permanent: every later ingestion returns the
+    /// same error.
     fn ingest(
         &self,
         checkpoint: Checkpoint,
@@ -101,13 +105,15 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError>;
 
     /// Starts a new generation beside the current one, to receive a snapshot. First deletes any
-    /// earlier generation with the same number. Also deletes all finished generations to which the
-    /// store has not switched, because no caller will use them.
+    /// earlier generation with the same number. Also deletes all finished generations that are
+    /// still waiting for a switch, because no caller will use them.
     ///
     /// # Errors
-    /// [`StateError::InUse`] for the current generation and for a generation whose builder still
-    /// exists, and errors of the engine. An engine on disk also returns `InUse` while a view or
-    /// scan uses an earlier generation with the same number.
+    /// Errors of the engine, and [`StateError::InUse`] in these cases:
+    ///
+    /// * `generation` is the current generation.
+    /// * A builder for `generation` still exists.
+    /// * The engine is on disk, and a view or scan uses an earlier generation with the same number.
     fn build(&self, generation: u64) -> Result<Box<dyn StateBuilder>, StateError>;
 
     /// Switches to a finished generation. All other generations are deleted as soon as no view or

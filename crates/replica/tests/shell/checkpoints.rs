@@ -15,7 +15,8 @@ use conclave_transport::MemoryNetwork;
 
 use crate::fixture::{Sum, add, start_with, within};
 
-/// A [`Sum`] that asks for further checkpoints until the given number of them has been written.
+/// A [`Sum`] that keeps asking for checkpoints. The counter says how many more checkpoints it
+/// needs.
 #[derive(Debug)]
 struct Unfinished(Sum, Arc<AtomicU64>);
 

@@ -70,7 +70,8 @@ impl StateMachine for Sum {
     }
 }
 
-/// A log whose syncs can be blocked and can fail, and whose disk can be full.
+/// A log that a test can control: the test can block its syncs, make them fail, or simulate a full
+/// disk.
 #[derive(Debug, Default)]
 pub(crate) struct Gated {
     log: MemoryLog,
@@ -226,7 +227,7 @@ impl SnapshotSource for Weight {
     }
 }
 
-/// Starts all replicas of a group with this number of nodes.
+/// Starts `nodes` nodes, each with one replica of the same group.
 pub(crate) fn start(nodes: u64, adjust: impl Fn(&mut ShellConfig)) -> Vec<Node> {
     let network = MemoryNetwork::new();
     let members = Membership::of_voters((1..=nodes).map(|n| (ReplicaId(n), NodeId(n))));
@@ -278,8 +279,8 @@ pub(crate) fn setup(
     };
     let timing =
         Timing { heartbeat: Duration::from_millis(40), election: Duration::from_millis(400) };
-    // With this small window, the core often waits until the host reports that entries were
-    // applied.
+    // The apply window is small on purpose: the core must often wait until the host reports applied
+    // entries.
     let settings = Settings { timing, apply_window_entries: 2, priority: 1, ..Settings::default() };
     let core = Raft::new(boot, settings).unwrap();
     GroupSetup { group, core: Box::new(core), machine: Box::new(Sum::default()), state }

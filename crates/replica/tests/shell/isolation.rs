@@ -1,5 +1,5 @@
-//! Tests groups that were added to a running shell: if such a group panics or breaks an invariant,
-//! only this group ends.
+//! Tests that a panic or a broken invariant ends only the affected group, if the group was added to
+//! a running shell.
 
 use std::{
     sync::{
@@ -31,7 +31,8 @@ fn added(machine: Option<Box<dyn StateMachine>>) -> GroupSetup {
     GroupSetup { machine: machine.unwrap_or_else(|| Box::new(Sum::default())), ..setup }
 }
 
-/// Checks that [`GROUP`] still serves, and that [`ADDED`], which has ended, can be added again.
+/// Checks that [`GROUP`] still serves after [`ADDED`] has ended, and that [`ADDED`] can be added
+/// again.
 async fn check_others(nodes: &[Node]) {
     let handle = &nodes[0].handle;
     assert_eq!(add(handle, 1).await, Ok(2));
@@ -234,8 +235,8 @@ async fn a_failure_of_a_core_ends_one_group() {
     }
 }
 
-/// If a group was added while the shell was running, a panic in the group ends only this group. If
-/// the shell started with the group, the panic stops the whole shell.
+/// A panic stops the whole shell if the shell started with the group that panics. A panic in a
+/// group that was added later ends only that group.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_of_a_founding_group_still_stops_the_shell() {
     let nodes = start(1, |_| {});

@@ -227,7 +227,7 @@ async fn the_shell_survives_the_removal_of_an_added_replica() {
     let removed = &nodes[gone].handle;
     assert!(matches!(within(removed.ended(ADDED)).await, GroupEnd::Removed));
     assert!(!removed.role(ADDED).unwrap().borrow().serving);
-    // `ended` returns the reason as long as the group is not stopped.
+    // `ended` keeps returning the reason until `stop_group` is called.
     assert!(matches!(within(removed.ended(ADDED)).await, GroupEnd::Removed));
     within(removed.stop_group(ADDED)).await;
     within(removed.destroy_log(ADDED)).await.unwrap();
@@ -261,8 +261,8 @@ async fn a_thousand_groups_leave_nothing_behind() {
     assert_eq!(format!("{:?}", node.handle), before);
     assert_eq!(node.log.groups(), [GROUP]);
     for mut role in roles {
-        // The loop ends when the sender is dropped. This happens when no thread has the group any
-        // more.
+        // The loop ends when the sender is dropped, that is, when all threads have released the
+        // group.
         while within(role.changed()).await.is_ok() {}
     }
     let all: BTreeSet<GroupId> = [GROUP].into();

@@ -33,8 +33,8 @@ async fn every_node_proposes_and_reads() {
     }
 }
 
-/// The host of a single replica has no timer. So the host continues only when the apply thread
-/// reports that entries were applied.
+/// With a single replica, the host has no timer. Only the apply thread can wake the host, by
+/// reporting applied entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_beyond_a_full_apply_window_are_applied_later() {
     let nodes = start(1, |_| {});

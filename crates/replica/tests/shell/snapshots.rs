@@ -28,9 +28,9 @@ fn pull(piece: u64, have: SnapshotPrefix) -> Packet {
     Packet::SnapshotPull { group: GROUP, fetch: 1, at_least: 1, piece, have }
 }
 
-/// Three nodes fetch as fast as they can. Each node always has four open requests. The serving node
-/// must serve the three nodes in turn and within its limit, and must still answer its clients
-/// quickly.
+/// Three nodes fetch a snapshot as fast as they can, each with four open requests at all times. The
+/// fetched node must serve them in turn and stay within its rate limit. It must also keep answering
+/// its clients quickly.
 #[tokio::test(flavor = "multi_thread")]
 async fn fetching_nodes_share_one_rate_limit_and_do_not_delay_clients() {
     const RATE: u64 = 4 << 20;
@@ -82,8 +82,8 @@ async fn fetching_nodes_share_one_rate_limit_and_do_not_delay_clients() {
             assert!(most.copied() <= least.map(|least| least + 2), "{got:?}: not in turn");
         }
     }
-    // The node sends the first piece immediately. Before each later piece, the node waits until the
-    // rate allows the bytes of the previous piece.
+    // The node sends the first piece immediately. Between two pieces, it waits for
+    // `PIECE_BYTES / RATE` seconds.
     let least = Duration::from_secs_f64((PIECES - 1) as f64 * PIECE_BYTES as f64 / RATE as f64);
     assert!(began.elapsed() >= least, "{:?} for {got:?}, at least {least:?}", began.elapsed());
     let slowest = client.await.unwrap();

@@ -1,5 +1,5 @@
-//! Tests groups that were added to a running shell: their unused data is unloaded, and the other
-//! groups do not wait while it is loaded again.
+//! Tests that a group unloads its unused data from memory, and that reloading the data does not
+//! block other groups. This applies to groups that were added to a running shell.
 
 use std::{
     sync::{

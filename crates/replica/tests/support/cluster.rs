@@ -49,7 +49,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates this number of nodes, each with a replica of each group. The groups use Raft.
+    /// Creates `nodes` nodes, each with a replica of every group. The groups use Raft.
     pub(crate) fn new(nodes: u64, groups: u64, quiesce: bool) -> Self {
         Self::with(ENGINES[0].1, nodes, groups, quiesce)
     }

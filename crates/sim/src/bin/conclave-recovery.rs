@@ -55,8 +55,8 @@ struct Row {
     engine: Engine,
     case: Case,
     quorums: Option<Quorums>,
-    /// For each seed with a successful write, the time from the failure to the next acknowledged
-    /// write. The unit is one election timeout. The times are in ascending order.
+    /// The times from the failure to the next acknowledged write, measured in election timeouts, in
+    /// ascending order. Each seed with a successful write adds one time.
     after: Vec<f64>,
     /// The number of seeds in which no write succeeded.
     stuck: usize,

@@ -42,7 +42,7 @@ Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [-
   --verbose       print the seed's options and every event
 Exit code 1 if a check failed.";
 
-/// Maximum number of teams. The keys of more teams would not have different names.
+/// Maximum number of teams. With more teams, the names of their keys would collide.
 const TEAMS_MAX: u32 = 400;
 
 struct Arguments {
@@ -50,7 +50,8 @@ struct Arguments {
     engine: Option<Engine>,
     /// Maximum total of the simulated times of all seeds.
     limit: SimTime,
-    /// Maximum number of transactions over several stores in all seeds.
+    /// The run stops after this many cross-store transactions have committed, summed over all
+    /// seeds.
     committed: u64,
     threads: NonZeroUsize,
     once: bool,
@@ -150,7 +151,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// The results of all seeds so far.
 struct Total {
     began: Instant,
-    /// The time of the next total in the output of `--brief`.
+    /// When `--brief` prints its next line of totals.
     report_at: Instant,
     seeds: u64,
     failed: u64,

@@ -1,5 +1,5 @@
-//! Checks reads that accept an old state, up to a given age. Such a read can miss a write only if
-//! the write is younger than this age.
+//! Checks reads with bounded staleness. Such a read names a maximum age, and may miss only writes
+//! that are younger than this age.
 
 use std::time::Duration;
 

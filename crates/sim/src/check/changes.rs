@@ -1,7 +1,8 @@
-//! Checks membership changes against their requests. An acknowledged change is made exactly once
-//! and as requested. A change that was definitely refused is never made. Apart from requested
-//! changes, only the end of a joint configuration (in which the old and the new voters decide
-//! together) changes the configuration of a group.
+//! Checks membership changes against their requests:
+//!
+//! * An acknowledged change is made exactly once, and as requested.
+//! * A change that was definitely refused is never made.
+//! * The only change without a request is the end of a joint configuration.
 //!
 //! [`check_durability`](super::check_durability) and [`check_replay`](super::check_replay) check
 //! the same rules for commands. This checker identifies members by their nodes, because a request

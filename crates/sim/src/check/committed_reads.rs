@@ -1,6 +1,6 @@
-//! Checks that each read shows a committed state: the content of the store at the revision in the
-//! answer. [`Stale`](crate::history::Level::Stale) reads guarantee only this. Other checkers test
-//! the guarantees of the stronger consistency levels.
+//! Checks that each read shows a committed state: the content of the store at the revision that the
+//! answer names. This is the only guarantee of [`Stale`](crate::history::Level::Stale) reads. Other
+//! checkers test the stronger consistency levels.
 
 use super::Violation;
 use crate::{

@@ -1,6 +1,5 @@
-//! Checks that a deleted store accepts no write. After a client has received the answer to the
-//! deletion, no new write succeeds. This rule also applies to nodes that do not know of the
-//! deletion yet.
+//! Checks that a deleted store accepts no writes. Once a client knows that the deletion succeeded,
+//! every new write must fail, even on a node that has not yet learned of the deletion.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,7 @@ use crate::clock::SimTime;
 pub struct DeletedStores {
     /// For each deleted store, the time at which a client first learned of the deletion.
     since: BTreeMap<GroupId, SimTime>,
-    /// For each store, the last version of its catalog entry that was not marked as deleted.
+    /// For each store, the latest version of its catalog entry in which the store was not deleted.
     active: BTreeMap<GroupId, u64>,
 }
 

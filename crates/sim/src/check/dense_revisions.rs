@@ -1,6 +1,9 @@
-//! Checks that each modifying transaction increases the store's revision by exactly one. So no two
-//! acknowledged modifications have the same revision. Each revision without an acknowledged
-//! modification belongs to an operation of unknown outcome, or to the end of a lease.
+//! Checks that each transaction that modifies the store increases the revision by exactly one. Two
+//! rules follow:
+//!
+//! * No two acknowledged modifications have the same revision.
+//! * Each revision comes from an acknowledged modification, an operation of unknown outcome, or the
+//!   end of a lease.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Checks that every acknowledged proposal is chosen exactly once, and that no proposal that was
-//! definitely refused is chosen.
+//! Checks that every acknowledged proposal is chosen exactly once, and that a definitely refused
+//! proposal is never chosen.
 
 use std::collections::BTreeMap;
 

@@ -46,9 +46,9 @@ impl Durable {
 pub struct DurableLog {
     asleep: bool,
     replicas: BTreeMap<ReplicaId, Durable>,
-    /// The configurations that replicas wrote to their logs, each with its slot and ballot. The
-    /// checker uses this list only to find the successor of a joint configuration. A successor is
-    /// never joint, so the list has no joint configurations.
+    /// The configurations that replicas wrote to their logs, each with its slot and ballot. Joint
+    /// configurations are left out: the checker searches this list only for the successor of a
+    /// joint configuration, and a successor is never joint.
     ends: Vec<(Slot, Ballot, Membership)>,
 }
 
@@ -59,10 +59,11 @@ impl DurableLog {
         Self { asleep: true, ..Self::default() }
     }
 
-    /// Records the configurations that a replica writes to its log, except joint ones.
-    /// [`chosen`](Self::chosen) needs these configurations to find the successor of a joint
-    /// configuration. Call this before the write is durable, because the replica already uses the
-    /// configuration.
+    /// Records the non-joint configurations that a replica writes to its log.
+    /// [`chosen`](Self::chosen) searches them for the successor of a joint configuration.
+    ///
+    /// Call this method before the write is durable, because a replica uses a configuration without
+    /// waiting for the sync.
     pub fn asked(&mut self, op: &LogOp) {
         for entry in op.entries().filter(|entry| entry.kind == Kind::Config) {
             if let Ok(membership) = Membership::decode(&entry.payload)
@@ -93,11 +94,10 @@ impl DurableLog {
     }
 
     /// Checks the log of a replica that booted. The replica's state contains all slots before
-    /// `first`, and `entries` are the entries of its log from `first` on.
+    /// `first`. `entries` are the log entries from `first` on.
     ///
     /// # Errors
-    /// If the log lacks a durable entry, or if the rest of the log is not the beginning of the
-    /// pending writes.
+    /// If the log is not the durable entries plus a prefix of the pending writes.
     pub fn booted(
         &mut self,
         replica: ReplicaId,
@@ -129,9 +129,8 @@ impl DurableLog {
         self.replicas.remove(&replica);
     }
 
-    /// Whether a commit quorum of a configuration has ever durably held an entry of this ballot.
-    /// This includes entries that were replaced later, because the leader may not know about the
-    /// replacement.
+    /// Whether a commit quorum of `membership` has ever durably held an entry of `ballot`. An entry
+    /// counts even if it was replaced later, because the leader may not know about the replacement.
     pub(super) fn has_quorum_in(&self, membership: &Membership, ballot: Ballot) -> bool {
         let holds =
             |replica| self.replicas.get(&replica).is_some_and(|of| of.held.contains(&ballot));
@@ -165,18 +164,20 @@ impl DurableLog {
         Err(Violation::new(NAME, what))
     }
 
-    /// Checks that a quorum durably holds an entry when the entry is first known to be chosen.
-    /// `membership` is the last configuration at or below the entry's slot, and `since` is the slot
-    /// of `membership`.
+    /// Checks that a quorum durably holds an entry. Call this when the entry is first known to be
+    /// chosen. `membership` is the last configuration at or below the entry's slot, and `since` is
+    /// the slot of `membership`.
     ///
-    /// The leader counts acknowledgements with the last configuration in its log. This can already
-    /// be the successor of `membership`. Usually, this makes no difference, because each quorum of
-    /// the successor is also a quorum of `membership`.
+    /// Usually, the entry needs a quorum of `membership`. The leader may already count
+    /// acknowledgements with the next configuration, but each quorum of the next configuration is
+    /// also a quorum of `membership`.
     ///
-    /// There is one exception: if `membership` is joint, its successor has only the incoming
-    /// voters. So if a core has written the successor to a slot after the entry, a quorum of the
-    /// incoming voters is enough. The entry that contains `membership` itself always needs a quorum
-    /// of `membership`, because a leader writes the successor only after that entry is chosen.
+    /// The exception is a joint `membership`, because the next configuration has only the incoming
+    /// voters. If a core has written the next configuration to a slot after the entry, a quorum of
+    /// the incoming voters is enough.
+    ///
+    /// This exception never applies to the entry at `since`: a leader writes the next configuration
+    /// only after that entry is chosen.
     ///
     /// # Errors
     /// If no commit quorum durably holds the entry.
@@ -225,8 +226,8 @@ mod tests {
         }
     }
 
-    /// A log in which slots 1 and 2 are durable. Two changes are pending: slot 3 in the same term,
-    /// and then another entry at slot 2 in a later term.
+    /// A log in which slots 1 and 2 are durable. Two writes are pending: the first appends slot 3
+    /// in the same term, and the second replaces slot 2 in a later term.
     fn check() -> DurableLog {
         let mut check = DurableLog::default();
         check.appended(ONE, &[LogOp::Put(entry(1, 1).into()), LogOp::Put(entry(2, 1).into())]);

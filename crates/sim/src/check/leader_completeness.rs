@@ -1,10 +1,10 @@
 //! Checks that every committed entry is in the logs of the leaders of all higher terms (Raft,
 //! figure 3; Ongaro's thesis, section 3.6.3).
 //!
-//! The checker does not know the term in which an entry was committed. But it knows the term of the
-//! first node that applied the entry. The entry was committed in this term or in an earlier one, so
-//! the leaders of all higher terms must have it. The leader of an earlier term may lack the entry,
-//! even if delayed votes make it the leader after the entry was applied.
+//! The checker does not know in which term an entry was committed. It uses an upper bound `T`
+//! instead: the term of the first node that applied the entry. The leaders of all terms above `T`
+//! must have the entry. The leader of a term below `T` may lack it, even if delayed votes elect
+//! this leader after the entry was applied.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,7 @@ use conclave_consensus::{Ballot, NodeId, Slot};
 
 use super::{LogMatching, MirrorEntry, Violation};
 
-/// Records the committed entries. Each entry has a term: the entry was committed in this term or in
-/// an earlier one.
+/// Records the committed entries, each with an upper bound for the term in which it was committed.
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {
     committed: BTreeMap<Slot, (MirrorEntry, Ballot)>,

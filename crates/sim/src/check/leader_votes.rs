@@ -5,12 +5,13 @@ use conclave_consensus::{Membership, NodeId, ReplicaId};
 
 use super::Violation;
 
-/// Checks a replica that becomes leader. `configs` are the configurations in the replica's log,
-/// starting with the last one that the replica knows to be committed. The replica is allowed to
-/// lead if it has a vote in any of these configurations, because its log might be the only complete
-/// log (Ongaro's thesis, section 4.2.2). `promoted` says whether a configuration in another log has
-/// given the replica a vote. In this case, the replica is allowed to lead even if it is a learner
-/// in its own log.
+/// Checks a replica that becomes leader. The replica may lead in two cases:
+///
+/// * It has a vote in any of `configs`. These are the configurations in its log, starting with the
+///   last one that it knows to be committed. An older configuration is enough, because the replica
+///   might have the only complete log (Ongaro's thesis, section 4.2.2).
+/// * `promoted` is true: a configuration in another log gives the replica a vote. The replica may
+///   still be a learner in its own log.
 ///
 /// # Errors
 /// If the replica must not lead.

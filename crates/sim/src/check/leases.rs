@@ -15,8 +15,8 @@ use crate::clock::{SECOND, SimTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     ttl: SimTime,
-    /// When the client sent its last answered renewal, or the request for the lease if it has not
-    /// renewed the lease.
+    /// When the client sent its last renewal that was answered. Before the first such renewal, when
+    /// the client requested the lease.
     renewed: SimTime,
 }
 
@@ -31,7 +31,7 @@ pub struct LeaseEnd {
     pub at: SimTime,
 }
 
-/// The clients' views of their leases, and the errors of the nodes' clocks.
+/// Records what the clients know about their leases, and the drift and jumps of the nodes' clocks.
 #[derive(Debug, Default)]
 pub struct Leases {
     known: BTreeMap<i64, Known>,

@@ -2,15 +2,19 @@
 //! request and its answer (Herlihy and Wing, 1990). The module `order` searches for such an order.
 //! This check does not use logs, slots or revisions.
 //!
-//! Linearizability is local, so each key is checked separately. An operation on several keys is
-//! split into one part for each key. [`check_replay`](super::check_replay) checks that several keys
-//! change at the same moment.
+//! Each key is checked separately, because a history is linearizable if the history of each key is.
+//! An operation on several keys is split into one part for each key.
+//! [`check_replay`](super::check_replay) checks that these keys change at the same moment.
 //!
-//! An operation of unknown outcome may have happened at any time after its request, or never. Two
-//! steps keep the search small. If no operation saw the value of such a write, the check leaves the
-//! write out. If an operation saw the value, the check assumes that the write happened before that
-//! operation was answered. These steps do not change the result, because every write has a unique
-//! value, and every operation reports exactly what it found.
+//! A write of unknown outcome may have happened at any time after its request, or never. Two rules
+//! keep the search small:
+//!
+//! * If no operation saw the written value, the check ignores the write.
+//! * If an operation saw the value, the write must have happened before that operation was
+//!   answered.
+//!
+//! These rules do not change the result, because every write has a unique value, and every
+//! operation reports exactly what it found.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -66,8 +70,8 @@ pub fn check_linearizability(
     patience: Duration,
 ) -> Result<(), Violation> {
     let mut keys: BTreeMap<Key, Vec<Part>> = BTreeMap::new();
-    // Skip refused operations, but only if the history has revisions. In a history without
-    // revisions, a refusal cannot be distinguished from a failed swap of a missing key.
+    // Skip refused operations, but only if the history has revisions. Without revisions, a refusal
+    // looks the same as a swap that failed because the key was missing.
     let mut answers = history.operations().iter().filter_map(Operation::answer);
     let has_revisions = answers.any(|answer| answer.revision > 0);
     for (index, operation) in history.operations().iter().enumerate() {
@@ -173,8 +177,8 @@ fn split(operation: &Operation<impl AnyRequest>, part: &mut impl FnMut(Key, Regi
     }
 }
 
-/// Removes writes of unknown outcome that no operation saw, and sets an end time for the other
-/// writes of unknown outcome.
+/// Simplifies the writes of unknown outcome. If an operation saw the written value, the write gets
+/// an end time. If no operation saw it, the write is removed.
 fn bound_unknown(parts: &mut Vec<Part>) {
     let mut seen: BTreeMap<Value, SimTime> = BTreeMap::new();
     loop {
@@ -213,8 +217,8 @@ fn bound_unknown(parts: &mut Vec<Part>) {
     });
 }
 
-/// Finds the shortest beginning of a key's history that has no valid order. Describes the last few
-/// operations of this beginning.
+/// Finds the shortest prefix of a key's history that has no valid order, and describes the last few
+/// operations of this prefix.
 fn narrow(mut parts: Vec<Part>, patience: Duration) -> String {
     parts.sort_by_key(|part| part.called);
     let (mut good, mut bad) = (0, parts.len());

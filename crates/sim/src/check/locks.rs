@@ -1,13 +1,12 @@
 //! Checks two rules for locks:
 //!
-//! * If a client gets the answer that it owns a lock, this answer is true.
-//! * After a write under a *fencing token*, no write under an older token takes effect. An owner's
-//!   token is the revision at which the owner's key in the queue was created.
+//! * A client that is told that it owns a lock really owns it.
+//! * After a write with a *fencing token*, no write with an older token takes effect. An owner's
+//!   token is the creation revision of its key in the lock's queue.
 //!
-//! The second rule matters if an owner pauses for longer than its lease lasts, and then continues
-//! as if it still held the lock. Some simulated writes do not check the token. Over many runs, some
-//! of these writes must violate the second rule. If none of them does, the simulation never creates
-//! the situation for which the rule is needed.
+//! The second rule matters if an owner pauses until its lease has expired, and then continues as if
+//! it still held the lock. To show that the simulation creates this situation, some writes do not
+//! check the token. Over many runs, some of these writes must violate the second rule.
 
 use std::{collections::BTreeMap, ops::Range};
 

@@ -1,12 +1,12 @@
 //! Checks the log matching property: if two logs hold an entry with the same slot and term, the
 //! logs are identical up to this entry (Raft, figure 3; thesis, section 3.5).
 //!
-//! An engine that accepts entries in any order guarantees less: in each ballot, a slot has only one
-//! value (*Paxos Made Simple*, section 2.2, P2c).
+//! An engine that accepts entries in any order has a weaker guarantee: in each ballot, a slot has
+//! only one value (*Paxos Made Simple*, section 2.2, P2c).
 //!
-//! The check works by induction. If two logs hold an entry with the same slot and term, the entries
-//! must have the same content, and the entries right before them must have the same term. The
-//! checker keeps a *mirror* of each log, built from the operations that the cores request.
+//! The check works by induction. Two entries with the same slot and term must have the same
+//! content, and their predecessors must have the same term. The checker keeps a *mirror* (a copy)
+//! of each log, built from the log operations that the cores request.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +25,9 @@ pub struct MirrorEntry {
 }
 
 impl MirrorEntry {
-    /// Whether `self` and `other` are the same entry. Compares the ballots only if both entries
-    /// have one: some engines deliver entries without a ballot, because the ballot of an entry can
-    /// differ between replicas.
+    /// Whether `self` and `other` are the same entry. The ballots are compared only if both entries
+    /// have one. Some engines deliver entries without a ballot, because their replicas can store
+    /// the same entry with different ballots.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         let shows_none = self.ballot == Ballot::default() || other.ballot == Ballot::default();
@@ -48,7 +48,7 @@ impl MirrorEntry {
 /// The checker's copy of a log, derived from the operations on the log.
 #[derive(Debug, Default)]
 pub(super) struct Mirror {
-    /// The first slot that the node's state does not contain.
+    /// The first slot that is not yet part of the node's state.
     first: Slot,
     /// The ballot of the entry right before `first`, if it is known.
     before: Option<Ballot>,
@@ -115,9 +115,9 @@ impl LogMatching {
         ))
     }
 
-    /// Replaces a node's mirror, which is the checker's copy of the node's log, after the node
-    /// booted or lost unsynced entries. `first` is the lowest slot of the log, and `before` is the
-    /// ballot of the entry right before `first`, if this ballot is known.
+    /// Replaces the checker's copy of a node's log, after the node booted or lost unsynced entries.
+    /// `first` is the lowest slot of the log. `before` is the ballot of the entry right before
+    /// `first`, if known.
     ///
     /// # Errors
     /// See [`change`](Self::change).

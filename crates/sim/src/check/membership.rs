@@ -2,15 +2,14 @@
 //! that the state of a node contains the right configuration.
 //!
 //! * The set of voters changes only through a *joint* configuration, in which the old and the
-//!   incoming voters decide together. The incoming voters of a joint configuration are the voters
-//!   of the next configuration (section 4.3).
+//!   incoming voters decide together. In the next configuration, the incoming voters are the only
+//!   voters (section 4.3).
 //! * A leader appends a configuration only after an entry of its own term is committed (Ongaro's
-//!   note of 2015 on section 4.1). Before that, this leader might lack a configuration that an
+//!   note of 2015 on section 4.1). Until then, the leader might lack a configuration that an
 //!   earlier leader has committed.
-//! * If the engine numbers its configurations, each ballot belongs to one configuration. The leader
-//!   of a ballot is allowed to append only the configuration with the next number. The new
-//!   configuration ends the old one, so the leader must append no entry after it in this ballot
-//!   (Lampson 1996; *Omni-Paxos*, section 6).
+//! * If the engine numbers its configurations, each ballot belongs to one configuration `n`. The
+//!   ballot's leader may append only configuration `n + 1`. That entry ends configuration `n`, so
+//!   it must be the last entry of the ballot (Lampson 1996; *Omni-Paxos*, section 6).
 //! * If the engine writes the group's first configuration to the log, every log begins with this
 //!   configuration.
 //! * A snapshot and a checkpoint contain the membership that is in force at their last slot.
@@ -91,9 +90,9 @@ impl MembershipRules {
             .map(|(_, (_, membership))| membership)
     }
 
-    /// The configuration with this number in a node's log below `slot`. If several configurations
-    /// have this number, only the first one is valid. The later configurations have no effect, even
-    /// while the log still contains them.
+    /// Finds the configuration with `number` in a node's log, below `slot`. If several
+    /// configurations have the same number, returns the first, because the later ones have no
+    /// effect.
     pub fn numbered(&self, node: u64, number: u64, slot: Slot) -> Option<&Membership> {
         let mut log = self.logs.get(&node)?.range(..slot).map(|(_, (_, membership))| membership);
         log.find(|membership| membership.number == number)
@@ -155,8 +154,8 @@ impl MembershipRules {
         }
     }
 
-    /// Checks that a leader appends no further entry in its ballot after it has appended the next
-    /// configuration, because this configuration ends the ballot.
+    /// Checks that a leader appends no entry after the next configuration. That configuration must
+    /// be the last entry of the leader's ballot.
     fn check_beyond(&self, node: u64, entry: &Entry) -> Result<(), Violation> {
         let (slot, ended) = (entry.slot, entry.ballot.config + 1);
         let mut log = self.logs.get(&node).into_iter().flat_map(|log| log.range(..slot));
@@ -268,8 +267,8 @@ mod tests {
         Entry { slot, ballot, kind, id: ProposalId::NONE, payload: membership.encode() }
     }
 
-    /// Checks a log in which node 1 leads in term 2 and appends `next`. `disks` is the number of
-    /// disks that hold an entry of this term.
+    /// Runs the checker on a log to which node 1, the leader of term 2, appends `next`. `disks` is
+    /// the number of disks that hold an entry of term 2.
     fn appends(next: &Membership, disks: u64) -> Result<(), Violation> {
         let mut durable = DurableLog::default();
         for replica in (1..=disks).map(ReplicaId) {
@@ -341,9 +340,9 @@ mod tests {
         );
     }
 
-    /// Checks a leader that appends these entries in order. The leader's ballot belongs to the
-    /// configuration with the number `ballots`. Its log already has a valid configuration with
-    /// number 1 at slot 4, and an invalid configuration with the same number at slot 8.
+    /// Runs the checker on a leader that appends the given entries in order. `ballots` is the
+    /// configuration number in the leader's ballot. The log already has two configurations with
+    /// number 1: a valid one at slot 4, and an invalid one at slot 8.
     fn appends_numbered(
         ballots: u64,
         entries: &[(u64, Kind, &Membership)],

@@ -1,10 +1,10 @@
 //! Searches for an order of concurrent operations that a sequential model accepts.
 //!
-//! The search places one operation after the other in this order (Wing and Gong, 1993). An
-//! operation can be next if no other operation without a place returned before this operation was
-//! called. If no operation can be next, the search removes the last placed operation and tries
-//! another one. The search never continues twice from the same set of placed operations with the
-//! same state (Lowe, 2017).
+//! The search builds the order by placing one operation at a time (Wing and Gong, 1993). An
+//! operation can be placed once all operations that returned before its call are placed. If no
+//! operation can be placed, the search backtracks: it removes the last placed operation and tries
+//! another one. The search remembers each pair of placed operations and model state, and never
+//! explores a pair twice (Lowe, 2017).
 
 use std::{
     collections::HashSet,
@@ -61,8 +61,8 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
             break;
         }
         let Some(operation) = events.called(at) else {
-            // This event is the return of an operation that has no place in the order yet. The
-            // operation must come before all later calls, so the search must go back.
+            // This event is the return of an operation that is not placed yet. No operation with a
+            // later call can be placed before it, so the search must backtrack.
             let Some((last, before)) = order.pop() else { return Verdict::Impossible };
             state = before;
             flip(&mut placed, last);
@@ -99,7 +99,7 @@ struct Events {
     previous: Vec<usize>,
     /// For each event, the operation that is called, or `None` if the event is not a call.
     calls: Vec<Option<usize>>,
-    /// For each operation, the event of its call, and the event of its return if it has returned.
+    /// For each operation, its call event and, if it has returned, its return event.
     of_operation: Vec<(usize, Option<usize>)>,
     returns_left: usize,
 }

@@ -4,12 +4,13 @@
 
 use super::Violation;
 
-/// Limit for the data that waits for a running checkpoint, as a multiple of the size at which a
-/// checkpoint is due. A node that has reached the limit must not apply entries.
+/// Limit for the data that waits in memory while a checkpoint runs. The unit is the size that
+/// triggers a checkpoint. A node at the limit must not apply entries.
 const LIMIT: usize = 4;
 
 /// Checks a node that applies entries while a checkpoint is running. `pending` is the number of
-/// bytes that exist only in the node's memory. When this number reaches `due`, a checkpoint is due.
+/// bytes that exist only in the node's memory. `due` is the number of such bytes that triggers a
+/// checkpoint.
 ///
 /// # Errors
 /// If the node should have waited for the checkpoint.

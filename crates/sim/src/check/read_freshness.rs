@@ -1,6 +1,8 @@
-//! Checks that a linearizable read sees every write that was acknowledged before the read began,
-//! and every state that an earlier read returned. Some reads accept an old state, up to a given
-//! age. Such a read can miss a write only if the write is younger than this age.
+//! Checks that reads are fresh enough:
+//!
+//! * A linearizable read sees every write that was acknowledged before the read began. It never
+//!   shows an older state than an earlier read.
+//! * A read with a maximum age may miss only writes that are younger than this age.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,8 +14,8 @@ use crate::clock::SimTime;
 pub struct ReadFreshness {
     /// Maximum drift of a slow clock, in parts per million.
     drift_ppm: u64,
-    /// Each increase of the highest revision: the time, and the new revision. Of the increases
-    /// older than [`AGE_MAX`], this list keeps only the last.
+    /// The time and the new value of each increase of the highest revision. The list keeps only one
+    /// increase that is older than [`AGE_MAX`]: the most recent one.
     told: VecDeque<(SimTime, i64)>,
 }
 
@@ -98,8 +100,8 @@ mod tests {
             check.told(5 * SECOND + revision * 10 * MS, revision as i64);
         }
         assert!(check.told.len() < 200, "old revisions are dropped");
-        // While the slowest clock counts 90 ms, 100 ms of simulated time pass. The last revision
-        // before these 100 ms is 989.
+        // The slowest clock needs 100 ms of simulated time to count 90 ms. 100 ms ago, the highest
+        // revision was 989.
         assert_eq!(check.floor_within(age, 15 * SECOND), 989);
         check.told(20 * SECOND, 1_001);
         assert_eq!(check.floor_within(age, 20 * SECOND), 1_000, "also after a long pause");

@@ -42,10 +42,10 @@ pub fn check_replay(
         .collect();
     let revision_of =
         |index: usize| history.operations()[index].answer().map_or(0, |answer| answer.revision);
-    // The revision of the model at which a read is checked. Usually, this is the revision in the
-    // answer. If the read was refused because of a compaction, the read is checked one revision
-    // later. A compaction has no revision of its own, so only the next revision shows that the
-    // model has replayed the compaction.
+    // Returns the model revision at which a read is checked. Usually, this is the revision in the
+    // answer. A read that was refused because of a compaction is checked one revision later. The
+    // reason is that a compaction does not change the revision: only at the next revision is it
+    // certain that the model has replayed the compaction.
     let due = |index: usize| {
         let is_refused = history.operations()[index].answer().is_some_and(|answer| !answer.done);
         revision_of(index) + i64::from(is_refused)

@@ -1,6 +1,10 @@
-//! Checks that no replica of a store loses data that it has confirmed to other replicas. Each
-//! replica runs in only one data directory, never restarts without its data, and is destroyed only
-//! after its group has removed it. These rules also ensure that no store is created twice.
+//! Checks that no replica of a store loses data that it has confirmed to other replicas:
+//!
+//! * A replica runs in only one data directory.
+//! * A replica never restarts without its data.
+//! * A replica is destroyed only after its group has removed it.
+//!
+//! These rules also ensure that no store is created twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,12 +78,11 @@ impl ReplicaLives {
         self.removed.extend(removed.map(|replica| (group, replica)));
     }
 
-    /// Checks that a node is allowed to destroy the group's data in its directory. `is_purged` says
-    /// whether the catalog no longer contains the store. In this case, the node can destroy every
-    /// replica of the store.
+    /// Checks that a node is allowed to destroy the group's data in its directory. If `is_purged`
+    /// is true, the store is gone from the catalog, and any of its replicas may be destroyed.
     ///
     /// # Errors
-    /// If the group can still need the data.
+    /// If the group might still need the data.
     pub fn destroyed(
         &mut self,
         group: GroupId,

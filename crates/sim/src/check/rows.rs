@@ -1,8 +1,9 @@
-//! Checks that the operations on a *row* appear to happen one after the other, each at one moment
-//! between its request and its answer (strict serializability). A row has a few cells, which are
-//! keys of different stores. Single writes, single reads, transactions and the end of a lease can
-//! all use the cells of a row, and no operation uses the cells of two rows. So each row can be
-//! checked separately, and a row with one cell is an ordinary register.
+//! Checks that the operations on a *row* are strictly serializable: each appears to happen at one
+//! moment between its request and its answer.
+//!
+//! A row is a small set of keys from different stores. Each key is a *cell*. Writes, reads,
+//! transactions and the end of a lease can all use cells, but no operation uses cells of two rows.
+//! So each row can be checked separately. A row with one cell is an ordinary register.
 //!
 //! This check does not use logs, slots, revisions or locks.
 
@@ -18,8 +19,8 @@ use crate::{clock::SimTime, history::Value};
 /// exist.
 pub type Cell = (usize, Option<Value>);
 
-/// What an operation found and wrote, as far as its client knows. If the outcome is unknown, this
-/// value says what the operation had to find and would have written.
+/// What an operation found and wrote, as far as its client knows. If the outcome is unknown, the
+/// fields say what the operation found and wrote in case it succeeded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// The cells that the operation read or compared.
@@ -60,7 +61,7 @@ impl Row {
         self.accesses.push(Timed { called, returned, operation });
     }
 
-    /// Searches for an order of the operations that explains everything that they found. The search
+    /// Searches for an order of the operations that explains all values that were read. The search
     /// takes at most `patience` of real time.
     ///
     /// # Errors

@@ -16,8 +16,7 @@ pub struct SnapshotTurns {
     /// The time at which a node last received a piece of a snapshot, and the number of bytes in
     /// this piece.
     last: Option<(Time, usize)>,
-    /// For each waiting node, the nodes that have received a piece of a snapshot since the waiting
-    /// node began to wait.
+    /// For each waiting node, the other nodes that have received a snapshot piece during its wait.
     passed_by: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
@@ -29,13 +28,12 @@ impl SnapshotTurns {
         Self { bytes_per_second, ..Self::default() }
     }
 
-    /// Checks a turn. `now` is the time on the clock of the serving node, and `waiting` are the
-    /// nodes that waited for a turn. The node `to` gets a piece of its snapshot, and `bytes` is the
-    /// size of this piece.
+    /// Checks a turn in which the node `to` gets a snapshot piece of size `bytes`. `now` is the
+    /// time on the sender's clock. `waiting` are the nodes that waited for a turn.
     ///
     /// # Errors
-    /// If the limit of bytes per second does not yet allow another piece, or if `to` has already
-    /// had a turn since another waiting node began to wait.
+    /// If the piece comes too early for the rate limit, or if `to` gets a second turn while another
+    /// node is still waiting for one.
     pub fn turn(
         &mut self,
         now: Time,

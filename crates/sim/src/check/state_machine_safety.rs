@@ -1,6 +1,8 @@
-//! Checks that no two replicas apply different entries at the same slot (Raft, figure 3), that no
-//! replica applies entries out of order, and that a snapshot matches the entries applied up to its
-//! slot.
+//! Checks three rules about applied entries:
+//!
+//! * No two replicas apply different entries at the same slot (Raft, figure 3).
+//! * Each replica applies the entries in order.
+//! * A snapshot matches the entries that were applied up to its slot.
 
 use std::collections::BTreeMap;
 

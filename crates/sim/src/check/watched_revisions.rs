@@ -1,5 +1,5 @@
-//! Checks watches of all keys of a store: each watch gets every revision exactly once and in order,
-//! also if it moves to another node, and all watches get the same changes.
+//! Checks watches that cover all keys of a store. Each watch gets every revision exactly once and
+//! in order, even if it moves to another node. All watches get the same changes.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use conclave_consensus::GroupId;
 
 use super::Violation;
 
-/// The changes of each revision that any watch has received, as hashes.
+/// For each revision that any watch has received, a hash of its changes.
 #[derive(Clone, Debug, Default)]
 pub struct WatchedRevisions {
     seen: BTreeMap<(GroupId, i64), u64>,

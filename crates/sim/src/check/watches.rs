@@ -33,8 +33,8 @@ pub struct Wishes {
 /// A request for a watch, or a response to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// The client requested a stream of all changes from a revision on. If the revision is 0, the
-    /// stream starts with the next change.
+    /// The client requested a stream of all changes, starting at a given revision. Revision 0 means
+    /// that the stream starts with the next change.
     Asked {
         /// The first revision.
         from: i64,
@@ -50,7 +50,8 @@ pub enum Told {
         revision: i64,
         /// The events in the order of the response.
         events: Vec<Change>,
-        /// Whether the next response continues the last revision of this response.
+        /// Whether the last revision in this response is incomplete, and continues in the next
+        /// response.
         fragment: bool,
         /// The member's compacted revision. Events up to this revision can lack the previous value.
         compacted: i64,
@@ -119,10 +120,9 @@ struct Account<'a> {
     began: usize,
     /// The index of the first change that the current stream has not sent.
     at: usize,
-    /// The index in `changes` up to which the client has received all requested changes, on the
-    /// current stream or on earlier ones. If the client has received only a part of a revision,
-    /// this is the index of the first change of that revision. `None` before the first stream has
-    /// started.
+    /// The client has received all requested changes before this index in `changes`, on any of its
+    /// streams. If a revision has arrived only in part, the index points to its first change.
+    /// `None` until the first stream starts.
     whole: Option<usize>,
     /// The revision that the next response must continue, if the last response was a fragment.
     open: Option<i64>,

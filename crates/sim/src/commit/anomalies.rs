@@ -33,9 +33,9 @@ impl Bank {
     }
 }
 
-/// Detects a *long fork*: each of two readers sees a write that the other reader does not see. This
-/// can happen if several nodes take snapshots independently. The readers read whole groups of keys.
-/// Each key is written only once, in a separate transaction.
+/// Detects a *long fork*: reader A sees write 1 but not write 2, and reader B sees write 2 but not
+/// write 1. A long fork can happen if several nodes take snapshots independently. Each reader reads
+/// a whole group of keys. Each key is written only once, by its own transaction.
 #[derive(Clone, Debug, Default)]
 pub struct LongFork {
     seen: BTreeMap<u32, Vec<u8>>,

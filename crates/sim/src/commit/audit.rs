@@ -1,6 +1,8 @@
 //! Checks that every transaction is atomic, and that every answer to a client is correct. The
-//! checks use only recorded facts, not the state of the processes. A transaction commits in one of
-//! two *branches*: with its changes, or without them because a condition does not hold.
+//! checks use only recorded facts, not the state of the processes.
+//!
+//! A transaction commits in one of two *branches*. If its conditions hold, it commits with its
+//! changes. If a condition fails, it commits without changes.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +22,9 @@ pub enum Answered {
     Unknown,
 }
 
-/// The number of the decision log's bit in a [`ParticipantSet`]. The ordinary participants have the
-/// bits 0 to 62. The decision log is a participant only if it is the *last agent* of a transaction:
-/// it then executes its own part in the same write as the decision.
+/// The bit of the decision log in a [`ParticipantSet`]. Ordinary participants use bits 0 to 62. The
+/// decision log is a participant only as the *last agent* of a transaction. A last agent executes
+/// its own part and records the decision in one write.
 pub const OWN: usize = 63;
 
 /// A set of participants, with one bit for each participant.
@@ -37,10 +39,11 @@ pub type Who = ParticipantSet;
 pub struct Fate {
     /// The participants.
     members: ParticipantSet,
-    /// The participants that must all commit if the transaction commits. This rule also applies if
-    /// the transaction changes nothing because a condition does not hold. Participants that only
-    /// read are not included, with two exceptions: the last agent (the decision log with its own
-    /// part), and the only participant of a transaction.
+    /// The participants that must all commit if the transaction commits, even if a condition fails
+    /// and nothing changes. A read-only participant is included only in two cases:
+    ///
+    /// * It is the last agent (the decision log with its own part).
+    /// * It is the only participant of the transaction.
     writers: ParticipantSet,
     /// The participants that have durably promised to commit.
     promised: ParticipantSet,

@@ -21,10 +21,9 @@ use crate::check::Violation;
 /// A sender or receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Endpoint {
-    /// A coordinator, with its own number and the number of its process. The first process of a
-    /// coordinator has the number 1, and each restart creates a process with the next number. The
-    /// current process drops the log's answers to earlier processes. No process has the number 0,
-    /// so an answer to process 0 is always dropped.
+    /// A coordinator: its number, and the number of its process. Process numbers start at 1 and
+    /// increase with each restart. The current process drops the log's answers to other processes.
+    /// So an answer to process 0 is always dropped.
     Coordinator(u8, u32),
     /// The participant with this number.
     Shard(u8),
@@ -48,11 +47,11 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Duplicates this packet. If the packet is a proposal to the log, the duplicate names process
-    /// 0 of the coordinator as its sender. So the coordinator drops the log's answer to the
-    /// duplicate. If the coordinator received this answer, it could mistake a refusal of the
-    /// duplicate for the answer to its own call of
-    /// [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
+    /// Duplicates this packet. A duplicate of a proposal to the log gets process number 0 as its
+    /// sender, so that the coordinator drops the answer to the duplicate.
+    ///
+    /// The log might refuse the duplicate. The coordinator must not mistake that refusal for the
+    /// answer to its own call of [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
     #[must_use]
     pub fn again(&self) -> Self {
         let mut copy = self.clone();
@@ -122,8 +121,8 @@ pub struct Happened {
     pub answers: Vec<(TxnId, Answer)>,
 }
 
-/// All processes, without the network and the clock. Clones of this value share the state of a
-/// process until one clone changes this state.
+/// The state of all processes, without the network and the clock. The state of each process is
+/// copied on write, so clones are cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Cluster {
     settings: Rc<Settings>,
@@ -134,8 +133,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster with this number of coordinators, one participant for each element of `data`, and
-    /// a decision log, which also stores the data `own`.
+    /// Creates the coordinators, one participant for each element of `data`, and a decision log.
+    /// `own` is the initial data of the decision log's own store.
     #[must_use]
     pub fn new(
         settings: Settings,
@@ -170,8 +169,8 @@ impl Cluster {
     /// Starts a transaction on a coordinator.
     ///
     /// # Errors
-    /// Returns the inner error if the coordinator refuses the transaction, and the outer error if
-    /// an invariant is violated.
+    /// `Ok(Err(_))` if the coordinator refuses the transaction, and `Err(_)` if an invariant is
+    /// violated.
     pub fn begin(
         &mut self,
         now: Duration,
@@ -300,7 +299,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the oldest writes of a process durable. `writes` is the number of these writes.
+    /// Makes the oldest `writes` pending writes of a process durable.
     ///
     /// # Errors
     /// If an invariant is violated.
@@ -391,8 +390,8 @@ impl Cluster {
     }
 
     /// Starts a second process of a coordinator while the first process still runs. The second
-    /// process requests an *epoch*, which is the permission to record decisions. This ends the
-    /// epoch of the first process. Then the second process stops before it receives the answer.
+    /// process requests a new *epoch* (the permission to record decisions), and stops before the
+    /// answer arrives. The request ends the epoch of the first process.
     pub fn start_second_process(number: u8, happened: &mut Happened) {
         let second = Endpoint::Coordinator(number, 0);
         let body = Body::Question(Question::Open(number));
@@ -466,9 +465,9 @@ impl Cluster {
         input: Input,
         happened: &mut Happened,
     ) -> Result<(), Violation> {
-        // Ignore the error, because the coordinator refuses late and duplicated messages. But
-        // execute the effects even then: a refused message can make the coordinator repeat one of
-        // its own messages.
+        // Errors are expected here, because the coordinator refuses late and duplicated messages.
+        // Execute the effects even after an error: a refused message can make the coordinator
+        // resend one of its own messages.
         let _ = Rc::make_mut(&mut self.processes[usize::from(number)]).machine.step(now, input);
         self.coordinate(number, happened)
     }

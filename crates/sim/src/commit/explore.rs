@@ -1,19 +1,24 @@
 //! Explores two-phase commit exhaustively. The explorer runs the production code of the
 //! coordinator, the participants and the decision log in every schedule within bounds.
 //!
-//! From each state the explorer takes every possible next step: one packet arrives, one disk
-//! completes its oldest write, one process reaches its next deadline, or one process crashes and
-//! restarts. A packet can also arrive and stay in flight, so that it can arrive again. A lost
-//! packet needs no separate step, because it is the same as a packet that never arrives. From some
-//! states ([`Bounds::rest_every`]) the explorer also lets all work finish. After that, every
-//! process must have released its locks and finished its transactions, and every transaction must
-//! have committed completely or not at all.
+//! From each state, the explorer tries every possible next step:
+//!
+//! * A packet arrives. It can also stay in flight, so that it can arrive again.
+//! * A disk completes its oldest write.
+//! * A process reaches its next deadline.
+//! * A process crashes and restarts.
+//!
+//! Packet loss needs no step of its own, because a lost packet is a packet that never arrives.
+//!
+//! From some states ([`Bounds::rest_every`]), the explorer also runs all remaining work to
+//! completion. Afterwards, every process must have released its locks and finished its
+//! transactions. Every transaction must have committed completely or not at all.
 //!
 //! # How time is eliminated
 //!
-//! No process compares its clock with the clock of another process. So every input arrives at time
-//! 0, and every timeout happens at the process's next deadline. The explorer tries every order of
-//! timeouts, except that the timeouts of one process keep their order.
+//! No process compares its clock with the clock of another process. So the explorer needs no global
+//! time: every input arrives at time 0, and every timeout happens at the process's next deadline.
+//! The explorer tries every order of timeouts, but the timeouts of one process keep their order.
 //!
 //! # Caveats
 //!
@@ -42,8 +47,8 @@ use crate::check::Violation;
 pub struct Bounds {
     /// Maximum total number of crashes of all processes.
     pub crashes: u8,
-    /// Maximum number of packets that arrive and also stay in flight, so that they can arrive
-    /// again.
+    /// Maximum number of duplicated packets. A duplicated packet stays in flight after it has
+    /// arrived, so it can arrive again.
     pub repetitions: u8,
     /// Maximum total number of timeouts of all processes.
     pub timeouts: u8,
@@ -52,8 +57,8 @@ pub struct Bounds {
     /// Maximum number of times that a second process of the coordinator starts while the first
     /// process still runs.
     pub usurpers: u8,
-    /// From about one of every `rest_every` states, the explorer also lets all work finish, and
-    /// checks the result. If this value is 1, the explorer does this from every state.
+    /// How often the explorer runs all remaining work to completion and checks the result: from
+    /// about one in `rest_every` states. 1 means from every state.
     pub rest_every: u64,
     /// The number of states after which the exploration stops, even if it is incomplete.
     pub states_max: usize,
@@ -92,7 +97,8 @@ pub struct Report {
     pub steps: u64,
     /// Number of steps from the start to the most distant state.
     pub depth: usize,
-    /// Number of states from which the explorer also let all work finish, and checked the result.
+    /// Number of states from which the explorer ran all remaining work to completion and checked
+    /// the result.
     pub rested: usize,
     /// Whether all states within the bounds were explored.
     pub complete: bool,
@@ -101,8 +107,8 @@ pub struct Report {
 }
 
 impl Default for Bounds {
-    /// Allows one crash, one repeated packet and two timeouts. From every state, the explorer also
-    /// lets all work finish, and checks the result.
+    /// Allows one crash, one repeated packet and two timeouts. From every state, the explorer runs
+    /// all remaining work to completion and checks the result.
     fn default() -> Self {
         Self {
             crashes: 1,
@@ -314,8 +320,8 @@ impl State {
     }
 }
 
-/// Settings with which a coordinator gives up after only two attempts to reach a participant. So
-/// the explorer also tests transactions that the coordinator has given up.
+/// Settings that make a coordinator give up after only two attempts to reach a participant. The low
+/// limit lets the explorer reach states in which the coordinator has given up.
 fn settings() -> Settings {
     let second = Duration::from_secs(1);
     let coordinator = CoordinatorConfig {

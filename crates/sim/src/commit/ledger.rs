@@ -1,6 +1,6 @@
 //! Simulates a decision log: the production code's [`Decisions`], a write-ahead log and a small
-//! store. Because of this store, the decision log can take part in transactions as the *last
-//! agent*: it executes its own part in the same write as the decision.
+//! store. The store lets the decision log take part in a transaction as the *last agent*. A last
+//! agent executes its own part and records the decision in one write.
 
 use std::collections::VecDeque;
 
@@ -21,11 +21,11 @@ pub enum Question {
     Decide(Proposal),
     /// Asks for the outcome of a transaction.
     Resolve(TxnId),
-    /// Reports that all participants have completed the transactions in the list. The second value
-    /// is the [floor](Proposal::floor) of the epoch.
+    /// Reports that all participants have completed the listed transactions. The second field is
+    /// the epoch's [floor](Proposal::floor): the log refuses to commit older transactions.
     Forget(Vec<TxnId>, TxnId),
-    /// Asks for the unfinished commits of this epoch and of ended epochs. The answer contains only
-    /// transactions with ids after the given id.
+    /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. The
+    /// answer contains only transactions with a higher id than the given one.
     Unfinished(Epoch, TxnId),
 }
 
@@ -44,8 +44,8 @@ pub enum Told {
 
 type Written = (DecisionRecord, Option<Bytes>);
 
-/// The results of a request to the decision log: the answer, and a commit in the log's own store.
-/// The log returns these results only after the record of the request is durable.
+/// The results of a request to the decision log: the answer, and possibly a commit in the log's own
+/// store. The log returns the results only after it has durably recorded the request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Answered<A> {
     /// The sender of the request.
@@ -68,7 +68,8 @@ pub struct Ledger<A> {
     disk: (Data, Vec<Written>),
 }
 
-/// The number of records in the write-ahead log after which a checkpoint replaces these records.
+/// Number of records in the write-ahead log that triggers a checkpoint. The checkpoint replaces the
+/// records.
 const CHECKPOINT_RECORDS: usize = 5_000;
 
 /// Maximum number of unfinished commits in one answer.
@@ -151,8 +152,8 @@ impl<A: Clone> Ledger<A> {
         self.answer_early(answered);
     }
 
-    /// Makes the oldest writes durable, and appends the answers that depend on them to `answered`.
-    /// `writes` is the number of these writes.
+    /// Makes the oldest `writes` pending writes durable. Appends the answers that waited for these
+    /// writes to `answered`.
     pub fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {
         for (written, answer) in self.unsynced.drain(..writes.min(self.unsynced.len())) {
             self.disk.1.extend(written);
@@ -204,8 +205,8 @@ impl<A: Clone> Ledger<A> {
     }
 }
 
-/// If this record commits a transaction in the log's own store, returns the transaction, and the
-/// bytes that say whether it changes data.
+/// Returns the transaction that `record` commits in the log's own store, if any. The returned bytes
+/// say whether the transaction changes data.
 fn own_branch(record: &DecisionRecord, own: Option<&Bytes>) -> Option<(TxnId, Bytes)> {
     match record {
         DecisionRecord::Decided {

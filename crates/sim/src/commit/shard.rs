@@ -1,12 +1,12 @@
 //! Simulates a participant: the production code's [`ResourceManager`] and [`LockTable`], with a
 //! store in memory and a log that loses unsynced writes in a crash.
 //!
-//! Keys are numbers, and their values are lists of numbers. A balance is a list with one element. A
-//! *part* is the list of [`Op`]s that a transaction requests from one participant. The
-//! participant's vote says whether the conditions of the part hold, and contains the data that the
-//! part reads. If the conditions of all parts hold, the transaction commits its changes. If any
-//! condition does not hold, the transaction changes nothing, but it still commits and does not
-//! abort.
+//! Keys are numbers, and values are lists of numbers. A balance is a list with one element.
+//!
+//! A *part* is the list of [`Op`]s that a transaction requests from one participant. The
+//! participant's vote says whether the part's conditions hold, and contains the data that the part
+//! reads. If the conditions of all parts hold, the transaction commits with its changes. If a
+//! condition fails, the transaction does not abort: it commits without changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,7 +27,7 @@ use conclave_twopc::{
 pub enum Op {
     /// Reads a key.
     Read(u32),
-    /// Reads all keys from the first number up to the second number. The second number is excluded.
+    /// `Scan(from, to)` reads the keys `from..to`.
     Scan(u32, u32),
     /// Appends a value.
     Append(u32, i64),
@@ -40,8 +40,8 @@ pub enum Op {
 /// The keys of a store, each with its list of numbers.
 pub type Data = BTreeMap<u32, Vec<i64>>;
 
-/// A vote starts with this byte if all conditions of its part hold. If all votes start with this
-/// byte, the transaction commits with its changes. [`Outcome::Commit`] then contains the same byte.
+/// The first byte of a vote if all conditions of the part hold. If all votes start with `YES`, the
+/// transaction commits with its changes, and [`Outcome::Commit`] also contains `YES`.
 const YES: &[u8] = &[1];
 const NO: &[u8] = &[0];
 
@@ -172,7 +172,7 @@ fn locks(part: &Bytes) -> Vec<Lock> {
     decode(part).map(lock).collect()
 }
 
-/// A participant's action that is visible to other processes or to the checkers.
+/// An output of a participant, for other processes or for the checkers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Said {
     /// A reply to its coordinator.
@@ -194,7 +194,8 @@ struct Disk {
     log: Vec<ResourceRecord>,
 }
 
-/// The number of records in the participant's log after which a checkpoint replaces these records.
+/// Number of records in the participant's log that triggers a checkpoint. The checkpoint replaces
+/// the records.
 const CHECKPOINT_RECORDS: usize = 2_000;
 
 /// A participant with its disk.
@@ -267,8 +268,8 @@ impl Shard {
         }
     }
 
-    /// Makes the oldest writes durable, and executes the actions that depend on them. `writes` is
-    /// the number of these writes.
+    /// Makes the oldest `writes` pending writes durable, and executes the actions that waited for
+    /// them.
     pub fn sync(&mut self, now: Duration, writes: usize, said: &mut Vec<Said>) {
         for (record, then) in
             self.unsynced.drain(..writes.min(self.unsynced.len())).collect::<Vec<_>>()

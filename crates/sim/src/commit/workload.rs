@@ -26,8 +26,7 @@ const PAIRS: u32 = 200_000_000;
 const HOT_KEYS: u32 = 6;
 /// Number of transactions that use the same hot keys. Later transactions use new hot keys.
 const HOT_FOR: u32 = 150;
-/// Number of keys in a group of the workload that looks for a [`LongFork`]. No key is written
-/// twice.
+/// Number of keys in each group of the [`LongFork`] workload. No key is written twice.
 const GROUP: u32 = 4;
 /// Maximum number of consecutive lock conflicts of a client. After that, the client's next
 /// transaction waits for its locks.
@@ -61,9 +60,8 @@ pub(super) struct Clients {
     skews: WriteSkew,
     appends: Appends,
     underway: BTreeMap<TxnId, Underway>,
-    /// Maps each client to its process number in the history. In this history, a process never
-    /// continues after a transaction of unknown outcome. After such a transaction, the client gets
-    /// a new number.
+    /// Maps each client to its process number in the history. A process must not continue after a
+    /// transaction of unknown outcome, so the client then gets a new number.
     processes: BTreeMap<u32, i64>,
     /// The number of consecutive lock conflicts of each client.
     refusals: BTreeMap<u32, u32>,
@@ -72,7 +70,8 @@ pub(super) struct Clients {
     append_transactions: u32,
     fork: u32,
     pair: u32,
-    /// The last drafted transaction, until a coordinator accepts or refuses it.
+    /// The most recently generated transaction, while it waits for a coordinator to accept or
+    /// refuse it.
     drafted: Option<(u32, Asked)>,
 }
 
@@ -112,8 +111,8 @@ impl Clients {
     /// Checks the data at the end of the run.
     ///
     /// # Errors
-    /// If money was created or lost, or if no serial order of the transactions explains the lists
-    /// that clients have read.
+    /// If money was created or lost, or if no serial order explains the lists that clients have
+    /// read.
     pub(super) fn verdict<'a>(
         &self,
         shards: impl Iterator<Item = &'a Data>,
@@ -299,7 +298,8 @@ impl Clients {
         (Asked::ForkWrite, self.plan([(key, Op::Append(key, 1))]).0)
     }
 
-    /// Reads all keys of the group of keys that clients currently write, or of the previous group.
+    /// Reads all keys of one group: either the group that clients currently write, or the previous
+    /// group.
     fn read_fork(&mut self) -> (Asked, Plan) {
         let group = ((self.fork + 1) / GROUP).saturating_sub(self.rng.below(2) as u32);
         let keys = (0..GROUP).map(|place| FORKS + group * GROUP + place);

@@ -3,10 +3,14 @@
 //! the result.
 //!
 //! The seed decides the number of coordinators and participants, the latency of links and disks,
-//! and the strength of the faults. The faults are lost, duplicated and very late packets, crashes
-//! and partitions. Another fault is the start of a second process of a coordinator while the first
-//! process still runs. The seed also selects short timeouts, few attempts and little memory, so
-//! that the run reaches these limits.
+//! and the strength of the faults. It also selects short timeouts, few attempts and little memory,
+//! so that the run reaches these limits.
+//!
+//! The faults are:
+//!
+//! * lost, duplicated and very late packets,
+//! * crashes and partitions,
+//! * a coordinator that starts a second time while its first process still runs.
 
 use std::time::Duration;
 
@@ -29,7 +33,7 @@ use crate::{
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
-    /// The seed, which decides everything that the other fields leave open.
+    /// The seed. It decides all random choices of the run.
     pub seed: u64,
     /// The number of transactions.
     pub transactions: u64,

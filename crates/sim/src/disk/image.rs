@@ -1,17 +1,17 @@
-//! Simulates one file of a disk: its durable content, and every later version of each sector. A
-//! power cut can restore any of these versions.
+//! Simulates one file of a disk. The simulation stores the durable content and every later version
+//! of each sector.
 //!
 //! A disk writes whole sectors, in any order and at any moment between two syncs. So after a power
-//! cut, each sector that was written since the last sync holds one of its versions: the durable
-//! one, the last one, or any version between these two. The file has one of the lengths that it had
-//! since the last sync.
+//! cut, a sector can hold any version from the durable one to the newest one. The file can have any
+//! length that it had since the last sync.
 //!
-//! A disk can also *lie*: it confirms a write and its sync, although it has lost the data or
-//! written it to the wrong place. Reads return the written data until the next power cut. Then the
-//! damage becomes visible, but only in *damageable* sectors. A sector is damageable if a later sync
-//! has written other data of the file since the sector was last written and synced. The data of the
-//! last sync stays undamaged, because no log can distinguish damage in the last synced batch from a
-//! *torn tail*, the rest of a write that a power cut interrupted.
+//! A disk can also *lie*: it confirms a write and its sync, but loses the data or writes it to the
+//! wrong place. Reads return the written data until the next power cut. After the power cut, the
+//! damage is visible, but only in *damageable* sectors.
+//!
+//! A synced sector becomes damageable when a later sync writes other data of the file. So the data
+//! of the last sync is never damaged. A log could not distinguish such damage from a *torn tail*,
+//! which is an incomplete write after a power cut.
 
 use std::collections::BTreeMap;
 
@@ -55,8 +55,8 @@ struct Version {
 pub enum Lie {
     /// The write never happened.
     Lost,
-    /// The disk writes the data to the wrong place: this number of sectors after the right place.
-    /// At the end of the file, the count continues at the start of the file.
+    /// The disk writes the data the given number of sectors too far. The position wraps around at
+    /// the end of the file.
     Misdirected(u64),
 }
 
@@ -80,12 +80,13 @@ pub(super) struct Image {
     /// The lengths of the file since the last sync. The first is the durable length and has the
     /// operation number 0. Empty if the length has not changed.
     lengths: Vec<(OpNumber, usize)>,
-    /// The durable content of sectors that a failed sync marked as clean without writing them.
+    /// The durable content of the sectors that a failed sync did not write. That sync still marked
+    /// the sectors as clean.
     forsaken: BTreeMap<u64, Version>,
     /// The number of syncs that wrote at least one sector.
     batches: u64,
-    /// For each sector, the number of the sync that includes its last write, or 0 if the sector was
-    /// never written.
+    /// For each sector, the number of the sync that covers the sector's last write. 0 if the sector
+    /// was never written.
     written: Vec<u64>,
     lies: Vec<Lied>,
 }
@@ -183,8 +184,8 @@ impl Image {
         }
         self.lengths.push((op, size));
         if size < self.live.len() {
-            // Overwrite the removed part with zeros, because reads must return zeros there if the
-            // file grows again before the truncation is durable.
+            // Overwrite the removed part with zeros. The file may grow again before the truncation
+            // is durable, and reads of the new part must return zeros.
             let zeros = vec![0; self.live.len() - size];
             let end = self.live.len();
             let first = (size / SECTOR) as u64;

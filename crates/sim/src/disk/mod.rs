@@ -71,8 +71,8 @@ struct State {
     syncs_to_failure: Option<u64>,
     /// Whether a sync failed in this boot.
     sync_failed: bool,
-    /// The disk will falsely confirm one of the next writes. The number selects this write: 1 is
-    /// the next write. The [`Lie`] says what really happens to the data.
+    /// A scheduled lie: the disk will confirm a write that it does not store correctly. The number
+    /// selects the write (1 is the next write). The [`Lie`] says what really happens to the data.
     lie_after: Option<(u64, Lie)>,
     /// Whether a flipped bit or a falsely confirmed write has damaged durable data.
     damaged: bool,
@@ -230,9 +230,9 @@ impl SimDisk {
         self.lock().damaged
     }
 
-    /// Flips a random bit in a random file. Never damages unsynced data or data of the last sync.
-    /// Returns the name of the file and the position of the damaged byte, or `None` if the file has
-    /// no other data.
+    /// Flips a random bit in a random file, but never in unsynced data or in data of the last sync.
+    /// Returns the name of the file and the position of the damaged byte. Returns `None` if the
+    /// chosen file has no data that may be damaged.
     pub fn rot(&self) -> Option<(String, u64)> {
         let mut state = self.lock();
         let names: Vec<(String, FileId)> =

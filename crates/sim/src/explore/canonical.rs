@@ -1,10 +1,12 @@
-//! Reduces the state of a replica to a text without irrelevant details. Two states with the same
-//! text behave in the same way.
+//! Reduces the state of a replica to a canonical text. Two states with the same text behave in the
+//! same way.
 //!
-//! The text is the `Debug` output, which contains every field. The reduction removes the settings,
-//! the random numbers, and the time until future deadlines. It also replaces two kinds of numbers.
-//! A point in time becomes its relation to the replica's clock. The number of a write becomes its
-//! distance from the last durable write.
+//! The text starts as the `Debug` output, which contains every field. The reduction then makes
+//! these changes:
+//!
+//! * It removes the settings, the random numbers, and the time until future deadlines.
+//! * It replaces each point in time with a description relative to the replica's clock.
+//! * It replaces each write number with its distance from the last durable write.
 
 use conclave_consensus::Time;
 
@@ -25,7 +27,8 @@ pub(super) fn searches(text: &str) -> u64 {
 
 /// Removes the irrelevant details from the `Debug` text of a core. The core's clock shows `now`.
 pub(super) fn reduce(text: &str, now: Time) -> String {
-    // The core's counter of durable writes. Other fields with the name `durable` contain no number.
+    // Extract the core's counter of durable writes. It is the only field named `durable` that holds
+    // a number.
     let durable = text.rfind("durable: ").map_or(0, |at| number(&text[at + "durable: ".len()..]).0);
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -114,8 +117,8 @@ fn relation(field: &str, time: Time, now: Time) -> String {
     let relation = match field {
         "now" | "election_due" | "beat_due" => "",
         _ if time > now => "ahead",
-        // A field with such a name contains the time at which a period ends. This time has already
-        // passed, so its exact value makes no difference.
+        // Fields named `*until` or `*after` hold the end of a period. That time has already passed,
+        // so its exact value makes no difference.
         _ if field.ends_with("until") || field.ends_with("after") => "over",
         // A candidate waits for other nodes for `PATIENCE_BEATS` heartbeats. After that, the exact
         // time makes no difference.

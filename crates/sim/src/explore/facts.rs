@@ -1,5 +1,4 @@
-//! Stores what the checks must know about earlier steps, and checks the invariants that all
-//! replicas together must satisfy.
+//! Records facts about earlier steps, and checks the invariants that involve all replicas.
 
 use conclave_consensus::{Ballot, Membership, ProposalId, ReplicaId};
 
@@ -145,13 +144,15 @@ impl Facts {
         Ok(())
     }
 
-    /// Whether the leader is allowed to treat the entry at `slot` as chosen. `quorum` returns true
-    /// if the replicas that hold the entry are a quorum of the given membership.
+    /// Whether the leader is allowed to treat the entry at `slot` as chosen. `quorum(m)` says
+    /// whether a quorum of the membership `m` holds the entry.
     ///
-    /// The leader needs a quorum of the last membership that was chosen before `slot`. In Raft, a
-    /// quorum of a later membership is also enough, because a membership takes effect before it is
-    /// chosen. The membership after a joint one has only the incoming voters. So a quorum of the
-    /// incoming voters is also enough, even if no log still contains that later membership.
+    /// A quorum of any one of these memberships is enough:
+    ///
+    /// * The last membership that was chosen before `slot`.
+    /// * In Raft, a later membership, because a membership takes effect before it is chosen.
+    /// * In Raft, the successor of a joint membership, which has only the incoming voters. The
+    ///   successor counts even if no log contains it any more.
     fn may_have_counted(
         &self,
         engine: Engine,
@@ -205,9 +206,9 @@ fn is_at(log: &Cells, slot: usize, cell: &Cell) -> bool {
     log.get(slot).is_some_and(|held| held.is_some_and(|held| held.is(cell)))
 }
 
-/// Checks two logs. If both logs have an entry with the same ballot at a slot, these two entries
-/// must be equal. With `in_order`, all earlier entries must also be equal. The error contains a
-/// slot at which the logs violate this rule.
+/// Compares two logs. Two entries with the same slot and ballot must be equal. If `in_order` is
+/// true, all earlier entries must also be equal. The error contains a slot that violates these
+/// rules.
 fn logs_match(one: &Cells, other: &Cells, in_order: bool) -> Result<(), usize> {
     let ballot = |cell: &Option<Cell>| cell.map(|cell| cell.entry.ballot);
     let agrees =
@@ -251,8 +252,8 @@ mod tests {
         }
     }
 
-    /// Checks the views of replica 1, replica 2 and so on, in this order. Returns the name of the
-    /// violated invariant, or "none".
+    /// Runs the checks on `views`, which belong to replica 1, replica 2 and so on. Returns the name
+    /// of the violated invariant, or "none".
     fn check(engine: Engine, facts: &Facts, views: &[&View]) -> &'static str {
         let named =
             (1..).zip(views).map(|(id, view)| View { id: ReplicaId(id), ..View::clone(view) });
@@ -350,14 +351,14 @@ mod tests {
             let mut facts = Facts::default();
             let leader = changed(joint.clone());
             facts.learn(engine, &leader, &[]).unwrap();
-            // The first entry removes replica 2, and needs a majority of the first three voters.
-            // The second entry needs the same majority, and also a majority of the remaining voters
-            // 1 and 3. So replica 3 must hold the second entry.
+            // The first entry removes replica 2, and needs a majority of the old voters 1, 2 and 3.
+            // The second entry also needs a majority of the new voters 1 and 3. So replica 3 must
+            // hold the second entry.
             assert_eq!(check(engine, &facts, &[&leader, &behind, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &empty, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &leader, &behind]), "durability");
-            // In Multi-Paxos, the previous voters must choose a new membership, because it applies
-            // only to later slots.
+            // In Multi-Paxos, a new membership applies only to later slots. So its own entry needs
+            // a quorum of the previous voters.
             let found = check(engine, &facts, &[&changed(alone.clone()), &empty, &empty]);
             assert_eq!(found, if engine == Raft { "none" } else { "durability" });
         }

@@ -1,45 +1,48 @@
 //! Explores small groups of consensus cores exhaustively. The cores are the production code of Raft
 //! or Multi-Paxos.
 //!
-//! A simulation tries random schedules. The explorer runs *all* schedules within [`Bounds`]. The
-//! explorer runs two or three real cores of one [`Engine`](crate::engine::Engine), and combines
-//! deliveries, losses, repetitions, timeouts, proposals, membership changes, completed writes and
-//! crashes in every order. The search is breadth-first, so the first violation that it finds has
-//! the fewest possible steps.
+//! A simulation tries random schedules, but the explorer runs *all* schedules within [`Bounds`]. It
+//! takes two or three real cores of one [`Engine`](crate::engine::Engine). It combines deliveries,
+//! losses, repetitions, timeouts, proposals, membership changes, completed writes and crashes in
+//! every order. The search is breadth-first, so it reports a violation with the fewest possible
+//! steps.
 //!
 //! # Vocabulary
 //!
 //! * A *replica state* consists of a core, its disk and its pending writes. Equal replica states
-//!   share one copy, and the effect of an action on a replica state is computed only the first
-//!   time.
-//! * A *state* consists of one replica state for each replica, the set of messages in flight, the
-//!   facts about the past, and the used part of the bounds.
+//!   share one copy. The effect of an action on a replica state is computed once and then cached.
+//! * A *state* consists of one replica state for each replica, the messages in flight, and the
+//!   facts about earlier steps. It also counts the steps that the bounds limit, such as crashes.
 //!
 //! # Checks
 //!
 //! In every state:
+//!
 //! * A ballot (in Raft, a term) has at most one leader.
 //! * Logs with the same ballot at a slot hold the same entry there. In Raft, these logs also hold
 //!   the same entries at all earlier slots.
 //! * A leader holds everything that was chosen before its ballot.
 //! * Only one entry is ever chosen at a slot.
-//! * A chosen entry is durable on a quorum, even after crashes. In Multi-Paxos, this is a quorum of
-//!   the membership that applies to the entry's slot. In Raft, it can also be a quorum of a later
+//! * A chosen entry is durable on a quorum, even after crashes. In Multi-Paxos, the quorum belongs
+//!   to the membership that applies to the entry's slot. In Raft, it can also belong to a later
 //!   membership.
 //! * A replica applies only entries that are durable on its own disk.
 //! * A proposal that was reported as dropped is not chosen.
 //!
-//! At every step, no core refuses a message from a correct peer, refuses to boot from its own disk,
-//! or panics.
+//! At every step, each core must accept messages from correct peers, must be able to boot from its
+//! own disk, and must not panic.
 //!
 //! # Membership
 //!
-//! With [`Bounds::changes`], the explorer requests every possible change of a single replica from a
-//! leader. The leader is asked to remove a voter (even itself) or a learner, or to promote a
-//! learner. If the last node is [spare](Bounds::spare), the leader is also asked to add a voter or
-//! a learner on that node. The new replica starts when the first message to it arrives. One more
-//! request removes all replicas except the leader. A removed replica keeps running, because nothing
-//! tells it that it was removed.
+//! With [`Bounds::changes`], the explorer asks a leader for each of these changes:
+//!
+//! * Remove a voter (even the leader itself) or a learner.
+//! * Promote a learner.
+//! * Add a voter or a learner on the last node, if that node is [spare](Bounds::spare). The new
+//!   replica starts when it receives its first message.
+//! * Remove all replicas except the leader.
+//!
+//! A removed replica keeps running, because nothing tells it that it was removed.
 //!
 //! # How time is eliminated
 //!
@@ -47,8 +50,7 @@
 //! clock: the core's next deadline arrives, or an election timeout passes without any event. A
 //! state contains only the aspects of time that affect decisions: whether a promise not to vote is
 //! still valid, and whether a message arrived within the last election timeout. The heartbeat
-//! interval is so short that all heartbeats within the bounds together take less than an election
-//! timeout.
+//! interval is very short: all heartbeats of an exploration fit into one election timeout.
 //!
 //! # Caveats
 //!
@@ -84,10 +86,9 @@ pub enum Move {
     Silence(usize),
     /// The replica gets a command to propose.
     Propose(usize),
-    /// The replica with the first number is the leader. It gets a request to remove the replica
-    /// with the second number.
+    /// `Remove(leader, replica)` asks `leader` to remove `replica`.
     Remove(usize, usize),
-    /// The second replica receives all messages that are in flight from the first replica.
+    /// `Bring(from, to)` delivers all messages that are in flight from `from` to `to`.
     Bring(usize, usize),
     /// All messages in flight are lost.
     Lose,
@@ -104,13 +105,12 @@ pub struct Bounds {
     pub replicas: usize,
     /// Whether the last node starts without a replica, so that a membership change can add one.
     pub spare: bool,
-    /// Fixed steps that are executed before the exploration. These steps lead to states that the
-    /// exploration would reach only after many steps, such as logs with entries of earlier leaders.
-    /// Without these steps, the exploration starts with empty disks.
+    /// Fixed steps that run before the exploration. They are a shortcut to states that need many
+    /// steps, such as logs with entries of earlier leaders. Without an opening, the exploration
+    /// starts with empty disks.
     pub opening: &'static [Move],
-    /// Maximum term. In Multi-Paxos, this is the maximum round of a ballot, and every replica can
-    /// lead at most once in each round. Membership changes also start new rounds, but those rounds
-    /// do not count.
+    /// Maximum term. In Multi-Paxos, the limit applies to the round of a ballot, and each replica
+    /// can lead at most once per round. Rounds that a membership change starts do not count.
     pub terms: u64,
     /// Maximum number of times that a replica searches for a leader between two boots. Only
     /// Multi-Paxos counts these searches.
@@ -122,12 +122,11 @@ pub struct Bounds {
     pub in_flight: usize,
     /// Maximum number of pending writes of a replica.
     pub writes: usize,
-    /// Maximum number of crashes. A crashed replica boots immediately. Any number of its pending
-    /// writes can have reached the disk before the crash, always the oldest ones. The explorer
-    /// tries each of these numbers.
+    /// Maximum number of crashes. A crashed replica boots immediately. Its oldest `n` pending
+    /// writes survive the crash, and the explorer tries every `n`.
     pub crashes: u8,
-    /// Maximum number of times that a message arrives and also stays in flight, so that it can
-    /// arrive again.
+    /// Maximum number of duplicated messages. A duplicated message stays in flight after it has
+    /// arrived, so it can arrive again.
     pub repetitions: u8,
     /// Maximum number of membership changes that leaders accept.
     pub changes: u8,
@@ -163,8 +162,8 @@ pub enum Bug {
     /// A write is reported as durable, and the dependent messages are sent, before the write has
     /// reached the disk.
     AcknowledgesEarly,
-    /// After a crash, the core boots with an outdated record of its term and vote. The record is
-    /// the oldest one that the core accepts together with its log.
+    /// After a crash, the core boots with an outdated record of its term and vote. It gets the
+    /// oldest record that it accepts together with its log.
     StaleRecord,
     /// After a crash, the core ignores the membership changes in the log.
     ForgetsChanges,

@@ -19,8 +19,8 @@ use crate::{check::MirrorEntry, engine::Engine};
 /// The election timeout is much longer than all heartbeat intervals of an exploration together.
 pub(super) const TIMING: Timing =
     Timing { heartbeat: Duration::from_millis(1), election: Duration::from_secs(3600) };
-/// The text of the error with which a core refuses an answer from a replica outside its membership.
-/// This refusal is no violation.
+/// The error text that a core uses to refuse an answer from a replica outside its membership. Such
+/// a refusal is correct behaviour.
 const FROM_NON_MEMBER: &str = "an answer from a non-member";
 
 /// An action on a replica.
@@ -36,8 +36,7 @@ pub(super) enum Action {
     Propose(u8),
     /// The oldest write completes.
     Persist,
-    /// The replica crashes and boots. `kept` is the number of its oldest pending writes that
-    /// reached the disk.
+    /// The replica crashes and boots. Its oldest `kept` pending writes survive.
     Crash { kept: u8 },
     /// The replica is the leader, and gets a request for a membership change. `number` is the
     /// number of this request.
@@ -145,8 +144,8 @@ struct Disk {
 
 #[derive(Clone, Debug)]
 struct Write {
-    /// Identifies the write when the replica tells the core that the write is durable. `None` if
-    /// the core does not wait for this write.
+    /// The mark that tells the core which write has become durable. `None` if the core does not
+    /// wait for this write.
     mark: Option<Mark>,
     ops: Vec<LogOp>,
     then: Vec<Message>,
@@ -203,14 +202,15 @@ pub(super) fn founders(voters: u64) -> Membership {
 }
 
 impl Replica {
-    /// A replica that has never run, in a group that began with this number of voters.
+    /// A replica that has never run. `voters` is the number of the group's initial voters.
     pub(super) fn new(engine: Engine, id: u64, voters: u64) -> Result<Self, String> {
         let mut replica = Self { id: ReplicaId(id), ..Self::vacant(engine, voters) };
         replica.core = Some(replica.boot(&replica.disk)?);
         Ok(replica)
     }
 
-    /// A node without a replica. The group began with this number of voters on other nodes.
+    /// A node without a replica. `voters` is the number of the group's initial voters, which run on
+    /// other nodes.
     pub(super) fn vacant(engine: Engine, voters: u64) -> Self {
         let (id, disk) = (ReplicaId(0), Disk::default());
         Self { id, engine, voters, core: None, now: Time(0), disk, writes: VecDeque::new() }
@@ -307,8 +307,8 @@ impl Replica {
                 }
                 let now = self.now;
                 match self.core().step(now, Input::Message(message.clone())) {
-                    // A core is allowed to refuse an answer from a non-member, and a message for an
-                    // earlier replica of this node.
+                    // A core may refuse two kinds of messages: an answer from a non-member, and a
+                    // message that is addressed to an earlier replica on this node.
                     Err(StepError::BadMessage { why: FROM_NON_MEMBER, .. }) => {
                         return Ok(Some(said));
                     }

@@ -264,8 +264,8 @@ impl Search {
         }
     }
 
-    /// Executes the action of a step on its replica. The caller has already applied the step's
-    /// other changes to `state`: the changes of `in_flight` and `spent`.
+    /// Executes the action of `step` on its replica. The caller has already updated `in_flight` and
+    /// `spent` in `state` for this step.
     fn execute(&mut self, number: u32, state: &State, step: Step, next: &mut Vec<(u32, State)>) {
         if self.found.is_some() {
             return;

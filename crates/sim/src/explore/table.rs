@@ -1,6 +1,5 @@
 //! Stores replica states, messages, and facts about earlier steps. Other modules refer to them by
-//! index. Also stores the effect of each action on each replica state, so that every effect is
-//! computed only once.
+//! index. The table also caches the effect of each action on each replica state.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -129,9 +128,8 @@ impl Table {
                     said.sent.into_iter().map(|message| self.message(message)).collect();
                 sent.sort_unstable();
                 sent.dedup();
-                // Treat an action that changes nothing and sends nothing as impossible. The arrival
-                // of a message is an exception, because it can change the set of messages in
-                // flight.
+                // Skip an action that changes nothing and sends nothing. Never skip the arrival of
+                // a message, because it can change the set of messages in flight.
                 if next == replica && sent.is_empty() && !matches!(action, Action::Receive(_)) {
                     Effect::Disabled
                 } else {

@@ -37,8 +37,8 @@ pub(super) enum Task {
     /// Another node has asked for a *seal*. This is a command that tells a store whether the store
     /// is deleted.
     Seal(Asker),
-    /// A request for an empty change of a store's membership. The answer shows whether the last
-    /// change of the membership is complete. The node repeats the request until the given time.
+    /// A request for an empty membership change in a store. The answer shows whether the previous
+    /// change is complete. The node repeats the request until the given time.
     Probe(Arc<Store>, SimTime),
     /// A change of a store's membership.
     Changed(Arc<Store>),
@@ -53,7 +53,7 @@ pub(super) enum Task {
 pub(super) struct Proposed {
     pub(super) group: GroupId,
     pub(super) payload: Bytes,
-    /// The node repeats the proposal until this time, but only if the command certainly had no
+    /// Deadline for retries of the proposal. The node retries only if the command certainly had no
     /// effect.
     pub(super) until: SimTime,
     pub(super) task: Task,
@@ -79,7 +79,7 @@ pub(super) enum Wish {
     /// Starts or ends the drain of this node. While a node drains, its replicas move to other
     /// nodes.
     Drain(u64, bool),
-    /// Chooses another number of replicas for the store whose replicas form this group.
+    /// Changes the number of replicas of the store with this group id.
     Resize(GroupId),
 }
 
@@ -103,15 +103,15 @@ pub(super) enum NodeEvent {
     CheckpointDone { group: GroupId, start: u64 },
     /// The node starts its replica of the catalog.
     OpenCatalog,
-    /// The node checks whether it must start or destroy replicas of the groups that have changed.
+    /// For each group that has changed, the node checks whether it must start or destroy a replica.
     Tend,
-    /// The other replicas of this group no longer need the replica that was removed from this node.
+    /// This node's replica was removed from the group, and the other replicas no longer need it.
     Released(GroupId),
     /// The last action for this group has ended. The node checks whether the group needs another
     /// action.
     Look(GroupId),
-    /// The node starts or destroys its replica of a group, or does another action that the
-    /// catalog's *steward* has chosen. The steward decides which replicas a node runs.
+    /// The node carries out an action for a group, such as starting or destroying its replica. The
+    /// catalog's *steward* chose the action. The steward decides which replicas a node runs.
     Act(GroupId, Action),
     /// The node does its duties for the stores that it leads.
     Lead,
@@ -138,15 +138,15 @@ pub(super) enum NodeEvent {
     Write(&'static str),
     /// A request of an operator arrives.
     Ask(Wish),
-    /// An operator has deleted or restored a store. The node tries to write the *seal* that tells
-    /// the store about this.
+    /// The node tries to write a *seal*, after an operator has deleted or restored a store. A seal
+    /// is a command that tells a store whether it is deleted.
     TrySeal(u64),
     /// The catalog's leader asks whether this node is alive.
     AreYouAlive(NodeId, Asker),
     /// A node tells the catalog's leader that it is alive.
     Alive(NodeId),
-    /// Another node asks this node to write a *seal*, which tells the store of this group whether
-    /// it is deleted.
+    /// Another node asks this node to write a *seal* to the given group. A seal is a command that
+    /// tells a store whether it is deleted.
     Question(GroupId, Seal, Asker),
     /// Another node has written the *seal* for an operator's request. The seal tells the store
     /// whether it is deleted.

@@ -1,7 +1,10 @@
-//! Simulates the duties of leaders. The leader of a store changes the membership of its group. If
-//! the store is deleted, its leader also seals it: the store then refuses the commands of clients.
-//! The catalog's leader keeps the lists of nodes and stores up to date. On a real node, `leading`
-//! and `members` of `node::stores` do this.
+//! Simulates the duties of leaders:
+//!
+//! * The leader of a store changes the membership of its group.
+//! * The leader of a deleted store *seals* the store, so that it refuses the commands of clients.
+//! * The catalog's leader keeps the lists of nodes and stores up to date.
+//!
+//! On a real node, the modules `leading` and `members` in `node::stores` have these duties.
 
 use std::sync::Arc;
 
@@ -30,8 +33,8 @@ const DUTY_TICK: SimTime = 250 * MS;
 /// Interval at which the catalog's leader compares the catalog with the cluster.
 const KEEP_TICK: SimTime = 500 * MS;
 
-/// Returns the new *seal* that must tell a store whether it is deleted. `None` if the store's last
-/// seal still agrees with the store's catalog entry.
+/// Returns a new *seal* if the `last` seal disagrees with the store's catalog entry. A seal is a
+/// command that tells a store whether it is deleted.
 fn needed_seal(store: &Store, last: Option<Seal>) -> Option<Seal> {
     let deleted = store.state() == State::Deleted;
     let is_sealed = last.is_some_and(|last| last.deleted);
@@ -83,9 +86,10 @@ impl Node {
         running.leads.is_some_and(|(_, since)| now.since(since) >= context.options.timing.election)
     }
 
-    /// Requests an empty membership change. The engine always refuses it, but the answer shows
-    /// whether this node leads the group and whether the last change is complete. If the last
-    /// change is not complete yet, the node repeats the request until the time `until`.
+    /// Requests an empty membership change as a probe. The engine always refuses it, but the
+    /// refusal shows whether this node leads the group, and whether the previous change is
+    /// complete. While that change is incomplete, the node repeats the probe until the time
+    /// `until`.
     pub(super) fn probe(
         &mut self,
         context: &mut Context,
@@ -170,7 +174,8 @@ impl Node {
         self.propose(context, Proposed { group: CATALOG, payload, until, task })
     }
 
-    /// Learns a random part of the latest changes of the cluster's members.
+    /// Updates this node's view of the cluster's members. The node learns only a random number of
+    /// the changes that it has missed.
     pub(super) fn learn(&mut self, context: &mut Context) {
         let newest = context.members.newest();
         self.known = self.rng.between(self.known as u64, newest as u64) as usize;

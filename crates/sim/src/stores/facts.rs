@@ -24,9 +24,11 @@ pub(super) struct GroupFacts {
     /// The newest membership that any replica has applied, or the first membership if there is no
     /// newer one.
     pub(super) membership: Membership,
-    /// The newest *settled* membership of a Paxos group: the last change to it is complete. Raft
-    /// groups do not need this field, because their replicas apply only settled memberships. Raft
-    /// does not number its memberships, so for a Raft group, this field stays the first membership.
+    /// The newest *settled* membership of a Paxos group. A membership is settled when the change
+    /// that created it is complete.
+    ///
+    /// For a Raft group, this field always holds the first membership, because Raft does not number
+    /// its memberships. Raft does not need the field: its replicas apply only settled memberships.
     settled: Membership,
 }
 
@@ -85,7 +87,7 @@ impl Facts {
         }
     }
 
-    /// Records a *settled* membership of a group: the last change to the membership is complete.
+    /// Records that a membership of a group is *settled*: the change that created it is complete.
     pub(super) fn settled(&mut self, group: GroupId, membership: &Membership) {
         self.lives.committed(group, membership);
         let settled = &mut self.group(group).settled;
@@ -102,9 +104,9 @@ impl Facts {
             .filter(|membership| !membership.nodes.is_empty())
     }
 
-    /// The memberships whose quorums a group can still need: the newest one and, if the change to
-    /// it is not complete yet, the one before it. `None` if none of the group's first replicas has
-    /// started.
+    /// The memberships whose quorums a group can still need. The result always contains the newest
+    /// membership. While the last change is incomplete, it also contains the previous one. `None`
+    /// until one of the group's initial replicas has started.
     pub(super) fn needed(&self, group: GroupId) -> Option<impl Iterator<Item = &Membership>> {
         let newest = self.membership(group)?;
         let settled = self.groups.get(&group).map(|of| &of.settled);

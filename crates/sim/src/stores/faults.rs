@@ -143,13 +143,15 @@ impl World {
         })
     }
 
-    /// Destroys the disk of a machine, but only if no group can lose its data. For this, each group
-    /// must have at least three voters, and all its members must still have their disks. In a joint
-    /// configuration, there must also be at least three old voters.
+    /// Destroys the disk of a machine, but only if no group can lose data. Each group must meet
+    /// these conditions:
     ///
-    /// While a new membership is not settled yet, the previous membership must meet the same
-    /// conditions. The reason is that possibly only the leader knows that the change was chosen. If
-    /// this leader loses its disk, the new voters cannot elect a leader without the old voters.
+    /// * It has at least three voters. A joint configuration also has at least three old voters.
+    /// * All its members still have their disks.
+    ///
+    /// Until a membership change is complete, the previous membership must also meet the
+    /// conditions, because the leader may be the only node that knows that the change was chosen.
+    /// If that leader loses its disk, the new voters need the old voters to elect a leader.
     fn lose_disk(&mut self, machine: u64) {
         let has_disk =
             |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);
@@ -173,8 +175,8 @@ impl World {
         self.context.counters.lost += 1;
         self.context.trace.note(self.context.now, machine, "disk loss", node.member.node, 0);
         node.end_life();
-        // Increase the number of the process, so that a scheduled restart has no effect. The
-        // machine stays down until it is replaced.
+        // Increase the process number to cancel any scheduled restart. The machine stays down until
+        // it is replaced.
         node.lives += 1;
         node.disk.replace();
         node.engine = conclave_storage::MemoryEngine::new();

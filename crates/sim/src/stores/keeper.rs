@@ -26,15 +26,14 @@ pub(super) struct Keeper {
     found: BTreeMap<u64, SimTime>,
     /// The time of each node's last answer.
     answers: BTreeMap<u64, SimTime>,
-    /// For each deleted store that this node knows of, the time at which the node learned of the
-    /// deletion. The key contains the store's group and the planned time for the removal of its
-    /// data.
+    /// When this node learned of each store deletion. The key is the store's group id and the
+    /// planned time for removing its data.
     deletions: BTreeMap<(u64, u64), SimTime>,
-    /// The catalog entries of the stores that the leader has not checked yet in the current
-    /// *round*, which is one comparison of the whole catalog with the cluster.
+    /// The stores that the leader must still check in the current *round*. A round is one
+    /// comparison of the whole catalog with the cluster.
     entries: VecDeque<Arc<Store>>,
-    /// The moves of replicas that the leader must still begin in this *round*, which is one
-    /// comparison of the catalog with the cluster. `None` if they are not planned yet.
+    /// The replica moves that the leader must still start in the current *round*. `None` until they
+    /// are planned. A round is one comparison of the catalog with the cluster.
     moves: Option<VecDeque<Command>>,
 }
 
@@ -67,9 +66,9 @@ impl Keeper {
         }
     }
 
-    /// The next change of the catalog in the current *round*, which is one comparison of the
-    /// catalog with the cluster. A node that has not answered for longer than `patience` counts as
-    /// silent.
+    /// Returns the next change of the catalog in the current *round*. A round is one comparison of
+    /// the catalog with the cluster. A node counts as silent if it has not answered for longer than
+    /// `patience`.
     pub(super) fn next_duty(
         &mut self,
         catalog: &Reader,

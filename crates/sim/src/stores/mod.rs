@@ -68,16 +68,19 @@ pub struct Run {
     pub engine: Engine,
     /// The duration of the phase with faults.
     pub duration: SimTime,
-    /// Whether to run without faults. Operators then only create stores. In such a run, a mutant (a
-    /// deliberate bug) causes no violation, so the run passes even with a mutant.
+    /// Whether to run without faults. In a calm run, operators only create stores. A calm run must
+    /// pass even with a mutant (a deliberate bug), because the mutants need faults to cause a
+    /// violation.
     pub calm: bool,
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
-    /// Number of teams of clients that run transactions over several stores. Each team has about
+    /// Number of client teams that run transactions over several stores. Each team has about
     /// fifteen clients and its own keys. So more teams cause more transactions, but not more
-    /// conflicts per transaction. If there is a team, the data of deleted stores is never removed,
-    /// because the checks of the transactions need it.
+    /// conflicts per transaction.
+    ///
+    /// With at least one team, deleted stores keep their data for ever, because the transaction
+    /// checks need it.
     pub teams: u32,
     /// Whether to print every event.
     pub print: bool,
@@ -120,11 +123,11 @@ pub struct Counters {
     pub repeated: u64,
     /// Reads that had to wait for a transaction.
     pub blocked_reads: u64,
-    /// Parts of transactions whose coordinator was lost. These parts learned the outcome from the
-    /// transaction's *anchor*, the store that decides whether the transaction commits.
+    /// Number of transaction parts that lost their coordinator and got the outcome from the
+    /// *anchor* instead. The anchor is the store that decides whether the transaction commits.
     pub resolved: u64,
-    /// Outcomes that the leader of an anchor (the store that decided the transaction) sent because
-    /// the coordinator was lost.
+    /// Number of outcomes that the leader of the deciding store (the *anchor*) sent in place of a
+    /// lost coordinator.
     pub delivered: u64,
     /// The longest time for which keys stayed locked after the crash of all coordinators. The time
     /// starts when all stores have a leader again.

@@ -32,8 +32,8 @@ use crate::{
 };
 
 const CLUSTER: u64 = 0xc0c1_a5e5;
-/// Maximum time for which a leader collects commands before it proposes them together. About half
-/// of the nodes collect commands.
+/// Maximum time for which a leader collects commands to propose them as one batch. Only about half
+/// of the simulated nodes use this batching.
 const GATHER_FOR: Duration = Duration::from_millis(5);
 
 /// A node: its disks, its clock, and its process if it runs.
@@ -43,7 +43,7 @@ pub(super) struct Node {
     pub(super) machine: u64,
     /// The member whose data directory is on the disk.
     pub(super) member: Member,
-    /// Whether the node has one of the first replicas of the catalog.
+    /// Whether the node holds one of the catalog's initial replicas.
     pub(super) is_founder: bool,
     /// The version of the member list that the node knows.
     pub(super) known: usize,
@@ -57,7 +57,7 @@ pub(super) struct Node {
     pub(super) lives: u64,
     pub(super) life: Option<Life>,
     pub(super) rng: Rng,
-    /// Whether the disk is lost, and the machine has not returned yet.
+    /// Whether the machine has lost its disk and has not yet returned with a new one.
     pub(super) is_lost: bool,
 }
 
@@ -128,8 +128,8 @@ pub(super) enum Reader {
     Store(conclave_kv::Reader),
 }
 
-/// Collects the groups for which the node must check whether to start or destroy a replica.
-/// `Changes` in `node::stores` does the same on a real node.
+/// Collects the groups that the node must check: it may have to start or destroy their replicas.
+/// Mirrors `Changes` in `node::stores`.
 #[derive(Debug, Default)]
 pub(super) struct Changes(Mutex<Pending>);
 
@@ -249,8 +249,8 @@ impl Node {
             (config.alive_every, config.alive_for) = (Some(sleep.alive_every), sleep.alive_for);
         }
         if (self.machine + self.lives).is_multiple_of(2) {
-            // A real node collects commands only while many groups are busy. The simulator has few
-            // groups, so it turns this condition off.
+            // A real node batches commands only while many groups are busy. The simulator has few
+            // groups, so it sets the minimum number of busy groups to 0.
             (config.gather_for, config.gather_groups_min) = (GATHER_FOR, 0);
         }
         Ok(Life {
@@ -313,8 +313,8 @@ impl Node {
                 );
                 self.input(context, HostInput::Packets { from, packets })
             }
-            // Ignore these packets, because they are for the member that ran on this machine before
-            // its disk was lost.
+            // Ignore these packets. They are addressed to the previous member on this machine,
+            // which lost its disk.
             NodeEvent::Deliver { .. } => Ok(()),
             NodeEvent::LogDone => self.log_done(context),
             NodeEvent::Apply => self.apply(context),
@@ -446,7 +446,7 @@ impl Node {
         }
     }
 
-    /// Reports groups for which this node must check whether to start or destroy a replica.
+    /// Marks `groups` for a check: this node may have to start or destroy their replicas.
     pub(super) fn change(&self, groups: &[GroupId]) {
         if let Some(life) = &self.life {
             life.changes.add(groups);

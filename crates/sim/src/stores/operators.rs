@@ -30,8 +30,8 @@ pub(super) const PATIENCE: SimTime = 7 * SECOND;
 /// Time for which a deleted store keeps its data if clients run transactions. The time is longer
 /// than any run, so the data is never removed.
 const KEPT: SimTime = 100_000 * SECOND;
-/// Maximum time for which one node tries to write a seal, which tells a store that it is deleted or
-/// restored.
+/// Maximum time for which one node tries to write a *seal*. A seal is a command that tells a store
+/// whether it is deleted.
 const ATTEMPT_MAX: SimTime = SECOND;
 /// The number of keys of a store.
 const KEYS: u64 = 50;
@@ -41,8 +41,8 @@ const KEYS: u64 = 50;
 pub(super) struct Request {
     wish: Wish,
     until: SimTime,
-    /// The new catalog entry of the store that the operator has deleted or restored. The node must
-    /// still tell the store about this change.
+    /// The store's catalog entry after the operator deleted or restored the store. The node must
+    /// still tell the store about the change.
     store: Option<Store>,
 }
 
@@ -175,9 +175,9 @@ impl Node {
             }
             Wish::Create(name) => {
                 let replica_count = self.choose_replicas(context);
-                // By default, a new store needs `REPLICAS_DEFAULT` usable nodes. If the store had
-                // only two replicas at first and lost one of them before its start, it could never
-                // start.
+                // By default, a new store needs `REPLICAS_DEFAULT` usable nodes. Two nodes are too
+                // few: if one of two initial replicas is lost before the store starts, the store
+                // can never start.
                 let places = catalog.place(name, replicas(replica_count)).unwrap_or_default();
                 let engine = match self.rng.bits() & 1 {
                     0 => conclave_catalog::Engine::Raft,
@@ -269,8 +269,9 @@ impl Node {
         Ok(())
     }
 
-    /// If this node has a running replica of the store, writes a seal, which tells the store that
-    /// an operator has deleted or restored it. Then informs the node that has asked for the seal.
+    /// Writes a *seal* on behalf of another node, and then answers that node. Requires a running
+    /// replica of the store on this node. A seal is a command that tells a store whether it is
+    /// deleted.
     pub(super) fn answer(
         &mut self,
         context: &mut Context,
@@ -294,8 +295,8 @@ impl Node {
         context.send(self.machine, to, Lane::Consensus, true, answer);
     }
 
-    /// Answers the operator after the new *seal* is written, which tells the store that it is
-    /// deleted or restored.
+    /// Answers the operator after the new *seal* is written. A seal is a command that tells a store
+    /// whether it is deleted.
     pub(super) fn sealed(&mut self, context: &mut Context, id: u64) {
         let Some(life) = &mut self.life else { return };
         let Some(request) = life.requests.remove(&id) else { return };

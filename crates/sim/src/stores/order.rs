@@ -15,9 +15,9 @@ use crate::{
     clock::{SECOND, SimTime},
 };
 
-/// Maximum time until every store has all its replicas, and no data of removed stores is left. This
-/// can take a minute: after a node has destroyed a replica, the node's log keeps a record of the
-/// replica until the next checkpoint of the catalog.
+/// Maximum time until every store has all its replicas, and no data of removed stores is left. The
+/// cleanup can take a minute, because a node's log keeps a record of a destroyed replica until the
+/// catalog's next checkpoint.
 const PATIENCE: SimTime = 180 * SECOND;
 /// Maximum time until each replica has served a write.
 const SERVE_PATIENCE: SimTime = 20 * SECOND;
@@ -35,12 +35,13 @@ impl World {
         Ok(())
     }
 
-    /// Acts as an operator, because the cluster cannot repair itself in two situations:
+    /// Acts as an operator in the two situations in which the cluster cannot repair itself:
     ///
-    /// 1. If all nodes drain, no node can replace a lost replica. So end the drain of one node.
-    /// 2. A store can never start if most of its first replicas lost their disks before the start.
-    ///    For example, the node of a store with one replica can lose its disk while an operator
-    ///    creates the store. So delete such a store.
+    /// 1. All nodes are draining, so no node can replace a lost replica. The operator ends the
+    ///    drain of one node.
+    /// 2. A store can never start, because most of its initial replicas lost their disks before the
+    ///    start. For example, a store has one replica, and the disk is lost while the store is
+    ///    being created. The operator deletes the store.
     pub(super) fn help(&mut self) -> Result<(), Violation> {
         let nodes = self.context.facts.catalog.nodes();
         if let Some(first) = nodes.first().filter(|_| nodes.iter().all(|node| node.draining)) {
@@ -115,8 +116,8 @@ impl World {
     fn disorder_of(&self, store: &Store) -> Option<String> {
         let (group, catalog) = (GroupId(store.group), &self.context.facts.catalog);
         let usable = catalog.nodes().iter().filter(|node| node.is_usable()).count();
-        // Ignore a removed replica if its data directory is no longer in the catalog. The disk of
-        // its node was lost, so no node reports that the replica was destroyed.
+        // Ignore a removed replica if its data directory is no longer in the catalog. That disk was
+        // lost, so no node will ever report the replica as destroyed.
         let is_removing =
             |old: &Replica| catalog.nodes().iter().any(|node| node.place() == old.place());
         let is_short = store.replicas.len() < store.wanted_replicas().min(usable);

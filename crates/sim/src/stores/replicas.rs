@@ -1,6 +1,6 @@
-//! Starts and destroys the replicas of a node. The steward of `conclave_catalog` decides which
-//! replicas. This module does the work of the modules `tending`, `replicas` and `catalog` of
-//! `node::stores`, and also ends groups as `replica::shell` does.
+//! Starts and destroys the replicas of a node, as the *steward* in `conclave_catalog` decides. This
+//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also ends groups, like
+//! `replica::shell`.
 
 use std::sync::Arc;
 
@@ -25,8 +25,7 @@ use crate::{
     engine::Engine,
 };
 
-/// The consensus group of an effect that the catch-up thread must execute. `None` for all other
-/// effects.
+/// If `effect` is work for the catch-up thread, returns its consensus group.
 fn group_of(effect: &HostEffect) -> Option<GroupId> {
     match effect {
         HostEffect::ReadLog { group, .. }
@@ -48,8 +47,8 @@ struct Start {
 }
 
 impl Node {
-    /// Starts the replica of the catalog. The first members of the cluster have the first replicas
-    /// of the catalog.
+    /// Starts this node's replica of the catalog. The cluster's founders hold the catalog's initial
+    /// replicas.
     pub(super) fn open_catalog(&mut self, context: &mut Context) -> Result<(), Violation> {
         let own = catalog_replica(ReplicaId(self.member.replica));
         let mut initial = Membership::default();
@@ -142,8 +141,8 @@ impl Node {
         self.end_if_removed(context, group)
     }
 
-    /// Ends a replica that its group has removed and no longer needs. The replica's data stays
-    /// until the catalog has recorded the removal.
+    /// Ends a replica after its group has removed it and no longer needs it. The replica's data
+    /// stays until the catalog has recorded the removal.
     pub(super) fn end_if_removed(
         &mut self,
         context: &mut Context,
@@ -183,8 +182,8 @@ impl Node {
         self.drain(context)
     }
 
-    /// Asks the steward about this node's replica of each group that has changed, and schedules the
-    /// action that the steward returns.
+    /// For each changed group, asks the steward what to do with this node's replica, and schedules
+    /// that action.
     pub(super) fn tend(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(catalog) = self.catalog() else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };
@@ -224,8 +223,8 @@ impl Node {
         }
     }
 
-    /// Carries out an action of the steward, which decides what this node must do to have the
-    /// replicas that the catalog lists. The catalog may have changed since the decision.
+    /// Carries out an action that the *steward* has chosen. The steward makes this node's replicas
+    /// match the catalog. The catalog may have changed since the action was chosen.
     pub(super) fn act(
         &mut self,
         context: &mut Context,

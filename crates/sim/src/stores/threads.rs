@@ -1,7 +1,7 @@
 //! Simulates the log, apply, checkpoint and catch-up threads of a node, for all its groups.
 //!
-//! Instead of each thread, the simulator has an event that processes all queued work of this thread
-//! together. The modules of [`world`](crate::world) do the same for one group, with more faults.
+//! An event replaces each thread, and processes all queued work of the thread at once. The modules
+//! of [`world`](crate::world) simulate these threads for a single group, with more faults.
 
 use std::collections::BTreeMap;
 
@@ -122,8 +122,8 @@ impl Node {
         self.life.as_mut()?.groups.get_mut(&group).filter(|running| !running.has_ended)
     }
 
-    /// Does the queued work of a group until the queue is empty or the next work must wait for the
-    /// running checkpoint.
+    /// Does the queued work of a group. Stops when the queue is empty, or when the next item must
+    /// wait for the running checkpoint.
     fn proceed(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
         while let Some((work, _)) =
             self.running(group).and_then(|running| running.applier.next_work())
@@ -336,8 +336,8 @@ impl Node {
         }
     }
 
-    /// If groups have changed and this node runs its replica of the catalog, schedules a check of
-    /// these groups.
+    /// Schedules a check of the changed groups, if there are any. Does nothing unless this node's
+    /// catalog replica is running.
     pub(super) fn look_at_changes(&mut self, context: &mut Context) {
         let has_changes = self
             .life

@@ -32,9 +32,9 @@ const REPLICA_COUNTS: [&[u32]; 4] = [&[3, 5, 7], &[0, 1, 3, 5], &[0], &[0]];
 const WRITE_EVERY: SimTime = 15 * MS;
 /// Mean time between two requests of operators.
 const OPERATE_EVERY: SimTime = 500 * MS;
-/// Maximum number of events per second of simulated time. A run with more events fails, because its
-/// components probably send each other messages in an endless loop. A run with several teams of
-/// clients can have this number of events for each team.
+/// Maximum number of events per second of simulated time. With several teams of clients, the limit
+/// is multiplied by the number of teams. A run that exceeds the limit fails, because its components
+/// are probably exchanging messages in an endless loop.
 const EVENTS_A_SECOND_MAX: u64 = 100_000;
 
 /// The cluster and its environment.
@@ -46,7 +46,7 @@ pub(super) struct World {
     pub(super) faults: Rng,
     /// The random numbers of clients and operators.
     load: Rng,
-    /// The clients of transactions, as soon as all stores exist.
+    /// The clients that run transactions. `None` until all stores exist.
     pub(super) clients: Option<Clients>,
     /// The watches of all keys, while clients run transactions.
     pub(super) watches: Option<Watches>,
@@ -76,12 +76,12 @@ pub(super) fn draw_options(rng: &mut Rng, duration: SimTime) -> Options {
 impl World {
     /// A cluster whose nodes have just booted for the first time.
     pub(super) fn new(mut rng: Rng, mut options: Options, run: &Run) -> Result<Self, Violation> {
-        // The lowest bit of the seed selects the engine of the catalog. So select the list of
-        // replica counts with the other bits: then each engine runs with each list.
+        // The lowest bit of the seed selects the engine of the catalog. Use the other bits to
+        // select the list of replica counts, so that every combination of engine and list occurs.
         let list = if run.teams > 0 { REPLICA_COUNTS.len() - 1 } else { run.seed as usize / 2 };
         let replica_counts = REPLICA_COUNTS[list % REPLICA_COUNTS.len()];
-        // Use at least one node more than the largest stores have replicas. With fewer nodes, the
-        // replicas of these stores could never move.
+        // Use more nodes than the largest store has replicas. Without a free node, the replicas of
+        // that store could never move.
         let largest = replica_counts.iter().max().copied().unwrap_or_default();
         options.nodes = options.nodes.max(u64::from(largest) + 1);
         let members = Members::found(options.nodes);
@@ -254,8 +254,8 @@ impl World {
         let drained = nodes.iter().find(|node| node.draining);
         let kind = self.load.below(10);
         if self.context.has_transactions && !self.is_calm && kind > 1 {
-            // Transactions need all stores. So operators rarely delete a store, and soon restore
-            // it. Deletions begin only when no request to create a store can still be on its way.
+            // Transactions need all stores, so operators rarely delete a store, and soon restore
+            // it. The first deletion waits until all requests to create a store have ended.
             let can_delete = self.clients.is_some() && self.context.now > 2 * PATIENCE;
             return match (oldest, existing) {
                 (Some(deleted), _) => Wish::Restore(deleted),

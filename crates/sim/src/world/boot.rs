@@ -26,8 +26,8 @@ use crate::{
 };
 
 const CLUSTER: u64 = 0xc0c1_a5e5;
-/// A store with at least this number of keys keeps one copy of each value, and a smaller store
-/// keeps two copies. Most runs reach this number, so they test both cases.
+/// Number of keys from which a store keeps only one copy of each value. A smaller store keeps two
+/// copies. Most runs grow past this number, so they test both cases.
 const STORED_ONCE_FROM_KEYS: u64 = 8;
 
 /// The reason why a process cannot start.
@@ -100,8 +100,7 @@ impl Node {
         self.drain(context)
     }
 
-    /// Creates the process. Also returns the metadata of the state from which the process
-    /// continues.
+    /// Creates the process. Also returns the metadata of the state that the process starts from.
     fn start(&mut self, context: &mut Context) -> Result<(Life, SnapshotMeta), StartError> {
         let options = &context.options;
         let wal = WalOptions {
@@ -202,7 +201,7 @@ impl Node {
         Ok((life, state))
     }
 
-    /// Checks the state from the node's disks, with which its new process continues.
+    /// Checks the state that the new process has loaded from the node's disks.
     fn check_boot(&mut self, context: &mut Context, state: &SnapshotMeta) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         context.checks.machines.restored(NodeId(self.id), state.slot, state.ballot)?;

@@ -1,12 +1,15 @@
-//! Simulates an operator who changes the membership. The operator sends requests to the leader,
-//! starts a replica on each node that a configuration names, and wipes the node of a removed
-//! replica. The wiped node is then *spare*: it has no replica. Its next replica gets another id.
+//! Simulates an operator who changes the membership. The operator does three things:
 //!
-//! A replica starts as soon as a configuration in any log names it, even if this configuration is
-//! not committed. The operator destroys the replica only after a configuration without it is
-//! chosen. If a node must start a replica with a higher id, it first drops its old replica.
-//! Dropping the old replica is safe, because a leader assigns the higher id only after the removal
-//! of the old replica is chosen.
+//! * It sends change requests to the leader.
+//! * It starts a replica as soon as a configuration in any log names it, even if the configuration
+//!   is not committed.
+//! * It wipes the node of a removed replica, but only after a configuration without the replica is
+//!   chosen.
+//!
+//! A wiped node is *spare*: it has no replica. Its next replica gets a new id.
+//!
+//! If a node must start a replica with a higher id, it first drops its old replica. That is safe,
+//! because a leader assigns the higher id only after the removal of the old replica is chosen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +34,8 @@ const VOTERS: std::ops::RangeInclusive<usize> = 3..=5;
 const LEARNERS_MAX: usize = 2;
 /// Maximum number of attempts to find an acceptable change.
 const THOUGHTS: u32 = 12;
-/// Maximum number of election timeouts for which a serving leader stays in a joint configuration. A
-/// failed leadership transfer takes one of these timeouts. The others are a safety margin.
+/// Maximum time for which a serving leader may stay in a joint configuration, in election timeouts.
+/// A failed leadership transfer takes one timeout. The rest is a safety margin.
 const JOINT_ELECTIONS: u32 = 4;
 /// Maximum time between the end of the faults and the moment when every member is healthy.
 const REPAIR_MAX: SimTime = 60 * SECOND;
@@ -44,9 +47,9 @@ pub(crate) struct KnownMembers {
     newest: Membership,
     /// All replicas that were ever started.
     adopted: BTreeSet<ReplicaId>,
-    /// Replicas that a chosen configuration removed, and their nodes. In Multi-Paxos, the group can
-    /// need these replicas until a core reports the configuration as committed. So the simulator
-    /// wipes their nodes only after that.
+    /// The replicas that a chosen configuration removed, with their nodes. The simulator wipes
+    /// these nodes only after a core reports the configuration as committed. Until then, a
+    /// Multi-Paxos group can still need the replicas.
     leaving: BTreeMap<ReplicaId, NodeId>,
 }
 
@@ -121,9 +124,8 @@ impl Context {
         }
     }
 
-    /// Returns true with a probability of `ppm` in a million. If `ppm` is 0, draws no random
-    /// number. So the random numbers of runs without membership changes do not depend on this
-    /// function.
+    /// Returns true with a probability of `ppm` parts per million. If `ppm` is 0, it draws no
+    /// random number, so it does not affect runs without membership changes.
     fn rng_of_changes(&mut self, ppm: u64) -> bool {
         ppm > 0 && self.rng.chance(ppm)
     }
@@ -146,9 +148,9 @@ impl Node {
         }
     }
 
-    /// Passes an operation on this node's log to the membership checkers. If a leader ends a joint
-    /// configuration, this function sometimes cuts the links and the power of the nodes that leave
-    /// the group.
+    /// Passes an operation on this node's log to the membership checkers. If the operation is a
+    /// leader's end of a joint configuration, a fault sometimes follows: the leaving nodes lose
+    /// their links and their power.
     pub(super) fn note_members(&self, context: &mut Context, op: &LogOp) -> Result<(), Violation> {
         let leads = self.life.as_ref().filter(|life| life.leads).map(|life| life.ballot);
         context.checks.durable.asked(op);
@@ -214,8 +216,8 @@ impl Node {
         self.engine = conclave_storage::MemoryEngine::new();
         self.make_room();
         // With this mutant (a deliberate bug), the checkers forget the entries on the wiped disk.
-        // In all other runs, the checkers must remember these entries. They may be needed to show
-        // that a quorum held a chosen entry that no node has applied yet.
+        // Without the mutant, the checkers must remember them: the disk may be part of the quorum
+        // for a chosen entry that no node has applied yet.
         #[cfg(feature = "mutants")]
         if ReplicaIdReused.is_on() {
             context.checks.durable.forget(self.replica());
@@ -338,8 +340,8 @@ impl World {
         node.replica == Some(replica) && node.broken
     }
 
-    /// Whether the changes are possible, and whether most of the resulting voters have disks that
-    /// never lose or damage data.
+    /// Whether the changes are valid and leave a majority of voters with reliable disks. A reliable
+    /// disk never loses or damages data.
     fn are_acceptable(
         &self,
         membership: &Membership,
@@ -356,8 +358,8 @@ impl World {
             && 2 * risks < next.voters.len()
     }
 
-    /// Cuts the links between the leaving nodes and all other nodes for a while, and cuts the power
-    /// of the leaving nodes. Sometimes does the same to one more node.
+    /// Cuts the power of the leaving nodes, and isolates them from all other nodes for a while.
+    /// Sometimes one more node gets the same faults.
     pub(super) fn sever(&mut self, leaving: &[u64]) {
         if self.context.healed {
             return;

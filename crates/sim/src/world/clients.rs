@@ -16,26 +16,26 @@ use crate::{
     rng::Rng,
 };
 
-/// Probability, per million, that a blocked client tries to end the alarm that blocks it.
+/// Probability, per million, that a client tries to end an alarm that blocks its writes.
 const UNBLOCK_PPM: u64 = 300_000;
 /// Number of old keys that a client deletes at a time to make room.
 const OLD_KEYS: Key = 100;
 
-/// If a client draws this random number, it reads at an earlier revision. Lower numbers select the
-/// kinds of requests in [`LoadOptions::weights`](crate::options::LoadOptions::weights).
+/// The index of the request kind "read at an earlier revision". Lower indexes are the kinds in
+/// [`LoadOptions::weights`](crate::options::LoadOptions::weights).
 const PAST_READS: usize = 6;
-/// If a client draws this random number, it raises or ends an alarm.
+/// The index of the request kind "raise or end an alarm".
 const ALARMS: usize = 7;
-/// If a client draws this random number, it reads with a random consistency level.
+/// The index of the request kind "read with a random consistency level".
 const LEVEL_READS: usize = 8;
 
-/// The simulator counts the stale reads whose answer is older than this.
+/// Age above which the answer to a `Stale` read is counted as outdated.
 const STALE_AGE: Duration = Duration::from_millis(100);
 
 /// The client id of operations that the simulator itself sends to test the cluster.
 pub(crate) const PROBE: u32 = u32::MAX;
 
-/// The oldest state that each consistency level allows in the answer to an operation.
+/// For each consistency level, the oldest state that the answer to an operation may show.
 #[derive(Clone, Copy, Debug)]
 struct Floors {
     linearizable: i64,
@@ -209,9 +209,9 @@ impl Clients {
         action.into()
     }
 
-    /// A request that can end an alarm. The request deletes old keys, compacts the history, or ends
-    /// an alarm that a client has raised. Clients still use the keys from `first` on, so these keys
-    /// stay.
+    /// Returns a request that can end an alarm. The request deletes old keys, compacts the history,
+    /// or ends an alarm that a client has raised. It deletes only keys below `first`, because
+    /// clients still use the others.
     fn unblock(&mut self, first: Key, has_alarms: bool) -> Request {
         match self.rng.below(4) {
             0 | 1 if has_alarms => self.change_alarm(true),
@@ -223,8 +223,8 @@ impl Clients {
         }
     }
 
-    /// Raises or ends a random alarm. There are only four different alarms, so one of the next
-    /// requests soon ends each raised alarm.
+    /// Raises or ends a random alarm. There are only four different alarms, so a later random
+    /// request soon ends any raised alarm.
     fn change_alarm(&mut self, ends: bool) -> Request {
         let alarm = *self.rng.pick(&[Alarm::NoSpace, Alarm::Corrupt]);
         Request::ChangeAlarm { alarm, member: self.rng.between(1, 2), by_quota: false, ends }
@@ -316,9 +316,9 @@ impl Clients {
 }
 
 impl Floors {
-    /// Checks the revision in an answer with the checker of the operation's consistency level. Also
-    /// counts the reads that would violate the next stronger level. Without such reads, the run
-    /// would not test the difference between the two levels.
+    /// Checks the revision in an answer against the operation's consistency level. Also counts the
+    /// reads that would violate the next stronger level. The count shows whether the run really
+    /// tests the difference between the two levels.
     fn check(
         self,
         checks: &Checks,
@@ -352,6 +352,5 @@ fn first_key(context: &Context) -> Key {
     (context.now / load.keys_for.max(1)) as Key * load.keys
 }
 
-/// The start of the keys that the simulator itself writes. There is one key for each node: this
-/// number plus the number of the node.
+/// The base for the keys that the simulator itself writes. Node `n` has the key `PROBE_KEYS + n`.
 pub(crate) const PROBE_KEYS: Key = 90_000_000;

@@ -69,11 +69,11 @@ counters! {
     waits,
     /// Number of installed snapshots.
     snapshots,
-    /// Number of snapshot transfers that kept the received part after the source had failed or
-    /// changed.
+    /// Number of snapshot transfers that resumed from the already received data after the source
+    /// failed or changed.
     resumed,
-    /// Number of snapshot transfers that started again, because no source could continue the
-    /// received part.
+    /// Number of snapshot transfers that restarted from the beginning, because no source could
+    /// resume them.
     begun_anew,
     /// Number of chosen entries.
     entries,
@@ -90,12 +90,11 @@ counters! {
     handovers,
     /// Number of pauses of sessions that own a lock or wait for one.
     stands,
-    /// Number of session reads that missed a write which a linearizable read would have returned.
+    /// Number of session reads whose answer was too old for a linearizable read.
     session_reads_behind,
-    /// Number of reads with a maximum age that missed a write which their client had already seen.
+    /// Number of `Bounded` reads that missed a write although their client had already seen it.
     bounded_reads_behind,
-    /// Number of reads at the weakest level, `Stale`, that missed a write which a read with a
-    /// maximum age would have returned.
+    /// Number of `Stale` reads whose answer was too old for a read with a maximum age.
     stale_reads_behind,
     /// Number of writes without a fencing token that took effect too late: the writer had lost the
     /// lock, and a later owner had already written.

@@ -27,17 +27,20 @@ pub(crate) enum Drill {
     /// The leader's disk is full. The other nodes must continue to accept writes. When the disk has
     /// room again, the old leader must accept writes too.
     FullDisk,
-    /// The leader has two followers. The first follower is cut off from the leader and wants to
-    /// replace it. The second follower receives the leader's messages, but reboots repeatedly. The
-    /// second follower must not help the first one to win an election.
+    /// The leader has two followers, A and B. A is cut off from the leader and wants to replace it.
+    /// B receives the leader's messages, but reboots repeatedly. B must not help A to win an
+    /// election.
     Reboots,
     /// Leadership is transferred to a follower whose messages are lost. The follower starts an
     /// election in a new term, and must rejoin the group when its messages arrive again.
     LostElection,
-    /// In a group of three, a leader is replaced while it has an entry that no other node has. The
-    /// old leader follows the next leader and truncates this entry, but loses power before the
-    /// truncation is durable. So the old leader restarts with the entry, and can become leader
-    /// again.
+    /// An old leader restarts with an entry that it had already truncated. The group has three
+    /// nodes:
+    ///
+    /// 1. The leader is replaced while it has an entry that no other node has.
+    /// 2. The old leader follows the new leader and truncates the entry.
+    /// 3. The old leader loses power before the truncation is durable.
+    /// 4. It restarts with the entry, and can become leader again.
     Resurrection,
 }
 
@@ -63,8 +66,8 @@ impl Drill {
 }
 
 impl World {
-    /// Runs a drill, which causes one planned fault, if there is a leader and enough other nodes
-    /// are healthy. Afterwards no link is cut and no disk hangs.
+    /// Runs a drill, which is one planned fault. Does nothing unless there is a leader and enough
+    /// other nodes are healthy. Afterwards all links and disks work again.
     pub(crate) fn drill(&mut self, drill: Drill) -> Result<(), Violation> {
         let Some(leader) = self.leader() else { return Ok(()) };
         let voters: Vec<u64> =
@@ -105,7 +108,7 @@ impl World {
             .unwrap_or(SimTime::MAX)
     }
 
-    /// Requests a transfer of leadership to this node from the current leader.
+    /// Asks the current leader to transfer its leadership to `target`.
     pub(crate) fn hand_over(&mut self, target: u64) -> Result<(), Violation> {
         self.nodes.iter_mut().try_for_each(|node| node.hand_over(&mut self.context, target))
     }
@@ -135,8 +138,8 @@ impl World {
         self.must_write(&[target], self.elections(2), ATTEMPTS, "after a lost election")
     }
 
-    /// Runs [`Drill::Resurrection`]. In the end, the entry that only the old leader had can be
-    /// chosen or lost. Both outcomes are valid, and the client never learns the outcome.
+    /// Runs [`Drill::Resurrection`]. The old leader's extra entry can end up chosen or lost. Both
+    /// outcomes are valid, and the client never learns the outcome.
     fn drill_resurrection(&mut self, old: u64, others: [u64; 2]) -> Result<(), Violation> {
         let both = |a, b| [(a, b), (b, a)];
         let apart = others.iter().flat_map(|node| both(old, *node)).collect();
@@ -237,11 +240,15 @@ impl World {
         self.must_write(others, patience, ATTEMPTS, &format!("while the leader {why}"))
     }
 
-    /// Checks that every healthy node completes a write at the first attempt. There are two valid
-    /// reasons to fail. The node lacked entries, or it installed a snapshot after the write began.
-    /// A snapshot does not show the outcome of a write, so the node may be unable to answer. If a
-    /// majority lacked entries, every node is allowed to fail. Returns the nodes that failed for a
-    /// valid reason.
+    /// Checks that every healthy node completes a write at the first attempt. A node may fail for
+    /// one of these reasons:
+    ///
+    /// * The node lacked entries.
+    /// * The node installed a snapshot after the write began. A snapshot does not show the outcome
+    ///   of a write, so the node may be unable to answer.
+    /// * A majority of the nodes lacked entries.
+    ///
+    /// Returns the nodes that failed for one of these reasons.
     pub(crate) fn must_write_or_lack(
         &mut self,
         patience: SimTime,

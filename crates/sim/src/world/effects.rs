@@ -187,8 +187,8 @@ impl Node {
                     let configs = rules.from(self.id, status.committed);
                     check_leader_votes(node, status.replica, configs, had_vote)?;
                 } else {
-                    // In Multi-Paxos, a leader needs a vote only in the configuration of its
-                    // ballot. The leader can propose a next configuration in which it has no vote.
+                    // In Multi-Paxos, a leader must be a voter only in the configuration of its own
+                    // ballot. It may propose a next configuration in which it is not a voter.
                     let membership = rules.numbered(self.id, ballot.config, Slot(u64::MAX));
                     check_leader_votes(node, status.replica, membership.into_iter(), false)?;
                 }

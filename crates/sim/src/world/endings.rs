@@ -110,9 +110,9 @@ impl Node {
         }
     }
 
-    /// Makes the disks full. The state engine accepts no more data. The files of the log can still
-    /// grow by `bytes`. With `None`, the log cannot write at all, not even within its existing
-    /// files.
+    /// Makes the disks full. The state engine accepts no more data. With `Some(bytes)`, the log
+    /// files can still grow by that many bytes. With `None`, the log cannot write at all, not even
+    /// within its existing files.
     pub(super) fn fill_up(&mut self, bytes: Option<u64>) {
         self.full = true;
         self.disk.limit(bytes.map_or(0, |bytes| self.disk.used_bytes() + bytes));

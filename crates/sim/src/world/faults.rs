@@ -129,8 +129,8 @@ impl World {
         }
     }
 
-    /// If leaders use leases, sometimes cuts all links to the leader before a transfer. The old
-    /// leader then does not learn that another node leads, but must still stop answering reads when
+    /// If leaders use leases, sometimes cuts all links to the leader before a leadership transfer.
+    /// The old leader then never hears of its successor. It must stop answering reads anyway when
     /// its lease ends.
     fn cut_off_leader_under_lease(&mut self, target: u64) {
         if self.context.options.lease_drift_ppm.is_none() || self.faults.bits() & 1 == 0 {
@@ -147,9 +147,10 @@ impl World {
     fn fail_disk(&mut self, fault: Fault, one: u64) {
         let segment_bytes = self.context.options.node.segment_bytes;
         let suspect = self.faults.between(1, self.context.options.suspects());
-        // The log cannot detect damage in its last frame, so the simulator damages only older
-        // frames. But if a node stops while it boots, its last frame can be an old frame that the
-        // boot has just written again. So the simulator damages only the disks of running nodes.
+        // Damage only the disks of running nodes. The log cannot detect damage in its last frame,
+        // so the simulator damages only older frames. That rule is not enough for a node that
+        // stopped during its boot: the boot may have rewritten an old frame, which is now the last
+        // frame.
         let at_rest = matches!(fault, Fault::Rot | Fault::Lie | Fault::DiskLoss);
         if at_rest && !self.node(suspect).is_up() {
             return;

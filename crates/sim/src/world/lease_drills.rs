@@ -9,8 +9,8 @@
 use super::World;
 use crate::{check::Violation, clock::SECOND, history::Ending};
 
-/// Number of rounds of the drills. Each round cuts off the current leader. In every second round,
-/// the nodes that still received the leader's messages also reboot.
+/// Number of drill rounds. Each round cuts off the current leader. Every second round also reboots
+/// the followers that were still connected to the leader.
 const ROUNDS: u32 = 6;
 /// The number of reads that the leader receives per election timeout.
 const LOOKS: u64 = 50;

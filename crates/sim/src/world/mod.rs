@@ -84,7 +84,7 @@ pub(crate) struct Context {
     side_rng: Rng,
     /// The last time at which a leader started or stopped managing the leases.
     took_over: SimTime,
-    /// The last time at which a node applied entries that had to wait for a checkpoint.
+    /// The last time at which a node applied entries that a checkpoint had delayed.
     caught_up: SimTime,
     pub(crate) net: Network,
     wire: Wire,
@@ -118,9 +118,9 @@ impl Context {
         }
     }
 
-    /// Sometimes disturbs the transfer of a snapshot: schedules a power cut of the source, or cuts
-    /// the link for longer than the receiver waits for a piece. Call this when the source sends a
-    /// piece and more pieces follow.
+    /// Sometimes disturbs a snapshot transfer. It either schedules a power cut of the sender, or
+    /// cuts the link until the receiver times out. Call this when the sender sends any piece except
+    /// the last.
     pub(crate) fn disturb_transfer(&mut self, from: u64, life: u64, to: u64) {
         if self.healed || !self.rng.chance(self.options.faults.ambush_ppm) {
             return;

@@ -75,9 +75,9 @@ pub(crate) struct Node {
     pub(super) hosted: ReplicaId,
     /// Whether the replica is one of the group's first members.
     pub(super) founder: bool,
-    /// The number of boots before the last wipe of the node. After a wipe, the new log counts the
-    /// node's boots from 1 again. The simulator adds this number to the log's count, so that no two
-    /// boots have the same epoch.
+    /// The number of boots before the last wipe of the node. A wipe resets the boot counter in the
+    /// log to 1. The simulator adds `former_lives` to that counter, so that each boot has a unique
+    /// epoch.
     pub(super) former_lives: u64,
     /// Number of times that the node's core went to sleep as leader.
     pub(super) naps: Arc<AtomicU64>,
@@ -108,14 +108,15 @@ pub(super) struct Life {
     pub(super) log_room: Room,
     /// Whether the log thread has scheduled another check of the disk's free space.
     pub(super) looks_again: bool,
-    /// Whether the disks have enough free space, as the node last reported to its `Host`.
+    /// The last report to the node's `Host` on whether the disks have enough free space.
     pub(super) room: Room,
     pub(super) applies: VecDeque<ApplyWork>,
     pub(super) apply_busy: bool,
     /// The work that the apply thread continues when its current delay ends.
     pub(super) delayed: Option<ApplyWork>,
-    /// The newest applied slot, if the node's `Host` does not know it yet. Nothing in the host
-    /// waits for this slot, so the host gets it together with its next input.
+    /// The newest applied slot, if the node's `Host` does not know it yet. The report is not
+    /// urgent, because nothing in the host waits for the slot. So the host gets it with its next
+    /// input.
     pub(super) untold: Option<Slot>,
     /// Effects for the catch-up thread.
     pub(super) catchups: VecDeque<HostEffect>,
@@ -185,8 +186,8 @@ impl Node {
         self.life.is_some()
     }
 
-    /// Whether the node can start again after the end of its process `life`. False if a later
-    /// process has already started, or if the node has no usable replica.
+    /// Whether the node may restart after the process with the number `life` has ended. False if a
+    /// later process has already started, or if the node has no usable replica.
     pub(super) fn is_down(&self, life: u64) -> bool {
         self.life.is_none() && self.lives == life && self.is_sound()
     }
@@ -319,9 +320,11 @@ impl Node {
     }
 
     /// Whether the node has a valid reason for not completing a write that began at the time
-    /// `asked`. There are two valid reasons: the node has installed a snapshot since then, or it
-    /// has not applied the slot `chosen` yet. `chosen` is the last slot that any node had applied
-    /// when the write began.
+    /// `asked`. There are two valid reasons:
+    ///
+    /// * The node has installed a snapshot since `asked`.
+    /// * The node has not applied `chosen` yet. This is the last slot that any node had applied at
+    ///   the time `asked`.
     pub(super) fn lacked(&self, asked: SimTime, chosen: Slot) -> bool {
         self.installed_at >= asked
             || self.life.as_ref().is_some_and(|life| life.applier.applied() < chosen)

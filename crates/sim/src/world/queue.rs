@@ -86,8 +86,8 @@ pub(crate) enum Event {
 
 #[derive(Debug)]
 pub(crate) struct Queue<E = Event> {
-    /// The time and the number of each event, and its index in `events`. The events themselves are
-    /// large, so the heap does not move them.
+    /// For each event: its time, its sequence number, and its index in `events`. The events are
+    /// stored outside the heap, because they are large and slow to move.
     heap: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
     events: Vec<Option<E>>,
     /// The unused places in `events`.

@@ -21,12 +21,11 @@ use crate::{
 
 /// Interval at which the leader looks at the size of the store.
 const TICK: SimTime = 100 * MS;
-/// After a failed command, the leader waits for this time before it does anything else for the
-/// quota.
+/// Pause in the leader's quota enforcement after one of its commands has failed.
 const PAUSE: SimTime = 5 * SECOND;
 
-/// After the faults, an operator empties the store. This is the maximum time until the store has no
-/// alarm. The removal of the old data takes several checkpoints, with pauses between them.
+/// Maximum time until all alarms have ended, after an operator has emptied the store. Removing the
+/// old data takes several checkpoints, with pauses between them.
 const ROOM_PATIENCE: SimTime = 30 * SECOND;
 /// Number of consecutive checks that must find no alarm. One check is not enough, because a command
 /// that raises an alarm might not be applied yet.
@@ -157,8 +156,8 @@ impl Life {
 
 impl World {
     /// Acts as an operator after the faults: ends the alarms that clients have raised, deletes all
-    /// keys and compacts the history. Then the alarm that the quota has raised must end in time. At
-    /// the end, this function switches the quota off.
+    /// keys and compacts the history. Then checks that the quota alarm ends in time, and finally
+    /// switches the quota off.
     pub(crate) fn make_room(&mut self) -> Result<(), Violation> {
         let quota_bytes = self.context.options.quota_bytes;
         if quota_bytes.is_none() && self.context.options.load.alarms == 0 {

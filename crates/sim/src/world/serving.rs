@@ -1,9 +1,11 @@
 //! Simulates how a member serves clients with sessions. The member manages the leases while it
-//! leads, and it handles the waits of clients in lock queues.
+//! leads. It also serves the clients that wait in lock queues.
 //!
 //! [`Keeper`], [`Lessor`] and [`Waiter`] of `conclave_kv` make the decisions, as on a real node.
-//! This module replaces the tasks and timers of a real node. A *read barrier* asks the leader up to
-//! which slot the member must apply the log before its state is recent enough.
+//! This module replaces the tasks and timers of a real node.
+//!
+//! In a *read barrier*, the leader names a slot. The member's state is recent enough once it has
+//! applied that slot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,7 +47,7 @@ const RETRY_PAUSE: SimTime = 20 * MS;
 pub(crate) enum ServingEvent {
     /// The member processes changes of the store and answers of read barriers for its sessions.
     Go,
-    /// An action that the lease keeper requested takes too long.
+    /// The timeout for the lease keeper's action `duty` expires.
     Overdue { duty: u64 },
     /// The member checks again whether a waiting client is first in its queue.
     Again { op: Op },
@@ -61,8 +63,8 @@ enum Question {
     /// A session wants to renew its lease. `asked` is the time on the member's clock when the
     /// request arrived.
     Renewal { session: u32, lease: i64, sent: SimTime, asked: Time },
-    /// A waiting client seems to be first in its queue. After the barrier, the member checks this
-    /// again in a state with at least the revision `floor`.
+    /// A waiting client seems to be first in its queue. After the barrier, the member repeats the
+    /// check at revision `floor` or later.
     Turn { op: Op, floor: i64 },
 }
 
@@ -143,8 +145,7 @@ pub(super) struct Serving {
     keeper: Option<(Ballot, Keeper)>,
     /// The number of actions that the [`Keeper`] of the leases has requested so far.
     duties: u64,
-    /// The number of the current action of the [`Keeper`], which manages the leases. The first
-    /// action has the number 1.
+    /// The number of the current action of the lease [`Keeper`]. Actions are numbered from 1.
     duty: Option<u64>,
     /// The time of the next scheduled check for work.
     go_at: SimTime,
@@ -155,8 +156,8 @@ pub(super) struct Serving {
     confirmed: Vec<(Slot, Time, Question)>,
     freshness: Freshness,
     refused: Vec<Question>,
-    /// The outcomes of the proposals for the [`Keeper`], which manages the leases. Each outcome has
-    /// the number of the keeper's action that made the proposal.
+    /// The outcomes of the lease [`Keeper`]'s proposals, each with the number of the action that
+    /// made the proposal.
     proposed: Vec<(u64, Proposed)>,
     duty_of: BTreeMap<Op, u64>,
     waiters: BTreeMap<Op, Waiting>,
@@ -249,7 +250,7 @@ impl Node {
         }
     }
 
-    /// Handles the outcome of a proposal. A client or the leader itself has made this proposal.
+    /// Handles the outcome of a proposal from a client or from the leader itself.
     pub(super) fn conclude(&mut self, context: &mut Context, op: Op, ending: Ending) {
         if self.conclude_quota(context, op, &ending) {
             return;
@@ -409,8 +410,8 @@ impl Node {
         Ok(())
     }
 
-    /// Finds the clients that waited for a key that has changed. Checks whether these clients are
-    /// now first in their queues.
+    /// Wakes the clients whose awaited key has changed, and checks whether each is now first in its
+    /// queue.
     fn look_at_queues(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };

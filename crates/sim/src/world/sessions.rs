@@ -1,11 +1,18 @@
-//! Simulates clients that have leases and take locks. Sometimes the clients pause for longer than
-//! their leases last, and then continue as if nothing had happened.
+//! Simulates clients that have leases and take locks. Sometimes a client pauses until its lease has
+//! expired, and then continues as if nothing had happened.
 //!
-//! A session gets a lease, renews it, and puts its key into the queue of a lock. A session that
-//! owns the lock writes once or twice. Each write goes at random to one of two registers. The first
-//! register accepts a write only if its fencing token is valid. The second register accepts every
-//! write, to show what happens without fencing. Then the session unlocks, or lets its lease end.
-//! Every request has an id. The session sends the request to random members until it gets an
+//! A session takes these steps:
+//!
+//! 1. It gets a lease and keeps renewing it.
+//! 2. It puts its key into the queue of a lock.
+//! 3. When it owns the lock, it writes once or twice.
+//! 4. It unlocks, or lets its lease expire.
+//!
+//! Each write goes at random to one of two registers. The *guarded* register accepts a write only
+//! if its fencing token is valid. The *unguarded* register accepts every write, to show what
+//! happens without fencing.
+//!
+//! Every request has an id. The session resends the request to random members until it gets an
 //! answer.
 
 use std::{collections::BTreeMap, ops::Range};
@@ -49,8 +56,8 @@ const TURN_PATIENCE: SimTime = 5 * SECOND;
 /// An event for a session.
 #[derive(Clone, Debug)]
 pub(crate) enum SessionEvent {
-    /// The session takes its next step. The event has no effect if the session has already taken
-    /// another step since the event was scheduled.
+    /// The session takes its next step. The event is ignored if `step` is outdated, because the
+    /// session has moved on in the meantime.
     Go { step: u64 },
     /// The outcome of the session's operation arrives.
     Reply { op: Op, ending: Ending },
@@ -63,7 +70,7 @@ pub(crate) enum SessionEvent {
     /// The session no longer waits for the lock. `owned` is a revision at which the session owned
     /// the lock. `None` means that the session's key is no longer in the queue.
     Turn { op: Op, owned: Option<i64> },
-    /// The member at which the session waited for a lock has stopped.
+    /// The session was waiting for a lock at a member, and that member has stopped.
     Broken { op: Op },
 }
 
@@ -371,7 +378,7 @@ impl Sessions {
             State::Owns { token, effects } => {
                 of.state = State::Owns { token, effects: effects - 1 };
                 // Half of the writes go to an unguarded register, which does not check the fencing
-                // token. If sessions never pause, no write needs this check.
+                // token. If sessions never pause, fencing is unnecessary, so all writes go there.
                 if self.rng.bits() & 1 == 0 || options.stand_ppm == 0 {
                     self.control.insert(value, token);
                     Action::Put { key: CONTROL_KEYS + lock, value }
@@ -477,10 +484,9 @@ impl World {
         let ttl = options.ttl_seconds_max * SECOND;
         let ttl = ttl + ttl * self.context.checks.leases.drift_ppm / 1_000_000;
         loop {
-            // A lease gets its full time to live again when a session renews it, when the leader
-            // changes, and when a lagging leader learns about the lease. So the time limit starts
-            // at the last of these events. The limit also includes an election timeout and the time
-            // to propose the end of a lease.
+            // The time limit starts at the last event that resets a lease's time to live: a
+            // renewal, a leader change, or a lagging leader learning about the lease. The limit
+            // adds one election timeout, and time to propose the end of the lease.
             let begun = stopped.max(self.context.took_over).max(self.context.caught_up);
             let until = begun + ttl + self.elections(1) + SECOND / 2;
             if self.context.now >= until {

@@ -40,8 +40,8 @@ impl Node {
             return Ok(());
         }
         let appended = life.log.try_append(life.logs.operations());
-        // After an error, the disk can contain any number of these operations. So report all of
-        // them to the checkers.
+        // After an error, it is unknown how many operations reached the disk. So report all of them
+        // to the checkers.
         let elements = appended.as_ref().map_or(usize::MAX, |appended| appended.elements);
         for (_, ops) in life.logs.operations().iter().take(elements) {
             for op in ops {
@@ -79,8 +79,8 @@ impl Node {
         Ok(())
     }
 
-    /// Tells the node's `Host` how much room the disks have. `of_log` is the room for the log.
-    /// If there is not enough room, the log thread soon checks again.
+    /// Tells the node's `Host` how much free space the disks have. `of_log` is the state of the
+    /// log's disk. If space is short, the log thread soon checks again.
     fn note_room(&mut self, context: &mut Context, of_log: Room) {
         let Some(life) = &mut self.life else { return };
         life.log_room = of_log;

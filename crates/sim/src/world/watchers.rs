@@ -57,8 +57,8 @@ struct Live {
 struct Watcher {
     node: u64,
     connection: u64,
-    /// The time at which the client's last request arrives at the member. The simulator schedules
-    /// the next request after this time, so that the requests arrive in order.
+    /// When the client's last request arrives at the member. The next request is scheduled after
+    /// this time, so that the requests arrive in order.
     asked_until: SimTime,
     ids: i64,
     /// The watches by id. The id of an ended watch is not used again.

@@ -1,5 +1,8 @@
-//! Simulates how a member serves watches: the hub of `conclave_kv::watch`, which sends changes to
-//! the streams, the thread that reads changes for the hub, and the connections to the clients.
+//! Simulates how a member serves watches. The simulation has three parts:
+//!
+//! * the hub of `conclave_kv::watch`, which sends changes to the streams,
+//! * the thread that reads changes for the hub,
+//! * the connections to the clients.
 //!
 //! A real node serves watches with threads and wakers. In the simulator each step is an event, so
 //! that the store can change between any two steps.

@@ -1,12 +1,13 @@
 //! Passes packets through the transport's real encoder and decoder.
 //!
 //! At each boot, the simulator decides whether the node runs the current release or a simulated
-//! later release. In the later release, the messages of the engine have additional fields that the
-//! current release does not know. A reader must skip unknown fields.
+//! later release. The later release adds unknown fields to the engine's messages. A reader must
+//! skip these fields.
 //!
-//! Sometimes one bit is flipped in a copy of the bytes, as a broken link might do. The decoder must
-//! reject the copy or ask for more bytes, up to the maximum frame size. The decoder must never
-//! decode a packet that was not sent. The original packets arrive in any case.
+//! Sometimes the decoder also gets a copy of the bytes with one flipped bit, as from a broken link.
+//! The decoder must reject the copy, or wait for more bytes (at most the maximum frame size). It
+//! must never return a packet that was not sent. The damaged copy does not replace the original
+//! packets.
 
 use std::collections::BTreeSet;
 
@@ -92,8 +93,8 @@ impl Wire {
     }
 }
 
-/// Flips one bit and checks that the decoder does not accept the result. In half of the cases, the
-/// bit is in the first header, because the decoder uses the length in this header before it can
+/// Flips one bit and checks that the decoder does not accept the result. Half of the flips hit the
+/// first header. That header is critical, because the decoder uses its length field before it can
 /// verify the checksum.
 fn garble(noise: &mut Rng, bytes: &[u8], sent: &[Packet]) -> Result<(), Violation> {
     let mut garbled = BytesMut::from(bytes);
@@ -113,9 +114,9 @@ fn garble(noise: &mut Rng, bytes: &[u8], sent: &[Packet]) -> Result<(), Violatio
     Err(Violation::new("wire", format!("bit {bit} is flipped, and the decoder {what}")))
 }
 
-/// Adds an unknown field to the engine's part of a message, as a later release might. This part is
-/// called the *head*. Some heads are a fixed list of numbers, which cannot have additional fields.
-/// This function does not change those heads.
+/// Adds an unknown field to the *head* of a message, as a later release might. The head is the
+/// engine's part of the message. A head that is a fixed list of numbers cannot have extra fields,
+/// and stays unchanged.
 fn add_unknown_field(packet: &mut Packet) {
     if let Packet::Consensus { message, .. } = packet
         && let Head::Bytes(head) = &mut message.head

@@ -1,9 +1,12 @@
-//! Changes the bytes of a closed log. Each test case flips one bit, makes one file shorter, or
+//! Damages the files of a closed log. Each test case flips one bit, shortens one file, or
 //! overwrites the end of one file with zeros. The cases cover every bit, every shorter length and
-//! every offset. The log must never silently return data that differs from the written data. The
-//! log must report an error with the place of the damage. There is one exception: damage in the
-//! last synced batch looks like a *torn tail*, which is the rest of a write that a power cut
-//! interrupted. So the log removes that batch.
+//! every offset.
+//!
+//! The log must never silently return wrong data. It must report an error that names the place of
+//! the damage.
+//!
+//! The exception is damage in the last synced batch. Such damage looks like a *torn tail*, which is
+//! an incomplete write after a power cut. So the log removes that batch.
 
 use std::collections::BTreeMap;
 
@@ -125,9 +128,9 @@ fn every_shortened_file_is_reported() {
     }
 }
 
-/// If the end of an earlier segment is zeroed, the next segment proves that data is missing. For
-/// the last segment, there is no such proof. In that case the log can return an earlier state, but
-/// must never return wrong data.
+/// If the end of a segment is zeroed, the next segment proves that data is missing. The last
+/// segment has no next segment. So if its end is zeroed, the log may return an earlier state, but
+/// never wrong data.
 #[test]
 fn every_zeroed_end_is_reported_or_gives_an_earlier_state() {
     let (workload, files) = written();

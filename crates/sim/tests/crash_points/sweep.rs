@@ -1,10 +1,16 @@
-//! Cuts the power during the disk operations of a log. For each power cut, the sweep tests many
-//! possible states of the disk, which differ in the pending writes that survive ([`outcomes`]).
+//! Cuts the power during the disk operations of a log. A power cut can leave many different disk
+//! states, depending on which pending writes survive. The sweep tests many of these states
+//! ([`outcomes`]).
 //!
-//! After each power cut, the log must open and contain all synced data. The content of the log must
-//! be a prefix of the appended data. A second boot must find the same content, and the log must
-//! accept new data. If several power cuts have equal results, the sweep tests only the first of
-//! them. Results are equal if all files have the same names and bytes.
+//! After each power cut:
+//!
+//! * The log must open and contain all synced data.
+//! * Its content must be a prefix of the appended data.
+//! * A second boot must find the same content.
+//! * The log must accept new data.
+//!
+//! The sweep tests each distinct disk state only once. Two states are equal if all files have the
+//! same names and bytes.
 
 use std::{
     collections::BTreeSet,
@@ -33,8 +39,8 @@ struct Extent {
     boot_stride: u64,
 }
 
-/// Maximum number of disk operations between a pending write and the power cut. Older writes are
-/// never pending, because the log syncs more often.
+/// Maximum age of a pending write at a power cut, in disk operations. The log syncs so often that
+/// older writes are always durable.
 const PENDING_OPS_MAX: u64 = 8;
 
 /// The possible results for the pending writes after a power cut in operation `cut_at` of the disk.
@@ -92,9 +98,9 @@ fn check(
     let (log, _) = reopen(workload, disk, exactly(held), what);
     let mut rest = elements[held..].iter();
     if let Some(next) = rest.next() {
-        // Append only one element. Behind this element, the disk can still contain an old frame
-        // that the last boot discarded. The old frame must not become valid again, even if it has
-        // exactly the sequence number that the log expects next.
+        // Append only one element, so that an old frame can remain on the disk after it. The last
+        // boot discarded that frame. It must not become valid again, even if it has exactly the
+        // sequence number that the log expects next.
         log.append(std::slice::from_ref(next)).unwrap();
         log.sync().unwrap();
         drop(log);

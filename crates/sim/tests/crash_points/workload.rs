@@ -40,10 +40,9 @@ pub(crate) struct Reached {
 }
 
 impl Workload {
-    /// Creates a workload of `rounds` rounds. Each round appends two batches. Together, the batches
-    /// write entries and the groups' `Meta` records, and cut, truncate and reset the groups' logs.
-    /// During the workload, the log abandons some segments, reuses some segments, and copies
-    /// entries out of other segments.
+    /// Creates a workload of `rounds` rounds, each with two batches. The batches write entries and
+    /// `Meta` records. They also cut, truncate and reset the groups' logs. The workload makes the
+    /// log abandon some segments, reuse some, and copy entries out of others.
     pub(crate) fn new(segment_bytes: u64, rounds: u64) -> Self {
         let large = (segment_bytes / 4) as usize;
         let mut batches = vec![(
@@ -103,8 +102,8 @@ impl Workload {
         self.batches.iter().flat_map(|(batch, _)| batch.clone()).collect()
     }
 
-    /// The number of elements before the last batch. The last batch proves that these elements were
-    /// synced. So if one of them is damaged, the log must report the damage.
+    /// The number of elements before the last batch. The log must report damage in these elements,
+    /// because the last batch proves that they were synced.
     pub(crate) fn proven(&self) -> usize {
         self.len() - self.batches.last().map_or(0, |(batch, _)| batch.len())
     }

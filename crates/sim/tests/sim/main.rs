@@ -114,7 +114,7 @@ mod mutants {
         }
     }
 
-    /// Bugs of transactions over several stores that only a few seeds detect.
+    /// The bugs in cross-store transactions that are hard to find: only a few seeds detect them.
     const RARE: [Mutant; 3] =
         [Mutant::ReadPassesLocks, Mutant::ExpiryWaits, Mutant::PutLeavesLeaseFree];
 
@@ -133,8 +133,8 @@ mod mutants {
             println!("{}: caught in seed {seed}: {violation}", mutant.name());
             used.insert(seed);
         }
-        // Without a mutant, the same seeds must pass. Otherwise the mutants are not the cause of
-        // the violations.
+        // The same seeds must pass without a mutant. This proves that the mutants caused the
+        // violations.
         used.into_iter().for_each(|seed| assert_eq!(violation(seed, None), None, "seed {seed}"));
     }
 
@@ -231,9 +231,8 @@ fn runs_contain_enough_operations_and_faults() {
     );
 }
 
-/// If a read breaks the promise of its consistency level, the run fails. This test shows that the
-/// checkers can find such reads: the checker of each level would report some reads of the next
-/// weaker level.
+/// Shows that the checkers can tell the consistency levels apart. For each level, some reads of the
+/// next weaker level would fail the level's checker.
 #[test]
 fn each_consistency_level_promises_more_than_the_next_one() {
     for engine in Engine::ALL {

@@ -10,8 +10,8 @@ use conclave_consensus::{
 
 use crate::{HOST_GROUP, LogError, LogStore, destruction, is_destroyed};
 
-/// Opens the same log again, as a new process would. The suite first drops everything that it
-/// opened before.
+/// Opens the same log again, as a new process would. Before each call, the suite drops the log that
+/// it opened earlier.
 pub type LogBoot<'a> = Box<dyn FnMut() -> Arc<dyn LogStore> + 'a>;
 
 /// The content of a log: the state and all readable entries of each group.

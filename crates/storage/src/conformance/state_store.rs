@@ -151,8 +151,8 @@ fn a_scan_and_a_view_see_no_later_ingestion(boot: &mut dyn FnMut() -> Arc<dyn St
     let (before, view) = (model.clone(), store.view());
     let mut scan = store.scan(Bound::Unbounded, Bound::Unbounded, false);
     let first: Vec<Pair> = scan.by_ref().take(10).map(|pair| pair.expect("scan")).collect();
-    // Ingest so many sorted lists of changes (*runs*) that any engine merges data that the view
-    // still reads.
+    // Ingest many *runs* (sorted lists of changes). There must be enough runs to make any engine
+    // merge data that the view still reads.
     for round in 2..40_u64 {
         let run = (0..500_u32).filter(|n| u64::from(*n) % 3 != round % 3).map(|n| {
             if u64::from(n) % 7 == round % 7 {
@@ -230,8 +230,8 @@ fn a_built_generation_is_used_only_after_the_switch(
     assert_same(&store, &new);
 }
 
-/// Engines with the default [`StateEngine::remove`] keep the data of a removed group. So the suite
-/// also accepts the old data.
+/// The default [`StateEngine::remove`] deletes nothing. So after the removal, the suite accepts
+/// either an empty group or the old data.
 fn a_removed_group_starts_empty(boot: &mut dyn FnMut() -> Arc<dyn StateEngine>) {
     let (mut gone, mut kept) = (Model::new(), Model::new());
     let engine = boot();
@@ -268,8 +268,8 @@ fn an_unfinished_generation_is_deleted(boot: &mut dyn FnMut() -> Arc<dyn StateEn
         );
         drop(builder);
         assert!(matches!(store.switch(1), Err(StateError::NoGeneration(1))));
-        // If a generation, which is a complete state of the store, is built twice, the second build
-        // replaces the first one.
+        // Building the same generation twice replaces the first build. A generation is one complete
+        // state of the store.
         let (mut second, mut third) = (Model::new(), Model::new());
         build(&store, &mut second, 1, 20, &[b"m"]);
         build(&store, &mut third, 1, 30, &[b"n"]);

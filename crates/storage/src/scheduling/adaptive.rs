@@ -1,16 +1,18 @@
-//! Chooses the scheduling policy of serving threads, which are the threads that answer clients. The
-//! choice depends on how long a thread waits for a CPU core.
+//! Chooses the scheduling policy of *serving threads*, which are the threads that answer clients.
+//! The choice depends on how long a thread waits for a CPU core.
 //!
-//! A thread that wakes up can interrupt a running thread. So threads that pass work to each other
-//! interrupt each other for every small piece of work. Then each piece causes a separate write,
-//! sync or message, although one write, sync or message could handle many pieces.
+//! With the *normal* policy, a thread that wakes up can interrupt a running thread. Threads that
+//! pass work to each other therefore interrupt each other for every small piece of work. Each piece
+//! then needs its own write, sync or message, although one could serve many pieces.
 //!
-//! Linux has a *batch* policy. A thread with this policy does not interrupt other threads: it uses
-//! an idle core, or waits until a core is free. During this wait, more work arrives, so the thread
-//! then handles several pieces of work together. But the thread also waits for other programs,
-//! which can compute for milliseconds. So a thread uses the batch policy as long as its waits are
-//! short. After long waits, the thread returns to the *normal* policy for some time. This time
-//! grows with each failed attempt to use the batch policy.
+//! Linux also has a *batch* policy. A thread with this policy does not interrupt other threads: it
+//! waits until a core is free. More work arrives during the wait, so the thread can handle several
+//! pieces together. The drawback is that the thread also waits for other programs, which can run
+//! for milliseconds.
+//!
+//! So a thread uses the batch policy as long as its waits are short. After long waits, it returns
+//! to the normal policy for some time. This time grows with each failed attempt to use the batch
+//! policy.
 
 use std::{
     cell::RefCell,
@@ -22,16 +24,15 @@ use super::set_interrupts;
 
 /// Number of wake-ups after which a thread checks again how long it waits for a core.
 const CHECK_EVERY: u32 = 32;
-/// Maximum average time that a thread with the batch policy waits for a core, in nanoseconds.
-/// Serving threads run only for a few dozen microseconds at a time. So a longer wait shows that
-/// other programs use the cores.
+/// Maximum average wait for a CPU core under the batch policy, in nanoseconds. A longer wait means
+/// that other programs use the cores, because serving threads run only for a few dozen microseconds
+/// at a time.
 const WAIT_NANOS_MAX: u64 = 500_000;
 /// Maximum number of wake-ups after which a thread with the normal policy tries the batch policy
 /// again.
 const NORMAL_MAX: u32 = 1 << 16;
-/// A thread sometimes tries the batch policy of the kernel's scheduler. After a failed attempt, the
-/// next period with the normal policy is longer by this factor. After a successful attempt, it is
-/// shorter by this factor.
+/// Factor by which a thread changes the time that it spends with the normal policy. The time grows
+/// after each failed attempt to use the batch policy, and shrinks after each successful attempt.
 const STEP: u32 = 8;
 
 /// Sets the normal policy. A new thread inherits the policy of the thread that starts it. So call
@@ -106,8 +107,8 @@ fn counts(file: &mut File) -> Option<Counts> {
 struct Policy {
     is_batch: bool,
     left: u32,
-    /// Number of wake-ups for which the thread keeps the normal policy after a failed attempt with
-    /// the batch policy. Each attempt changes this number by the factor [`STEP`].
+    /// Number of wake-ups that the thread spends with the normal policy after the batch policy has
+    /// failed. Each attempt with the batch policy multiplies or divides this number by [`STEP`].
     normal_for: u32,
 }
 

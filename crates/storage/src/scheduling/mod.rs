@@ -14,10 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Priority of a background thread. If another thread wants the same core, the background thread
-/// gets half as much time as the other thread. On an idle core, the background thread gets all the
-/// time. The background thread's share must be enough for all checkpoints and merges at full load,
-/// because a thread without privileges cannot raise its priority again.
+/// The nice value of a background thread. On a shared CPU core, a background thread gets half as
+/// much time as a normal thread. On an idle core, it gets all the time.
+///
+/// This share must be enough for all checkpoints and merges at full load, because an unprivileged
+/// thread cannot raise its priority again.
 const NICE: i32 = 3;
 /// Maximum time that a background thread works before it yields.
 const TURN_MAX: Duration = Duration::from_micros(500);
@@ -37,17 +38,18 @@ pub fn run_at_low_priority() {
     set_interrupts(false);
 }
 
-/// Yields the core from time to time. Call this often in a background thread. Without these calls,
-/// serving threads could wait some milliseconds for the core, because they do not always interrupt
-/// a running thread (see [`on_wakeup`]).
+/// Yields the CPU core from time to time. Call this often in a background thread. Serving threads
+/// do not always interrupt a running thread (see [`on_wakeup`]), so without these calls they could
+/// wait for milliseconds.
 pub fn yield_periodically() {
     yield_and_rest(|| 0);
 }
 
-/// Like [`yield_periodically`], but after each turn of work, which is the time between two yields,
-/// the thread can also sleep. `rests` returns the length of this pause as a multiple of
-/// [`TURN_MAX`]. The function calls `rests` once per turn, so that the pauses can become shorter
-/// when the work becomes urgent. Returns whether a turn has ended.
+/// Like [`yield_periodically`], but the thread can also sleep after each *turn*. A turn is the work
+/// between two yields. Returns whether a turn has ended.
+///
+/// `rests` returns the length of the sleep as a multiple of [`TURN_MAX`]. It is called after every
+/// turn, so it can shorten the sleep when the work becomes urgent.
 pub(crate) fn yield_and_rest(rests: impl FnOnce() -> u32) -> bool {
     thread_local!(static TURN: Cell<(u32, Option<Instant>)> = const { Cell::new((0, None)) });
     let (calls, since) = TURN.get();
@@ -74,8 +76,8 @@ fn set_interrupts(may: bool) {
     #[cfg(target_os = "linux")]
     {
         let policy = if may { libc::SCHED_OTHER } else { libc::SCHED_BATCH };
-        // Pass only the priority, which is the first field of `sched_param`. The kernel reads no
-        // other field, and musl has another layout of this type. Both policies allow only the
+        // Pass a plain integer instead of a `sched_param`, because that type has a different layout
+        // in musl. The kernel reads only the first field, the priority. Both policies require the
         // priority 0.
         let priority: libc::c_int = 0;
         #[expect(unsafe_code, reason = "no crate in use wraps the call")]

@@ -1,6 +1,6 @@
-//! Builds a generation, which is a complete state of a group, from a snapshot with limited memory.
-//! The builder adds the received pairs to a new tree in sorted runs, and adds the checkpoint record
-//! last. Until this record is written, the generation counts as unfinished.
+//! Builds a *generation* (a complete state of a group) from a snapshot. To limit its memory use,
+//! the builder adds the received pairs to a new tree in several sorted runs. It adds the checkpoint
+//! record last. Until then, the generation counts as unfinished.
 
 use std::{fmt, sync::Arc};
 

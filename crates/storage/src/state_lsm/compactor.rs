@@ -43,8 +43,8 @@ struct MergingGroup {
 }
 
 impl MergingGroup {
-    /// Records that the thread now uses this tree. [`Compactor::await_end`] waits for the end of
-    /// this use. Returns `None` if the tree no longer exists.
+    /// Records that the compactor thread now uses `tree`, so that [`Compactor::await_end`] can wait
+    /// for the thread. Returns `None` if the tree no longer exists.
     fn begin(&self, tree: &Weak<Generation>) -> Option<Arc<Generation>> {
         let mut group = self.group.lock();
         let tree = tree.upgrade()?;
@@ -73,7 +73,7 @@ impl Compactor {
         Ok(Self { queue: Some(queue), closing, merging, thread: Some(thread) })
     }
 
-    /// Waits until the thread does not use a tree of this group.
+    /// Waits until the compactor thread has stopped using all trees of `group`.
     pub(super) fn await_end(&self, group: GroupId) {
         let mut current = self.merging.group.lock();
         while *current == Some(group) {
@@ -92,8 +92,8 @@ impl Compactor {
             return;
         }
         if let Some(queue) = &self.queue {
-            // The thread ends only after the queue is closed, so this cannot fail while `self`
-            // exists.
+            // The send cannot fail: the thread runs until the queue is closed, and the queue stays
+            // open while `self` exists.
             let _ = queue.send(Arc::downgrade(generation));
         }
     }
@@ -111,11 +111,15 @@ impl Drop for Compactor {
     }
 }
 
-/// Merges until the queue is closed. A failed merge leaves the tree unchanged. If the merge lacked
-/// disk space, the thread retries it after a pause, so that a store without new writes frees its
-/// space too. After any other error, the thread does not retry the merge, but the next ingestion
-/// requests a merge again. If too many runs have accumulated, the ingestion itself merges some of
-/// them, and returns the error if this merge fails.
+/// Merges until the queue is closed. A failed merge leaves the tree unchanged. What follows depends
+/// on the error:
+///
+/// * The disk is full: the thread retries after a pause. So even a store without new writes frees
+///   its space.
+/// * Any other error: the thread does not retry, but the next ingestion requests a new merge.
+///
+/// If too many runs have accumulated, an ingestion merges some of them itself. If that merge fails,
+/// the ingestion returns the error.
 fn run(requests: &Receiver<Weak<Generation>>, closing: &AtomicBool, merging: &MergingGroup) {
     scheduling::run_at_low_priority();
     // The pause before the next attempt, if the last merges lacked space.

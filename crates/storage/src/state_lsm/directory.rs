@@ -155,9 +155,9 @@ fn foreign(path: &Path, why: String) -> StateError {
     StateError::Foreign { path: path.display().to_string(), why }
 }
 
-/// Returns the name of a file that does not belong to a state directory, or `None` if there is no
-/// such file. Call this only if the directory has no marker. Such a directory can contain the lock
-/// file and the unfinished marker, if an earlier creation of a state directory was interrupted.
+/// Returns the name of a foreign file in the directory, or `None` if there is none. Call this only
+/// if the directory has no marker. The lock file and an unfinished marker are not foreign: an
+/// interrupted creation of the state directory can leave them behind.
 fn other_file(path: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().to_string_lossy().into_owned();

@@ -1,9 +1,9 @@
-//! Controls the speed of merges and ingestions. An ingestion adds the changes of a checkpoint to
-//! the tree as a sorted run. A merge combines several runs.
+//! Controls the speed of merges and ingestions. An *ingestion* adds the changes of a checkpoint to
+//! the tree as a sorted run. A *merge* combines several runs.
 //!
-//! The more runs wait to be merged, the shorter are the pauses of a merge. If the number of runs
-//! still grows, ingestion slows down gradually, so that writers never stop suddenly. Merges and
-//! ingestions also sync their output in pieces (see [`Output`]).
+//! A merge pauses regularly. When many runs wait to be merged, its pauses become shorter. If the
+//! backlog keeps growing, ingestions slow down gradually, so that writers never stop suddenly.
+//! Merges and ingestions also sync their output in pieces (see [`Output`]).
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +20,14 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use crate::scheduling;
 
-/// Maximum number of fresh runs at which a merge still takes its longest pauses. A fresh run was
-/// ingested, but is not merged yet.
+/// Up to this number of *fresh* runs, a merge takes its longest pauses. A fresh run is ingested but
+/// not merged yet.
 const CALM_RUNS: usize = 32;
 /// Maximum pause of a merge, as a multiple of its working time.
 const MERGE_RESTS_MAX: usize = 3;
-/// Number of additional fresh runs (ingested, but not merged yet) that make the pauses one step
-/// longer or shorter. Above [`CALM_RUNS`], each step shortens the pauses of a merge. Above
-/// [`FREE_RUNS`], each step lengthens the pauses of an ingestion.
+/// Number of additional unmerged runs that change a pause by one step. Above [`CALM_RUNS`], each
+/// step shortens the pauses of a merge. Above [`FREE_RUNS`], each step lengthens the pauses of an
+/// ingestion.
 const RUNS_A_REST: usize = 4;
 /// Maximum number of fresh runs (ingested, but not merged yet) before ingestion slows down.
 const FREE_RUNS: usize = 48;
@@ -37,7 +37,7 @@ const SYNC_BYTES: u64 = 512 << 10;
 /// with the ingestions, and many syncs would limit its speed.
 const SYNC_BYTES_WITHOUT_RESTS: u64 = 8 << 20;
 
-/// The data with which merges and ingestions of a tree adjust their speed to each other.
+/// Shared state that lets the merges and ingestions of a tree adjust their speed to each other.
 #[derive(Debug)]
 pub(super) struct Effort {
     tables: PathBuf,
@@ -46,7 +46,7 @@ pub(super) struct Effort {
     closing: [Arc<AtomicBool>; 2],
     /// The number of ingested runs that are not merged yet.
     fresh_runs: AtomicUsize,
-    /// The lowest number that a table of the running merge can have.
+    /// Lower bound for the numbers of the tables that the running merge writes.
     first_table: AtomicU64,
 }
 
@@ -94,13 +94,13 @@ impl Effort {
 
 /// The tables that a running merge or ingestion writes.
 ///
-/// The output is synced in small pieces. A sync of the log waits until the disk has stored all
-/// earlier writes, also those of other files. So if a whole table were synced at once, all groups
-/// would have to wait for it.
+/// The tables are synced in small pieces, to keep the syncs of the log fast. A log sync waits for
+/// all earlier writes to the disk, including writes to other files. So syncing a whole table at
+/// once would delay all groups.
 pub(super) struct Output {
     tables: PathBuf,
-    /// The lowest number that a table of this output can have. Tables of concurrent merges and
-    /// ingestions can have such numbers too, because all tables are numbered in one sequence.
+    /// Lower bound for the table numbers of this output. A higher number can also belong to a
+    /// concurrent merge or ingestion, because all tables share one sequence of numbers.
     first_table: u64,
     unsynced_bytes: u64,
     /// The size of each table at its last sync.
@@ -117,7 +117,7 @@ impl Output {
         self.wrote_some(size_bytes, SYNC_BYTES);
     }
 
-    /// Like [`wrote`](Self::wrote), but with another number of bytes between two syncs.
+    /// Like [`wrote`](Self::wrote), but syncs after every `sync_bytes` bytes.
     fn wrote_some(&mut self, size_bytes: usize, sync_bytes: u64) {
         self.unsynced_bytes += size_bytes as u64;
         if self.unsynced_bytes < sync_bytes {

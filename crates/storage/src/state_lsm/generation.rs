@@ -1,6 +1,7 @@
-//! A generation: one tree of keys and values, the earlier states of this tree that views still
-//! read, and the two operations that change the tree. An *ingestion* adds the changes of a
-//! checkpoint as a sorted run, and a *merge* combines several runs.
+//! A *generation*: one tree of keys and values, including the older versions that views still read.
+//!
+//! Two operations change the tree. An *ingestion* adds the changes of a checkpoint as a sorted run.
+//! A *merge* combines several runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,16 +41,16 @@ const RECORD_KEY: [u8; 1] = [0];
 /// The prefix of all user keys.
 const USER_PREFIX: u8 = 1;
 
-/// Number of runs in level 0 at which an ingestion must merge some of them before it adds another
-/// run. The limit is necessary, because a level can hold at most 255 runs. Ingestions become slower
-/// long before the limit.
+/// Maximum number of runs in level 0. At this limit, an ingestion must merge some runs before it
+/// adds another, because a level can hold at most 255 runs. Ingestions start to slow down long
+/// before the limit.
 const RUNS_MAX: usize = 160;
 const BLOCK_BYTES: u32 = 4096;
 /// Maximum number of files that a [`Generation`] keeps open.
 const FILES_OPEN_MAX: usize = 128;
 
-/// Maximum number of pauses before a reclamation begins. During these pauses, the reclamation waits
-/// for views that read removed pairs.
+/// Maximum number of times that a reclamation sleeps before it begins. It waits for the views that
+/// can still read removed pairs.
 const VIEW_PAUSES_MAX: usize = 100;
 const VIEW_PAUSE: Duration = Duration::from_millis(10);
 
@@ -66,8 +67,8 @@ pub(super) struct Generation {
     /// The number of successful merges.
     merges: AtomicU64,
     instant: Mutex<Instant>,
-    /// The error after which the disk and the memory can have different states. All later changes
-    /// return this error.
+    /// The first error that may have left the disk and the memory in different states. All later
+    /// changes return this error.
     failed: OnceLock<StateError>,
     /// Whether a merge is requested but has not started.
     pub(super) queued: AtomicBool,
@@ -75,8 +76,8 @@ pub(super) struct Generation {
     /// replaced and removed pairs.
     reclamation_requested: AtomicBool,
     is_reclaiming: AtomicBool,
-    /// The free space, in bytes, that the interrupted reclamation needs for its next step. Zero if
-    /// no reclamation was interrupted by a full disk.
+    /// Free bytes that a reclamation needs for its next step, after a full disk has interrupted it.
+    /// Zero if there is no interrupted reclamation.
     reclamation_lacks_bytes: AtomicU64,
     // This field must be last, because Rust drops fields in the order of their declaration. First
     // the tree closes its files, then the claim frees the directory.
@@ -91,9 +92,9 @@ struct Instant {
     pinned: BTreeMap<SeqNo, usize>,
 }
 
-/// Reserves the number and the directory of a generation. When the claim is dropped, it first
-/// deletes the directory if `delete` is set, and then frees the number. So the deletion never
-/// removes files of a later generation with the same number.
+/// Reserves the number and the directory of a generation. On drop, the claim deletes the directory
+/// if `delete` is set, and only then frees the number. This order ensures that the deletion never
+/// hits a later generation with the same number.
 pub(super) struct Claim {
     group: Arc<OpenGroup>,
     number: u64,
@@ -306,8 +307,8 @@ impl Generation {
         self.reclamation_requested.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the files of the generation can be closed and opened again later without a loss of
-    /// data. This is false after a permanent failure, and while a merge or reclamation is due.
+    /// Whether the generation's files can be closed and reopened later without losing data. False
+    /// after a permanent failure, and while a merge or reclamation is due.
     pub(super) fn may_unload(&self) -> bool {
         self.failed.get().is_none()
             && !self.queued.load(Ordering::Acquire)
@@ -326,8 +327,8 @@ impl Generation {
     /// the merge.
     ///
     /// # Errors
-    /// [`StateError::Full`] if the next step or an interrupted reclamation (which frees the space
-    /// of removed pairs) lacks disk space. Call this again after a pause.
+    /// [`StateError::Full`] if the disk lacks space for the next step, or for resuming an
+    /// interrupted reclamation. Call this method again after a pause.
     pub(super) fn compact(&self) -> Result<bool, StateError> {
         let lacks_bytes = self.reclamation_lacks_bytes.load(Ordering::SeqCst);
         if lacks_bytes > 0 && lacks_bytes <= self.claim.group.directory.free_bytes() {
@@ -381,9 +382,10 @@ impl Generation {
         Ok(merged)
     }
 
-    /// Waits up to a second for views that read replaced or removed pairs. A merge must keep these
-    /// pairs, and it can take a long time until a later merge frees them. Some readers drop their
-    /// view as soon as [`is_reclaiming`](Self::is_reclaiming) returns true.
+    /// Waits up to a second for views that can still read replaced or removed pairs. While such a
+    /// view exists, a merge must keep these pairs, and the next chance to free them may come much
+    /// later. Some readers drop their view as soon as [`is_reclaiming`](Self::is_reclaiming)
+    /// returns true.
     fn await_views(&self) {
         for _ in 0..VIEW_PAUSES_MAX {
             let now = self.instant.lock().now;
@@ -394,8 +396,8 @@ impl Generation {
         }
     }
 
-    /// Removes old manifests that no view needs any more, and the tables that only these manifests
-    /// name.
+    /// Removes the old manifests that no view needs any more. Also removes the tables that no
+    /// remaining manifest names.
     pub(super) fn release(&self) {
         let oldest = self.oldest_instant();
         if let Err(error) = self.tree.get_version_history_lock().maintenance(self.path(), oldest) {
@@ -435,9 +437,9 @@ impl Generation {
                 return self.failed.get_or_init(|| permanent(error)).clone();
             }
         }
-        // If a merge has succeeded since the failed operation began, keep the files, because a scan
-        // can still read a table that this merge has replaced. The engine deletes the files when it
-        // opens the tree again.
+        // Keep the files if a merge has succeeded since the failed operation began. A scan may
+        // still be reading a table that the merge replaced. The engine deletes the files when it
+        // reopens the tree.
         if now.merges == before.merges {
             let version = self.tree.current_version();
             let in_use: BTreeSet<u64> = version.iter_tables().map(lsm_tree::Table::id).collect();
@@ -482,9 +484,9 @@ struct Position {
     merges: u64,
 }
 
-/// Converts the error of a failed change, if it is unknown whether the change has replaced the
-/// tree's manifest. All later changes return the converted error. This error is never
-/// [`StateError::Full`], because callers repeat a change after `Full`.
+/// Makes an error permanent: all later changes return it. Use this when it is unknown whether the
+/// failed change has replaced the tree's manifest. The result is never [`StateError::Full`],
+/// because callers retry after `Full`.
 fn permanent(error: StateError) -> StateError {
     match error {
         StateError::Full => {
@@ -502,9 +504,9 @@ fn user_key(key: &[u8]) -> Slice {
     Slice::from(prefixed.freeze())
 }
 
-/// Converts a bound on user keys to a bound on the tree's keys. If the bound is longer than the
-/// maximum key, it is cut to the maximum length. This changes no result, because no key is between
-/// the cut bound and the full bound.
+/// Converts a bound on user keys to a bound on the tree's keys. A bound that exceeds the maximum
+/// key length is truncated. Truncation changes no result, because no key sorts between the
+/// truncated bound and the full bound.
 fn lower_bound(from: Bound<&[u8]>) -> Bound<Slice> {
     match from {
         Bound::Unbounded => Bound::Included(user_key(&[])),

@@ -21,7 +21,8 @@ pub(super) fn current(path: &Path) -> io::Result<Option<(u64, u128)>> {
     Ok(Some((u64::from_le_bytes(*manifest), u128::from_le_bytes(checksum))))
 }
 
-/// Removes a leftover of a crash: the file that should have replaced the pointer to the manifest.
+/// Removes temporary files that a crash has left behind. Each was meant to replace the file
+/// `current`, which points to the manifest.
 pub(super) fn remove_temporary_files(path: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,

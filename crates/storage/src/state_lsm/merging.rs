@@ -4,20 +4,22 @@
 //!
 //! # Two strategies
 //!
-//! * *Stacked*, for growing data. If the runs have no keys in common, merging them frees no space.
-//!   It only limits the number of runs that a read must search. So this strategy merges
-//!   [`STACK_RUNS`] runs into one, and adds the new run to a stack of runs of similar size. A full
-//!   stack is merged into one run of the next stack. Each pair is written once at ingestion, and at
-//!   most once more each time the tree has grown by a factor of sixteen. In a large tree, the
-//!   ingested runs are large too. A merge of large runs costs much, so the engine waits until there
-//!   are [`LARGE_RUNS`] of them.
-//! * *Levelled*, for data that is replaced and removed. For such data, a merge with older data
-//!   frees space, and scans have fewer old versions to skip. The module uses the levelled strategy
-//!   of the crate `lsm_tree`. This strategy works only if each level below level 0 has at most one
-//!   run.
+//! *Stacked* is for growing data. Merging runs without common keys frees no space. It only limits
+//! the number of runs that a read must search. So this strategy merges rarely:
 //!
-//! Each merge measures which strategy fits: it counts how many of its newer pairs replaced or
-//! removed an older pair.
+//! * It merges [`STACK_RUNS`] runs into one, and adds the result to a stack of runs of similar
+//!   size. A full stack is merged into one run of the next stack.
+//! * Each pair is written once at ingestion. It is rewritten at most once each time the tree grows
+//!   by a factor of sixteen.
+//! * In a large tree, the ingested runs are large too, and costly to merge. So the engine waits
+//!   until there are [`LARGE_RUNS`] of them.
+//!
+//! *Levelled* is for data that is replaced and removed. Merging such data with older data frees
+//! space, and leaves fewer old versions for scans to skip. The module uses the levelled strategy of
+//! the crate `lsm_tree`. That strategy requires at most one run in each level below level 0.
+//!
+//! To choose the strategy, each merge counts how many of its newer pairs replaced or removed an
+//! older pair.
 //!
 //! On request, a *reclamation* moves all data down to the last level, one level after the other. A
 //! reclamation frees the space of all replaced and removed pairs.
@@ -31,9 +33,9 @@
 //! 4  a stack of larger runs        5 has the merged runs of a full stack 4
 //! 6  the bottom, where removed keys vanish
 //! ```
-//! A merge of a single level writes its result to the empty level below, and the next step moves
-//! the result to the stack below. After a crash between these two steps, the tree is still
-//! complete, and the next step moves the result.
+//! Merging a single level takes two steps. The first step writes the result to the empty level
+//! below. The second step moves the result down to the next stack. After a crash between the two
+//! steps, the tree is still complete, and the move happens later.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -48,20 +50,19 @@ const STACK_RUNS: usize = 16;
 /// Number of ingested runs at which the engine merges them, if their total size is at least
 /// [`LARGE_BYTES`].
 const LARGE_RUNS: usize = 32;
-/// Minimum total size of ingested runs for which the engine waits until there are [`LARGE_RUNS`] of
-/// them. If the ingested runs are smaller, the engine merges them as soon as there are
-/// [`STACK_RUNS`] of them.
+/// Total size from which the ingested runs count as large. The engine merges large runs when there
+/// are [`LARGE_RUNS`] of them, and smaller runs when there are [`STACK_RUNS`] of them.
 const LARGE_BYTES: u64 = 192 * 1024 * 1024;
 /// Number of runs in level 0 at which the levelled strategy merges them into the level below.
 const LEVELLED_RUNS: u8 = 8;
 /// Size of a table, in bytes, at which a merge begins the next table.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Minimum total size of the two levels that follow level 0 in the levelled strategy. If these
-/// levels have less data, the engine merges them before it continues with this strategy. The
-/// minimum is the size of the strategy's first level.
+/// Minimum total size of the first two non-empty levels below level 0, in the levelled strategy. If
+/// they hold less data, the engine first merges them into one level. The value is the size of the
+/// strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
-/// The tree uses the levelled strategy only if its last merge replaced or removed enough older
-/// pairs: at least one older pair for this many newer pairs.
+/// Threshold for the levelled strategy. The tree uses this strategy only if, in its last merge, at
+/// least one in `REPLACED_SHARE` newer pairs replaced or removed an older pair.
 const REPLACED_SHARE: u64 = 8;
 /// The index of the last level.
 const BOTTOM: usize = 6;
@@ -81,8 +82,8 @@ enum Step {
     Merge(usize, usize),
     /// Moves the runs of one level on top of another level, without rewriting them.
     Move(usize, usize),
-    /// Rewrites the last level without the replaced and removed pairs that the last merge had to
-    /// keep, because a reader still used an old view of the data.
+    /// Rewrites the last level to drop replaced and removed pairs. The last merge had to keep these
+    /// pairs, because a reader still used an old view of the data.
     Rewrite,
     /// Lets the levelled strategy choose what to merge.
     Level,
@@ -113,8 +114,8 @@ fn is_full(levels: &Levels, level: usize) -> bool {
 }
 
 /// Maximum number of bytes that a step writes before it removes its inputs. For the levelled
-/// strategy, the result is only an estimate, because this strategy itself decides what it merges
-/// with level 0.
+/// strategy, the result is only an estimate, because `lsm_tree` decides which tables to merge with
+/// level 0.
 fn written_bytes(levels: &Levels, step: Step) -> u64 {
     match step {
         Step::Merge(from, to) => levels[from].bytes + levels[to].bytes,
@@ -134,9 +135,11 @@ fn reclaiming_step(levels: &Levels, reached: usize) -> Option<Step> {
     }
 }
 
-/// The next step that prepares the tree for the levelled strategy. For this strategy, each level
-/// below level 0 must have at most one run, and a small amount of data must not be spread over many
-/// levels. `None` if the tree is ready.
+/// The next step that prepares the tree for the levelled strategy, or `None` if the tree is ready.
+/// The strategy has two requirements:
+///
+/// * Each level below level 0 has at most one run.
+/// * A small amount of data is not spread over many levels.
 fn to_levels(levels: &Levels) -> Option<Step> {
     if levels[BOTTOM].runs > 1 {
         return Some(Step::Merge(BOTTOM - 1, BOTTOM));
@@ -229,8 +232,8 @@ impl Merging {
         self.needed_bytes.max(1)
     }
 
-    /// Chooses the next step. If many ingested runs wait in level 0, they are merged first. After
-    /// that, a *reclamation* continues. A reclamation moves all data to the last level.
+    /// Chooses the next step. Merging a full level 0 has priority over continuing a *reclamation*.
+    /// A reclamation moves all data to the last level.
     fn choose(&mut self, levels: &Levels) -> Option<Step> {
         if let Some(reached) = self.reclaimed_to.filter(|_| !is_full(levels, 0)) {
             let step = reclaiming_step(levels, reached);
@@ -249,8 +252,8 @@ impl Merging {
     /// before `oldest` are dropped.
     ///
     /// # Errors
-    /// Errors of the crate `lsm_tree`. If the result does not fit on the disk, the step fails
-    /// before it writes anything. So it does not take the space that checkpoints and the log need.
+    /// Errors of the crate `lsm_tree`. If the result would not fit on the disk, the step fails
+    /// before it writes anything. This leaves the remaining space to checkpoints and the log.
     pub(super) fn step(
         &mut self,
         tree: &AnyTree,

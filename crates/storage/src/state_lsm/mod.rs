@@ -76,10 +76,11 @@ use crate::{StateEngine, StateError, StateStore};
 /// Memory options of an [`LsmEngine`].
 #[derive(Clone, Debug)]
 pub struct LsmOptions {
-    /// Maximum total size of the cached blocks of all groups, in bytes. Default 32 MiB. The cache
-    /// also has the index and filter blocks of the large, lower levels. These blocks take about 2 %
-    /// of the data's size. If the cache is smaller than these blocks, a read of one key needs two
-    /// disk reads.
+    /// Maximum total size of the cached blocks of all groups, in bytes. Default 32 MiB.
+    ///
+    /// The cache also holds the index and filter blocks of the large, lower levels, which take
+    /// about 2 % of the data's size. If these blocks do not fit into the cache, reading one key
+    /// takes two disk reads.
     pub cache_bytes: u64,
 }
 
@@ -102,9 +103,9 @@ struct Shared {
     open: Mutex<BTreeMap<GroupId, Weak<OpenGroup>>>,
 }
 
-/// Marks a group as open. This value is held by the group's store and by all its generations: the
-/// current state, and states that are being built from a snapshot. As long as any of these holders
-/// exists, the group and the directory cannot be opened again.
+/// Marks a group as open. The group's store and each of its generations hold a reference to this
+/// value. This includes generations that are being built from a snapshot. While any reference
+/// exists, neither the group nor the directory can be opened again.
 struct OpenGroup {
     id: GroupId,
     directory: Arc<Directory>,
@@ -119,9 +120,11 @@ impl LsmEngine {
     /// empty. Starts one thread for merges.
     ///
     /// # Errors
-    /// [`StateError::Foreign`] if the directory has other content, or data in the format of another
-    /// version, [`StateError::Locked`] if the directory is already open in this process or in
-    /// another one, and errors of the operating system.
+    ///
+    /// * [`StateError::Foreign`] if the directory has other content, or data in the format of
+    ///   another version.
+    /// * [`StateError::Locked`] if this process or another one has already opened the directory.
+    /// * Errors of the operating system.
     pub fn open(directory: impl AsRef<Path>, options: &LsmOptions) -> Result<Self, StateError> {
         let shared = Shared {
             directory: Arc::new(Directory::open(directory.as_ref())?),
@@ -134,8 +137,8 @@ impl LsmEngine {
 }
 
 impl Shared {
-    /// Returns an error if a group is still in use. If the group's store was dropped during a
-    /// merge, this first waits until the cancelled merge has ended.
+    /// Returns an error if a group is still in use. Dropping a store cancels its running merge.
+    /// This method first waits until such a merge has ended.
     fn check_closed(
         &self,
         open: &BTreeMap<GroupId, Weak<OpenGroup>>,

@@ -60,8 +60,7 @@ impl Present {
     }
 }
 
-/// Completely received states to which the group has not switched yet. Each key is the number of a
-/// state.
+/// The states that were received completely but are not in use yet, by generation number.
 pub(super) type Finished = BTreeMap<u64, Arc<Generation>>;
 
 impl LsmState {
@@ -155,10 +154,9 @@ impl StateStore for LsmState {
     }
 
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError> {
-        // A finished generation is a received state to which the group has not switched yet. Search
-        // these generations first. If the current generation were searched first, a concurrent
-        // switch could make a finished generation the current one between the two searches. Then
-        // both searches would miss it.
+        // Search the finished generations (received, but not in use yet) before the current one. A
+        // concurrent switch can turn a finished generation into the current one. In the opposite
+        // order, a switch between the two searches would make both miss it.
         let finished = self.finished.lock().get(&generation).cloned();
         let found = match finished {
             Some(finished) => finished,
@@ -234,9 +232,9 @@ impl StateStore for LsmState {
     }
 
     fn unload(&self) {
-        // If another thread opens the files now, return at once. That thread may be waiting for
-        // free file descriptors. The caller of this method releases descriptors when it closes the
-        // files of other groups.
+        // Do not wait for the lock. Another thread may hold it while it opens the files and waits
+        // for free file descriptors. Our caller must continue, because it frees descriptors by
+        // closing the files of other groups.
         let Some(mut present) = self.present.try_write() else { return };
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {

@@ -1,9 +1,9 @@
 //! Appends batches to the log. Each *element* of a batch has the operations of one group. An append
 //! encodes the operations as records in a reused buffer, and writes this buffer with one call.
 //!
-//! An append changes the index in memory before it writes the records. But the append holds the
-//! lock of the log's state until the write has ended, and readers also need this lock. So a reader
-//! never finds an entry whose write is still running.
+//! An append updates the index in memory before it writes the records. Even so, a reader never
+//! finds an entry that is still being written: the append holds the lock on the log's state until
+//! the write has ended, and readers need the same lock.
 
 use std::collections::btree_map;
 
@@ -19,9 +19,13 @@ use crate::{Appended, HOST_GROUP, LogError, disk_space::is_full};
 
 /// Maximum capacity of the buffer that is kept after a large batch.
 const BUFFER_BYTES_KEPT: usize = 4 << 20;
-/// Limits the size of a batch element: the element and this margin together must fit into half a
-/// segment. The log needs the rest of a new segment for its own data: the header, the groups'
-/// records, copied entries, and the floor (the number of the oldest segment that is still needed).
+/// Safety margin for the size of a batch element: `element + margin` must fit into half a segment.
+/// The log needs the rest of a new segment for its own data:
+///
+/// * the header,
+/// * the groups' records,
+/// * copied entries,
+/// * the *floor*, which is the number of the oldest segment that is still needed.
 const ELEMENT_MARGIN_BYTES: u64 = 128;
 /// Maximum number of times that the log switches to the next segment to find enough room for one
 /// element.
@@ -35,13 +39,15 @@ fn element_bytes_max(ops: &[LogOp]) -> usize {
     frame::OVERHEAD_BYTES_MAX + ops.iter().map(record::size_bytes_max).sum::<usize>()
 }
 
-/// Limits how far these operations can fill the active segment while the next segment is missing.
-/// They must leave a part of the segment free: the segment's size divided by the returned number.
+/// Says how much of the active segment `ops` must leave free while there is no next segment. A
+/// result of `n` means `1/n` of the segment.
 ///
-/// Commands must leave the largest part. Elections can use more space, because a restarted node
-/// needs an election before it serves reads. Removals of entries can use even more, because they
-/// release segments. Only [`Shared::append`] ignores this limit. A node uses it to record that it
-/// has started.
+/// * Commands must leave the most space.
+/// * Elections can use more, because a restarted node needs an election before it serves reads.
+/// * Removals of entries can use even more, because they release segments.
+///
+/// Only [`Shared::append`] ignores this limit. A node uses that method to record that it has
+/// started.
 fn share_left_by(ops: &[LogOp]) -> u64 {
     const COMMANDS: u64 = 64;
     const ELECTIONS: u64 = 128;
@@ -101,9 +107,9 @@ impl Shared {
         result.map_err(|error| state.fail(error))
     }
 
-    /// Appends elements until the disk is full. Returns the number of appended elements. While the
-    /// next segment is missing, the operations `ops` of an element must leave a part of the active
-    /// segment free: the segment's size divided by `share_left(ops)`.
+    /// Appends elements until the disk is full. Returns the number of appended elements. While
+    /// there is no next segment, an element with the operations `ops` must leave
+    /// `1 / share_left(ops)` of the active segment free.
     fn append_elements(
         &self,
         state: &mut MutexGuard<'_, State>,
@@ -150,9 +156,9 @@ impl Shared {
                 size_bytes_max + if is_new { record::state_bytes_max(&[], None) } else { 0 };
             let mut rotations = 0;
             while !state.has_room(buffer, size_bytes_max + state.bytes_left(share_left(ops))) {
-                // Fail only after several switches to the next segment. A few switches are normal:
-                // after a restart with a larger segment size, up to two prepared segments can be
-                // too small for the element.
+                // Fail only after `ROTATIONS_MAX` switches to the next segment. A few switches are
+                // normal. After a restart with a larger segment size, up to two prepared segments
+                // still have the old size, which can be too small for the element.
                 if rotations == ROTATIONS_MAX {
                     return Err(LogError::Misuse("the groups' records leave no room in a segment"));
                 }
@@ -164,10 +170,10 @@ impl Shared {
             self.encode_element(state, buffer, *group, ops)?;
             appended += 1;
         }
-        // If the log no longer needs its oldest segments, record the new *floor*, which is the
-        // number of the oldest segment that is still needed. After the next sync, the older
-        // segments can be released. One of them can then become the next segment, which has room
-        // for the elements that did not fit.
+        // If the log no longer needs its oldest segments, record the new *floor*: the number of the
+        // oldest segment that is still needed. After the next sync, the log can release the
+        // segments below the floor. It can then reuse one of them for the elements that did not
+        // fit.
         if state.usage.oldest_needed() > state.floor
             && !state.lacks_groups
             && state.unwritten.is_empty()
@@ -234,8 +240,8 @@ impl State {
         if self.lacks_next { (self.active().size_bytes / share) as usize } else { 0 }
     }
 
-    /// Writes the buffer and empties it. Returns false if the disk is full. In that case, the bytes
-    /// are in `unwritten`, and their frames count as appended.
+    /// Writes the buffer and empties it. Returns false if the disk is full. The bytes then wait in
+    /// `unwritten`, but their frames already count as appended.
     pub(super) fn flush(&mut self, buffer: &mut Vec<u8>) -> Result<bool, LogError> {
         if buffer.is_empty() {
             return Ok(true);
@@ -261,7 +267,8 @@ impl State {
         self.flush(&mut unwritten)
     }
 
-    /// The entry at a slot, if the full disk has not accepted its bytes yet.
+    /// Returns the entry at a slot if its bytes are still waiting in `unwritten`, because the disk
+    /// was full.
     pub(super) fn unwritten_entry(
         &self,
         group: GroupId,
@@ -296,9 +303,9 @@ impl State {
         }
     }
 
-    /// Writes an empty state before the first record of a new group. Old segments can still contain
-    /// a record which says that an earlier log of this group was destroyed. Without the empty
-    /// state, a boot would treat the new log as destroyed too.
+    /// Writes an empty state before the first record of a new group. The group may have had an
+    /// earlier log, whose destruction is still recorded in an old segment. Without the empty state,
+    /// the next boot would treat the new log as destroyed too.
     fn begin_log(&mut self, buffer: &mut Vec<u8>, group: GroupId) {
         if let btree_map::Entry::Vacant(new) = self.groups.entry(group) {
             let log = new.insert(GroupLog::default());
@@ -366,9 +373,11 @@ impl State {
         log.put(entry.slot, place, &mut self.usage);
     }
 
-    /// Whether a reset to this snapshot keeps the later entries of the log. The reset keeps these
-    /// entries in two cases: the log's entry at the snapshot's last slot has the snapshot's ballot,
-    /// or the log already starts right after the same snapshot.
+    /// Whether a reset to this snapshot keeps the log entries after the snapshot. It keeps them in
+    /// two cases:
+    ///
+    /// * The log's entry at the snapshot's last slot has the snapshot's ballot.
+    /// * The log already starts right after the same snapshot.
     fn keeps_suffix(
         &self,
         buffer: &[u8],

@@ -8,11 +8,14 @@
 //! ```
 //!
 //! The header's CRC covers the log's id, the segment's number and the rest of the header, including
-//! the payload's CRC. So a reader always rejects a frame of another log, of another segment or of
-//! an earlier use of a recycled segment. A reader uses a length only after it has verified the
-//! header. `lsn` numbers the frames from 1 without gaps. `durable_upto` is the number of the last
-//! frame that was known to be synced when this frame was written. This number distinguishes damage
-//! from a torn tail.
+//! the payload's CRC. So a reader always rejects a frame of another log, of another segment, or of
+//! an earlier use of a recycled segment. A reader uses `len` only after it has verified the header.
+//!
+//! `lsn` (log sequence number) numbers the frames from 1 without gaps.
+//!
+//! `durable_upto` is the highest `lsn` that was known to be synced when this frame was written. It
+//! lets a reader tell damage from a *torn tail*, which is an incomplete write after a power cut. A
+//! bad frame is damage if a later frame says that it was synced.
 
 use conclave_consensus::GroupId;
 
@@ -59,7 +62,7 @@ impl Header {
     }
 
     /// Decodes the header at the start of `bytes`. Returns `None` if the header is incomplete or
-    /// invalid, or if its frame belongs to another log or segment than `stamp`.
+    /// invalid, or if the frame does not belong to the log and segment in `stamp`.
     pub(super) fn decode(bytes: &[u8], stamp: Stamp) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
         let crc = u32_at(bytes, 0);
@@ -142,8 +145,8 @@ pub(super) fn search(
         .map_while(move |at| segment.get(at..at + HEADER_BYTES).map(|bytes| (at, bytes)))
         .filter_map(move |(at, bytes)| {
             let bytes: &[u8; HEADER_BYTES] = bytes.try_into().ok()?;
-            // Compare the two LSNs in the header first, because a checksum at every position would
-            // be slow. The comparisons reject zeros, and old frames with lower numbers.
+            // Check `lsn` and `durable_upto` first, because computing a checksum at every position
+            // would be slow. These cheap checks reject zeros, and old frames with lower numbers.
             let lsn = u64_at(bytes, 16);
             let plausible = lsn >= lsn_min && u64_at(bytes, 24) < lsn;
             if plausible { Header::decode(bytes, stamp).map(|header| (at, header)) } else { None }

@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-/// Time for which a node repeats a proposal that certainly had no effect.
+/// Maximum time for which a node retries a proposal. The node retries only if the earlier attempt
+/// certainly had no effect.
 const REPEAT_MAX: SimTime = 500 * MS;
 
 /// Maximum number of times that a read finds its keys locked and tries again. After that, the read
@@ -62,16 +63,16 @@ pub(in crate::stores) enum AcrossTask {
     Reply(Asker),
     /// Reads keys.
     Read(Box<Read>),
-    /// Reads keys at the revision of a command. The node sent this command to wait until no
-    /// transaction locks the keys.
+    /// Continues a read that found its keys locked. The node sent a command that waits for the
+    /// locks, and now reads the keys at that command's revision.
     Counted(Box<Read>),
     /// Renews a lease. The request arrived at this time.
     Renew(GroupId, i64, Time, Asker),
-    /// Tells a [`Keeper`](conclave_kv::Keeper), which ends expired leases, that its read barrier is
-    /// confirmed. The ballot is the one in which this node leads the store.
+    /// Tells a [`Keeper`](conclave_kv::Keeper) that its read barrier is confirmed. A keeper ends
+    /// expired leases. The `Ballot` is this node's ballot as leader of the store.
     Leads(GroupId, Ballot),
-    /// Tells a [`Keeper`](conclave_kv::Keeper), which ends expired leases, the outcome of its
-    /// proposal. The ballot is the one in which this node leads the store.
+    /// Tells a [`Keeper`](conclave_kv::Keeper) the outcome of its proposal. A keeper ends expired
+    /// leases. The `Ballot` is this node's ballot as leader of the store.
     Duty(GroupId, Ballot),
 }
 
@@ -97,8 +98,8 @@ impl Node {
         let runs_here = self.runs(group);
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
         let election = context.options.timing.election.as_nanos() as SimTime;
-        // If a node does not answer a step of a transaction, another node gets the step after two
-        // election timeouts.
+        // If a node does not answer a step of a transaction within two election timeouts, the step
+        // is sent to another node.
         let longest = match purpose {
             Purpose::Command(_) | Purpose::Read(_) | Purpose::Renewal(_) | Purpose::Decide(_) => {
                 4 * SECOND
@@ -113,8 +114,8 @@ impl Node {
         let mut replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         if runs_here {
             self.serve_call(context, group, &call, asker)?;
-            // The replica on this node cannot answer while it fetches a snapshot. So a question
-            // about an outcome also goes to another replica, as in `Route::ask`.
+            // The local replica cannot answer while it fetches a snapshot. So, like `Route::ask`,
+            // also ask another replica for the outcome of a transaction.
             replicas.retain(|replica| NodeId(replica.node) != self.id());
             if !asks_others || replicas.is_empty() {
                 return Ok(());

@@ -208,8 +208,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Lets each team read all accounts once more, until it gets an answer. The clients must be
-    /// idle. Returns false if all teams have an answer.
+    /// Starts a final read of all accounts for each team that has not completed one. The clients
+    /// must be idle. Returns false if all teams have completed their read.
     pub(in crate::stores) fn audit(&mut self, context: &mut Context) -> bool {
         let left = (0..).zip(&self.teams).filter(|(_, team)| !team.is_audited);
         let audits: Vec<(u32, Wanted)> =

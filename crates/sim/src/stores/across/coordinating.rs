@@ -38,13 +38,13 @@ use crate::{
     },
 };
 
-/// Number of attempts in which a transaction fails immediately if a key is locked. In later
-/// attempts, the transaction waits for the locks.
+/// Number of initial attempts in which a transaction does not wait for locks: it fails immediately
+/// if a key is locked. Later attempts wait for the locks.
 const PROMPT_ATTEMPTS: u32 = 3;
 /// Maximum time between a client's request and the start of the last attempt of its transaction.
 const LAST_START: SimTime = 1_000 * MS;
-/// The pause before a node retries a transaction that could not begin because its coordinator had
-/// no *epoch*, which is the permission to record decisions.
+/// Pause before a node retries a transaction whose coordinator had no *epoch*. The epoch is the
+/// permission to record decisions, and no transaction can begin without it.
 const EPOCH_PAUSE: SimTime = 20 * MS;
 
 /// Why a node calls a store. A node never has two calls for the same purpose at the same time. The
@@ -65,16 +65,16 @@ pub(in crate::stores) enum Purpose {
     Decide(TxnId),
     /// The store carries out the outcome.
     Finish(TxnId, GroupId),
-    /// The *anchor*, the store that decided the transactions, deletes its records of finished
-    /// transactions. The number distinguishes these calls.
+    /// Asks the *anchor* to delete its records of finished transactions. The anchor is the store
+    /// that decided them. The number makes each call unique.
     Forget(u64),
     /// The leader of the store asks the coordinator of a transaction whether the transaction still
     /// runs.
     Question(TxnId, GroupId),
     /// The store needs the outcome of a transaction whose coordinator is lost.
     Resolve(TxnId, GroupId),
-    /// One of the stores in a committed transaction gets the outcome, because the coordinator is
-    /// lost. The last value is the index of this store in `Unfinished::listeners`.
+    /// Sends the outcome of a committed transaction to one of its stores, because the coordinator
+    /// is lost. The last field is the index of that store in `Unfinished::listeners`.
     Deliver(GroupId, Arc<Unfinished>, usize),
 }
 
@@ -103,8 +103,8 @@ pub(in crate::stores) struct Across {
     forgotten: u64,
     /// Reads whose keys a transaction has locked.
     pub(super) blocked: Vec<Read>,
-    /// For the unfinished transactions of the stores that this node leads, the time at which the
-    /// node first saw them.
+    /// When this node first saw each unfinished transaction. Covers only the stores that the node
+    /// leads.
     pub(super) ages: Ages,
     tick_at: SimTime,
 }
@@ -130,8 +130,8 @@ pub(super) fn participant(group: GroupId) -> ParticipantId {
     ParticipantId(group.0)
 }
 
-/// The number of a store's decision log. The id of each transaction that this store decides
-/// contains the number.
+/// The number of a store's decision log. If the store decides a transaction, the transaction's id
+/// contains this number.
 fn log_of(group: GroupId) -> u32 {
     u32::try_from(group.0).unwrap_or(u32::MAX)
 }
@@ -145,8 +145,8 @@ fn part_of(part: Bytes) -> TxnRequest {
     TxnRequest::decode(part).unwrap_or_default()
 }
 
-/// Whether the node can retry a transaction after an attempt that certainly changed nothing.
-/// `cause` says why the attempt failed.
+/// Whether a retry of a failed transaction can succeed. The failed attempt certainly changed
+/// nothing, and `cause` says why it failed.
 fn can_succeed_later(cause: &Cause) -> bool {
     match cause {
         Cause::Refused { why, .. } | Cause::Log(LogRefusal::OwnPart(why)) => {
@@ -301,7 +301,8 @@ impl Node {
         self.coordinate(context, anchor)
     }
 
-    /// Passes an input to the coordinator of the transactions that the store `anchor` decides.
+    /// Passes an input to the coordinator for `anchor`. This coordinator runs the transactions that
+    /// the store `anchor` decides.
     pub(super) fn step_anchor(
         &mut self,
         context: &mut Context,
@@ -311,8 +312,8 @@ impl Node {
         let now = self.across_time(context);
         let Some(life) = &mut self.life else { return Ok(()) };
         if let Some(coordinator) = life.across.anchors.get_mut(&anchor) {
-            // Ignore an error, because the coordinator refuses late and repeated messages. But
-            // carry out the coordinator's effects even then.
+            // Errors are expected here, because the coordinator refuses late and repeated messages.
+            // Carry out the coordinator's effects even after an error.
             let _ = coordinator.step(now, input);
         }
         self.coordinate(context, anchor)
@@ -344,9 +345,9 @@ impl Node {
                         Request::Finish { outcome, .. } => {
                             (across::finish(txn, &outcome), Purpose::Finish(txn, store))
                         }
-                        // The coordinator sends this request only if a transaction has a single
-                        // participant. Here, the store that decides the transaction is always
-                        // another participant, so ignore the request.
+                        // Ignore this request, because it cannot occur here. The coordinator sends
+                        // it only for a transaction with one participant, and here the deciding
+                        // store is always a second participant.
                         Request::CommitOnePhase { .. } => continue,
                     };
                     self.call(context, store, Call::Apply(command), purpose)?;

@@ -22,9 +22,9 @@ const RESTORE_MAX: SimTime = 60 * SECOND;
 /// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
 /// when all stores have a leader again.
 const LOCKED_MAX: SimTime = 3 * SECOND;
-/// Maximum time until all transactions have ended. The store that decides a transaction is its
-/// *anchor*. If a commit is still unfinished after five seconds, the leader of the anchor sends the
-/// outcome to the other stores. This sometimes needs several attempts.
+/// Maximum time until all transactions have ended. The limit leaves time for recovery. If a commit
+/// is unfinished after five seconds, the leader of the deciding store (the *anchor*) sends the
+/// outcome to the other stores. That can take several attempts.
 const END_MAX: SimTime = 60 * SECOND;
 
 impl World {
@@ -70,8 +70,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all transactions have ended everywhere. Measures how long keys stay locked
-    /// although all stores have a leader.
+    /// Waits until all transactions have ended everywhere. Also measures how long keys stay locked
+    /// while all stores have a leader.
     fn await_end(&mut self) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
         let mut led_since = None;
@@ -110,8 +110,8 @@ impl World {
         self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
     }
 
-    /// Describes a prepared part of any transaction. `None` if there is no such part. Only looks at
-    /// replicas that lead their stores.
+    /// Finds a prepared part of any transaction on the stores' leaders, and describes it. Returns
+    /// `None` if no leader has a prepared part.
     fn prepared(&self) -> Option<String> {
         let led = self.groups().filter(|(_, running)| running.serving);
         let mut stores = led.filter_map(|(group, running)| Some((group, running.store()?)));

@@ -55,7 +55,7 @@ pub(super) fn number(kv: &KeyValue) -> i64 {
     std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok()).unwrap_or(i64::MIN)
 }
 
-/// The keys that the range with the index `at` has returned.
+/// The keys in the result of the range operation at index `at`.
 pub(super) fn found(response: &TxnResponse, at: usize) -> &[KeyValue] {
     match response.responses.get(at).and_then(|op| op.response.as_ref()) {
         Some(Response::ResponseRange(range)) => &range.kvs,
@@ -67,7 +67,7 @@ pub(super) fn found(response: &TxnResponse, at: usize) -> &[KeyValue] {
 #[derive(Debug, Default)]
 pub(super) struct Parts(BTreeMap<GroupId, TxnRequest>);
 
-/// The place of a range's result: the index of the part, and the index of the operation in it.
+/// The position of a range's result: `(index of the part, index of the operation in the part)`.
 pub(super) type ResultIndex = (usize, usize);
 
 impl Parts {
@@ -102,8 +102,7 @@ impl Parts {
         (group, ops.len() - 1)
     }
 
-    /// Moves the operations for the case that the conditions hold into a nested transaction, in
-    /// each part.
+    /// In each part, moves the `success` operations into a nested transaction.
     pub(super) fn nest(&mut self) {
         for part in self.0.values_mut() {
             let success = std::mem::take(&mut part.success);

@@ -1,6 +1,6 @@
-//! Ends the expired leases of the stores that a node leads. [`Keeper`] and [`Lessor`] make the
-//! decisions, as on a real node. This module replaces the task that drives them. A *duty* is the
-//! next action that the keeper requests, for example a proposal.
+//! Ends expired leases in the stores that a node leads. [`Keeper`] and [`Lessor`] make the
+//! decisions, as on a real node. This module replaces the async task that drives them on a real
+//! node. A *duty* is the next action that the keeper requests, for example a proposal.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -137,8 +137,8 @@ impl Node {
         running.keeping.as_mut().filter(|keeping| keeping.ballot == ballot)
     }
 
-    /// Tells the [`Keeper`] of a store's leases, after a read barrier, whether this node still
-    /// leads in its ballot.
+    /// Called after a read barrier. Tells the store's [`Keeper`] whether this node is still the
+    /// leader in `ballot`.
     pub(super) fn still_leads(&mut self, context: &Context, group: GroupId, ballot: Ballot) {
         let now = self.clock.read(context.now);
         let running = self.life.as_ref().and_then(|life| life.groups.get(&group));

@@ -1,6 +1,11 @@
-//! Tests three kinds of transactions. Some read lists and append to them, some write groups of keys
-//! one by one, and some write one key of a pair. The checkers of
-//! [`anomalies`](crate::commit::anomalies) find out whether some serial order explains the answers.
+//! Tests three kinds of transactions:
+//!
+//! * Some read lists and append to them.
+//! * Some write the keys of a group one by one.
+//! * Some write one key of a pair.
+//!
+//! The checkers in [`anomalies`](crate::commit::anomalies) test whether a serial order explains the
+//! answers.
 
 use conclave_api::{etcdserverpb::TxnResponse, mvccpb::KeyValue};
 use conclave_consensus::GroupId;
@@ -19,11 +24,11 @@ use crate::{
 const HOT_LISTS: u32 = 6;
 /// Number of transactions that use the same lists. Later transactions use new lists.
 const HOT_FOR: u32 = 100;
-/// The workload *long fork* writes groups of keys one by one. This is the number of keys in each
-/// group. No key is written twice.
+/// Number of keys in each group of the *long fork* workload. The workload writes the keys of a
+/// group one by one, and never writes a key twice.
 const GROUP: u32 = 4;
-/// Number of transactions that each team can run. Two teams never use the same numbers in the names
-/// of their keys.
+/// Maximum number of transactions of a team. Each team has its own range of this size for the
+/// numbers in its key names.
 const TEAM_NUMBERS: u32 = 10_000_000;
 
 /// A request whose outcome the client does not know yet.
@@ -85,8 +90,9 @@ impl Lists {
         self.stores[key as usize % self.stores.len()]
     }
 
-    /// Creates a transaction that reads some lists, and appends to some lists. A list is a folder,
-    /// and each item is a key. The revisions of the keys give the order of the items.
+    /// Creates a transaction that reads some lists and appends to some lists. A list is a set of
+    /// keys with a common prefix, one key for each item. The revisions of the keys give the order
+    /// of the items.
     pub(super) fn append(&mut self, rng: &mut Rng) -> (Listed, Wanted) {
         self.process += 1;
         let hot = self.process as u32 / HOT_FOR * HOT_LISTS;
@@ -110,8 +116,8 @@ impl Lists {
             self.appended += 1;
             appends.push((name, self.appended));
             let (store, folder) = (self.store_of(name), format!("list/{name}/"));
-            // This read locks the whole list. Without the lock, two transactions could append to
-            // two lists in different orders, because puts of different keys do not conflict.
+            // This read locks the whole list. Puts of different keys do not conflict. So without
+            // the lock, transaction A could come before B in one list, and after B in another list.
             parts.read(store, list(&folder));
             parts.put(store, put(&format!("{folder}{}", self.appended), 0));
         }

@@ -20,13 +20,14 @@ use crate::{
     },
 };
 
-/// Time for which a commit can be unfinished before the leader of the *anchor* itself sends the
-/// outcome to the stores. The anchor is the store that decides whether a transaction commits.
+/// Time after which an unfinished commit is overdue. The leader of the *anchor* then sends the
+/// outcome to the stores, instead of the coordinator. The anchor is the store that decides whether
+/// a transaction commits.
 const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 /// Maximum number of unfinished commits that a node reads from a store at a time.
 const COMMITS_MAX: usize = 1_000;
 
-/// The two answers of a coordinator that still runs a transaction.
+/// The two possible answers from a coordinator that is still running a transaction.
 const UNDECIDED: &[u8] = b"undecided";
 const DECIDED: &[u8] = b"decided";
 
@@ -40,8 +41,8 @@ pub(super) struct Ages {
     commits: BTreeMap<Work, Time>,
 }
 
-/// Replaces the transactions in `known` with those in `work`, and keeps the times of transactions
-/// that were already there. Returns the transactions that are older than `limit`.
+/// Makes `known` contain exactly the transactions in `work`. A transaction that is already in
+/// `known` keeps its time. Returns the transactions that are older than `limit`.
 fn overdue(
     known: &mut BTreeMap<Work, Time>,
     work: impl Iterator<Item = Work>,
@@ -69,8 +70,8 @@ impl Node {
             let unfinished = reader.commits(TxnId::default(), COMMITS_MAX).into_iter();
             commits.extend(unfinished.map(|commit| ((*group, commit.txn), commit)));
         }
-        // If a store has had a transaction prepared for half an election timeout, the coordinator
-        // of the transaction probably no longer runs.
+        // If a transaction stays prepared for half an election timeout, its coordinator has
+        // probably stopped.
         let part_overdue = context.options.timing.election / 2;
         let ages = &mut life.across.ages;
         let late_parts = overdue(&mut ages.parts, parts.keys().copied(), (now, part_overdue));
@@ -143,9 +144,9 @@ impl Node {
         self.answer_call(context, asker, Ok(Bytes::from_static(state)))
     }
 
-    /// Handles the answer `state` of a transaction's coordinator. If the coordinator is lost, asks
-    /// the *anchor*, the store that decides the transaction, for the outcome. A coordinator also
-    /// counts as lost if it has decided long ago, but the store has not received the outcome.
+    /// Handles `state`, the answer from a transaction's coordinator. If the coordinator is lost,
+    /// asks the deciding store (the *anchor*) for the outcome. A coordinator also counts as lost if
+    /// it decided long ago and the outcome has still not arrived.
     pub(super) fn resolve(
         &mut self,
         context: &mut Context,
@@ -163,9 +164,9 @@ impl Node {
         self.call(context, GroupId(txn.epoch.log().into()), call, Purpose::Resolve(txn, store))
     }
 
-    /// Sends the outcome of a commit to the store with the index `at` in the list of stores that
-    /// still need this outcome. After the last store, asks the *anchor*, the store that decided the
-    /// transaction, to delete the record of the commit.
+    /// Sends the outcome of a commit to one of the stores that still need it. `at` is the index in
+    /// the list of these stores. After the last store, asks the deciding store (the *anchor*) to
+    /// delete its record of the commit.
     pub(super) fn deliver(
         &mut self,
         context: &mut Context,
@@ -174,9 +175,9 @@ impl Node {
         at: usize,
     ) -> Result<(), Violation> {
         let Some(listener) = commit.listeners.get(at) else {
-            // The coordinator of an epoch never asks for decisions about transactions below the
-            // *floor* of the epoch. Only this coordinator is allowed to raise the floor, so send
-            // the lowest value.
+            // Send the lowest possible *floor*, because only the epoch's own coordinator may raise
+            // it. The floor is that coordinator's promise never to ask for a decision about an
+            // older transaction.
             let floor = TxnId { epoch: commit.txn.epoch, sequence: 0 };
             return self.forget_transactions(context, anchor, across::forget(&[commit.txn], floor));
         };

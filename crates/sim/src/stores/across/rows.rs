@@ -1,6 +1,6 @@
-//! Reads and writes rows of keys in two stores: with requests to single stores, with
-//! transactions, and with keys that disappear when a lease ends. [`Row`] finds out whether some
-//! order explains the answers.
+//! Reads and writes *rows*. A row is a small set of keys in two stores. The workload uses requests
+//! to single stores, transactions, and keys that disappear when a lease ends. [`Row`] checks that
+//! some order explains the answers.
 
 use std::{collections::BTreeMap, time::Duration};
 

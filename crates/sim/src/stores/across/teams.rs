@@ -123,8 +123,8 @@ impl Team {
         self.rows.check.never_early(ended.map(|(lease, at)| LeaseEnd { lease, node: 0, at }))
     }
 
-    /// Records that the clock of a node jumped forward. The check does not know which node ends a
-    /// lease. So it uses node 0 for all clock jumps and for all ends of leases.
+    /// Records that the clock of a node jumped forward. The lease check does not know which node
+    /// ends a lease. So all clock jumps and all lease ends are recorded as events of node 0.
     pub(super) fn clock_jumped(&mut self, at: SimTime, by: SimTime) {
         self.rows.check.jumped(0, at, by);
     }

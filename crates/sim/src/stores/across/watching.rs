@@ -1,5 +1,5 @@
-//! Watches all keys of each store while clients run transactions. The hub of the watches is that of
-//! a real node. A watch continues on another node if its node crashes or no longer has a replica.
+//! Watches all keys of each store while clients run transactions. The watches use the same `Hub` as
+//! a real node. A watch moves to another node if its node crashes or no longer has a replica.
 
 use conclave_api::{
     etcdserverpb::{WatchCreateRequest, WatchResponse},
@@ -28,7 +28,7 @@ use crate::{
 const WATCHES: usize = 2;
 /// Mean time between two steps of a watch.
 const STEP_EVERY: SimTime = 40 * MS;
-/// Probability, in parts per million, that a watch moves to another node instead of its next step.
+/// Probability, in parts per million, that a step of a watch is a move to another node.
 const MOVE_PPM: u64 = 20_000;
 /// The revision of the first change of a store.
 const FIRST: i64 = 2;
@@ -55,13 +55,15 @@ struct Watch {
 #[derive(Debug)]
 struct Connection {
     machine: u64,
-    /// The number of the node's process, and the number of the replica's start in this process.
+    /// Identifies one start of the replica: the number of the node's process, and the number of the
+    /// start within that process.
     start: (u64, u64),
     hub: Hub,
     stream: StreamId,
 }
 
-/// The replica of a store on a node, and the number of its start.
+/// Returns the replica of `store` on `node`, with the two numbers that identify the replica's
+/// current start.
 fn replica(node: &Node, store: GroupId) -> Option<((u64, u64), &Reader)> {
     let life = node.life.as_ref()?;
     let running = life.groups.get(&store).filter(|running| !running.has_ended)?;
