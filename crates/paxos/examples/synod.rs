@@ -19,7 +19,8 @@ struct World {
     acceptors: BTreeMap<ReplicaId, Acceptor<Value>>,
 }
 
-/// How far an attempt gets before it is interrupted: the acceptors that each phase reaches.
+/// The acceptors that receive the messages of each phase. The messages to all other acceptors are
+/// lost.
 struct Reach<'a> {
     prepare: &'a [u64],
     accept: &'a [u64],
@@ -32,8 +33,8 @@ impl World {
         Self { config, acceptors }
     }
 
-    /// One proposer's attempt in one ballot. Returns the value if the proposer learns that it is
-    /// chosen.
+    /// Runs one proposer's attempt to get a value chosen in one ballot. Returns the chosen value,
+    /// or `None` if the attempt fails.
     fn attempt(
         &mut self,
         name: &str,

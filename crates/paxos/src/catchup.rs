@@ -1,19 +1,18 @@
 //! Catch-up: a replica learns chosen entries from any replica that has them.
 //!
-//! A leader brings its followers up to date by itself. If there is no leader, the replicas search
-//! for one. During the search and the election, a replica can learn that a peer knows more chosen
-//! entries. Then it requests these entries from that peer, page by page. A chosen entry stays
-//! chosen, so an answer is valid from any sender at any time. If the peer no longer has the entries
-//! in memory, the peer reads them from its log without blocking.
+//! A leader brings its followers up to date by itself, so catch-up is needed only while there is no
+//! leader. During an election or a search for a leader, a replica can notice that a peer knows more
+//! chosen entries. The replica requests the missing entries from the peer, page by page. A chosen
+//! entry never changes, so an answer is valid from any sender at any time. If the peer no longer
+//! has the entries in memory, it reads them from its log without blocking.
 //!
 //! # Invariants
 //!
-//! 1. The log of a replica never holds a higher ballot than the replica has promised. So when the
-//!    replica learns an entry from a peer, it stores the entry with the ballot that the replica
-//!    itself has promised. If the peer accepted the entry in a higher ballot, the replica first
-//!    promises the higher ballot, and stores the entry with that ballot.
-//! 2. A replica waits for at most one answer at a time. The number of questions that it answers
-//!    from its log at the same time is limited.
+//! 1. No entry in a replica's log has a higher ballot than the replica's promised ballot. So the
+//!    replica stores each fetched entry with its own promised ballot. If the peer accepted the
+//!    entry in a higher ballot, the replica first promises that ballot.
+//! 2. A replica has at most one request of its own in flight. It reads its log for at most
+//!    `SERVED_MAX` requests of peers at a time.
 
 use std::collections::BTreeMap;
 
@@ -26,16 +25,15 @@ use crate::{
     wire::{self, Body},
 };
 
-/// Maximum number of other replicas' requests for chosen entries that wait until this replica has
-/// read its log. This replica drops further requests, and the other replicas retry.
+/// Maximum number of catch-up requests from peers that can wait for a log read. This replica drops
+/// further requests, and the peers retry.
 const SERVED_MAX: usize = 16;
 
-/// Questions for chosen entries: the question that this replica has asked another replica, and the
-/// questions that it answers.
+/// The pending requests for chosen entries, both from this replica and to this replica.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CatchUp {
-    /// The replica that this replica has asked for chosen entries, and the time after which the
-    /// question is considered lost.
+    /// This replica's pending request for chosen entries: the peer that was asked, and the time at
+    /// which the request times out.
     asked: Option<(ReplicaId, Time)>,
     /// For each pending read of the log: the replica that waits for the entries, and the slot at
     /// which the read begins.
@@ -69,8 +67,8 @@ impl Paxos {
     }
 
     pub(crate) fn retry_catch_up(&mut self) {
-        // Forgets the question if it got no answer in time. The replica then asks the next peer
-        // that reports chosen entries, because the first peer might be down.
+        // Forget the request if it has timed out, because the peer might be down. The replica will
+        // ask the next peer that reports chosen entries.
         self.catch_up.asked.take_if(|(_, until)| *until <= self.now);
     }
 
@@ -146,8 +144,8 @@ impl Paxos {
         }
     }
 
-    /// Accepts chosen entries, as long as each entry directly follows the last slot that is known
-    /// to be chosen.
+    /// Stores chosen entries from a peer, and marks them as chosen. Stops at the first gap, or
+    /// after the slot `chosen`.
     pub(crate) fn learn(&mut self, entries: &[Entry], chosen: Slot) {
         let mut upto = self.chosen;
         for entry in entries {

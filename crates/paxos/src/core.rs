@@ -26,12 +26,12 @@ use crate::{
     wire::{self, Body},
 };
 
-/// Maximum number of chosen slots that are missing from the replica's durable record
-/// ([`crate::meta`]). At this limit, the next write to the log also updates the record.
+/// Maximum number of slots by which the chosen slot in the durable record ([`crate::meta`]) may lag
+/// behind. At this limit, the next write to the log also updates the record.
 const CHOSEN_UNRECORDED_MAX: u64 = 1_024;
 
-/// The reason why a replica cannot start. `Meta` and the variants after it report that the contents
-/// of the disk are damaged.
+/// The reason why a replica cannot start. The variant `Meta` and all variants below it mean that
+/// the data on the disk is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -47,7 +47,7 @@ pub enum BootError {
     /// The record of promises cannot be read.
     #[error("the record of promises cannot be read")]
     Meta,
-    /// The log holds an entry that was accepted in a higher ballot than the replica promised. So
+    /// An entry in the log has a higher ballot than the promised ballot. This can happen only if
     /// the disk has reordered or lost writes.
     #[error(
         "the entry at slot {0} has a higher ballot than the record of promises: the disk reordered or lost writes"
@@ -91,8 +91,8 @@ pub(crate) struct Leader {
     /// The slot of the *stop*, which is the entry that ends this configuration. `None` until the
     /// leader has proposed this stop. The leader proposes nothing beyond the stop.
     pub(crate) stop: Option<Slot>,
-    /// Whether the *stop*, the entry that ends this leader's configuration, is chosen. If so, the
-    /// leader only helps the other replicas to enter the next configuration.
+    /// Whether the entry that ends this leader's configuration (the *stop*) is chosen. After that,
+    /// the leader's only job is to help the other replicas enter the next configuration.
     pub(crate) is_over: bool,
     /// The time at which the leader sends its next heartbeats (*beats*).
     pub(crate) beat_due: Time,
@@ -100,9 +100,9 @@ pub(crate) struct Leader {
     pub(crate) transfers: Transfers,
     pub(crate) lease: Lease,
     pub(crate) idle_progress: IdleProgress,
-    /// If a peer refuses this leader's ballot, the leader starts a new election, but not before
-    /// this time. Just after an election, all replicas send their waiting requests. The leader
-    /// serves these requests first, because a candidate answers no reads.
+    /// The earliest time at which this leader may start a new election because a peer refused its
+    /// ballot. The delay lets the leader serve the requests that all replicas send just after an
+    /// election. As a candidate, it could answer no reads.
     pub(crate) anew_after: Time,
     /// Removed peers. They still receive messages for a while, so that they learn of their removal.
     pub(crate) leaving: Vec<Leaving>,
@@ -113,8 +113,8 @@ pub(crate) struct Leader {
 pub struct Paxos {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. While the replica
-    /// [yields](Consensus::yield_leadership), the priority in `settings` is 0.
+    /// The configured priority of this replica. It is saved here because the priority in `settings`
+    /// is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
     priority: u8,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -124,7 +124,7 @@ pub struct Paxos {
     pub(crate) chosen_recorded: Slot,
     pub(crate) log: Log,
     pub(crate) members: Members,
-    /// The number of the batch that writes the current configuration to the durable record.
+    /// The number of the write batch that stores the current configuration in the durable record.
     pub(crate) entered_in: u64,
     /// The slots of accepted configuration entries that are not yet known to be chosen.
     pub(crate) stops: BTreeSet<Slot>,
@@ -137,14 +137,14 @@ pub struct Paxos {
     /// The time until which this replica treats its leader as alive. Before this time, it promises
     /// no ballot to other replicas.
     pub(crate) heard_until: Time,
-    /// The end of this replica's last lease promise. Until then, a leader can rely on this promise
-    /// when it serves reads.
+    /// The time until which this replica has promised its leader to elect no other replica. The
+    /// leader relies on this promise for reads under a lease.
     pub(crate) promised_until: Time,
     /// The time until which another candidate is probably still in phase 1. Until then, this
     /// replica waits and does not become a candidate.
     pub(crate) candidate_until: Time,
-    /// The end of the wait that follows a promise to a candidate. During this wait, this replica
-    /// promises no ballot to other candidates, so that the first candidate can become the leader.
+    /// Until this time, this replica promises no ballot to a second candidate. The wait starts with
+    /// each promise, and gives the first candidate time to become the leader.
     pub(crate) firm_until: Time,
     pub(crate) election_due: Time,
     pub(crate) seek: Seek,
@@ -161,11 +161,11 @@ pub struct Paxos {
     pub(crate) unchosen_bytes: usize,
 
     pub(crate) own: OwnProposals,
-    /// This replica's undecided proposals that are no longer in its own log. The key is the slot,
-    /// which is now empty or holds another entry.
+    /// This replica's undecided proposals whose entries are no longer in its log. The map key is
+    /// the proposal's slot, which is now empty or holds another entry.
     pub(crate) in_doubt: BTreeMap<Slot, ProposalId>,
-    /// The time at which this replica reports the open proposals of its last leadership as
-    /// `Unknown`.
+    /// The deadline for proposals that were undecided when this replica stopped leading. At this
+    /// time, the replica reports their outcome as `Unknown`.
     pub(crate) doubt_until: Option<Time>,
     pub(crate) asking: ReadQuestions,
     pub(crate) fetch: Fetch,
@@ -174,8 +174,8 @@ pub struct Paxos {
     /// Whether this replica must acknowledge accepted entries to the leader. The next call of
     /// `drain` sends the acknowledgement.
     pub(crate) acknowledges: bool,
-    /// The ranges of slots beyond `received` that this replica has accepted since its last
-    /// acknowledgement. Each range consists of its first and its last slot.
+    /// The slots above `received` that this replica has accepted since its last acknowledgement, as
+    /// inclusive ranges `(first, last)`.
     pub(crate) accepted_beyond: Vec<(Slot, Slot)>,
 }
 
@@ -183,10 +183,11 @@ impl Paxos {
     /// Boots a replica from the contents of its disk. The engine treats the contents of the log as
     /// durable.
     ///
-    /// A replica that is the only voter starts an election at its first tick, unless it may have
-    /// promised a lease. Any other replica searches for a leader after an election timeout. Except
-    /// at its very first boot, a replica promises no ballot until an election timeout has passed
-    /// and its earlier lease promises have ended.
+    /// - The only voter of a group starts an election at its first tick, unless it may have made a
+    ///   lease promise.
+    /// - Any other replica searches for a leader after an election timeout.
+    /// - After a restart, a replica waits before it promises a ballot. The wait lasts until an
+    ///   election timeout has passed and its earlier lease promises have ended.
     ///
     /// # Errors
     /// See [`BootError`].
@@ -282,9 +283,11 @@ impl Paxos {
         Ok(paxos)
     }
 
-    /// If this replica is the only voter, marks its durable entries as chosen, because the replica
-    /// alone is a quorum. Call this at boot. Without this rule, the replica would write these
-    /// entries again before it leads, but a full disk has no space for them.
+    /// If this replica is the only voter, marks its durable entries as chosen. This is correct
+    /// because the replica alone is a quorum. Call this at boot.
+    ///
+    /// Without this step, the replica would have to write the entries again before it leads. That
+    /// would fail on a full disk.
     fn choose_alone(&mut self) {
         while self.is_sole_voter()
             && let Some(ballot) = self.log.ballot_at(self.chosen.next())
@@ -324,8 +327,8 @@ impl Paxos {
         self.outbox.stalls(self.now, &self.settings)
     }
 
-    /// Writes the promised ballot. Messages that depend on it wait until the write is durable.
-    /// Returns the number of the batch that contains the write.
+    /// Writes the promised ballot to the durable record, and returns the number of the write batch.
+    /// Messages that depend on the promise wait until the write is durable.
     pub(crate) fn write_meta(&mut self) -> u64 {
         self.chosen_recorded = self.chosen;
         self.outbox.write_meta(self.meta.encode(self.chosen))
@@ -488,10 +491,10 @@ impl Consensus for Paxos {
     }
 
     fn status(&self) -> Status {
-        // Each change of the membership begins a new leadership, and a new leader treats every
-        // replica as if it had just answered. So also check that the replica has answered in this
-        // ballot. Without this check, the caller could believe between two changes that a lost
-        // replica is active, and remove replicas that the group still needs.
+        // `is_active` alone is not enough: the peer must also have answered in this ballot. Each
+        // membership change begins a new leadership, and a new leader initially counts every peer
+        // as active. So between two changes, a dead replica would look active, and the caller could
+        // remove replicas that the group still needs.
         let has_answered = |peer: &Peer| peer.follows && self.is_active(peer);
         let progress = match &self.role {
             Role::Leader(leader) => leader

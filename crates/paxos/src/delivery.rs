@@ -3,10 +3,14 @@
 //! `Commit` delivers entries in slot order, as soon as they are chosen *and* durable on this
 //! replica. The number of delivered entries that are not yet applied is limited.
 //!
-//! Two limits apply to the memory that entries use. Above the lower limit (`cache_kept_bytes`),
-//! entries are released if this replica has applied them and, on a leader, every live follower
-//! stores them. Above the upper limit (`cache_bytes_max`), any entry that is chosen and durable is
-//! released. If the replica needs a released entry again, it reads the entry back from the log.
+//! Two limits apply to the memory that entries use:
+//!
+//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader also
+//!   waits until every live follower stores them.
+//! - Above the higher limit `cache_bytes_max`, the replica releases any entry that is chosen and
+//!   durable.
+//!
+//! If the replica needs a released entry again, it reads the entry back from the log.
 //!
 //! Delivered entries carry no ballot. Replicas can accept the same entry in different ballots, and
 //! the state machine must not depend on these ballots. Entries in memory carry no ballot either, so
@@ -38,8 +42,8 @@ impl Paxos {
         self.received = self.received.max(slot);
         while let Some(at) = self.stops.first().copied().filter(|at| *at <= slot) {
             self.stops.remove(&at);
-            // Every configuration here is well-formed: this replica has checked it when it received
-            // the entry, or when it read the entry at boot.
+            // Decoding cannot fail here. This replica already checked the entry, either on receipt
+            // or at boot.
             if let Some(Ok(membership)) =
                 self.log.get(at).map(|entry| Membership::decode(&entry.payload))
             {

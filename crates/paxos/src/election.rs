@@ -5,9 +5,9 @@
 //!
 //! A replica without a leader searches: it sends *rounds* of heartbeats. Every receiver answers,
 //! and reports whether it is *free*, which means that it has no leader. The searching replica
-//! becomes a candidate under two conditions: the replicas that answer could together choose
-//! entries, and the free replicas among them could elect it. It takes a ballot above all ballots
-//! that it has seen, and runs phase 1 ([`crate::recovery`]).
+//! becomes a candidate under two conditions: enough replicas answer to choose entries, and enough
+//! of them are free to elect it. The candidate takes a ballot above all ballots that it has seen,
+//! and runs phase 1 ([`crate::recovery`]).
 //!
 //! Several replicas can qualify at the same time. The replica with the highest priority becomes a
 //! candidate first. Among replicas of equal priority, the replica that knows the most chosen
@@ -20,16 +20,18 @@
 //! 1. A search does not change what a replica has promised. Replicas do not gossip ballots, so a
 //!    replica that was cut off can return without disturbing the group. (Raft needs pre-votes for
 //!    this purpose. Here, the heartbeats of the search are enough.)
-//! 2. A replica that has heard from its leader within an election timeout promises no ballot to
-//!    other replicas, unless the leader itself asked for the election. A rebooted replica waits for
-//!    the same time, because it may have answered a leader just before the crash.
-//! 3. If the replicas that answer within an election timeout are too few to choose an entry or to
-//!    confirm a read, the leader steps down and tells the other replicas. It also steps down if its
-//!    disk hangs for an election timeout, unless it is the only voter.
-//! 4. A replica refuses the leader if it has promised a higher ballot. In that case, the leader
-//!    immediately starts a new election, if enough other replicas still follow it. These followers
-//!    promise ballots only to their leader, so the leader wins. Without this rule, a late candidate
-//!    would depose the leader.
+//! 2. For one election timeout after a message from its leader, a replica promises no ballot to
+//!    other replicas. The exception is an election that the leader itself asked for. A rebooted
+//!    replica also waits for one election timeout, because it may have answered a leader just
+//!    before the crash.
+//! 3. Within each election timeout, a leader needs answers from enough replicas to choose entries
+//!    and to confirm reads. Without these answers, it steps down and tells the other replicas. The
+//!    leader also steps down if its disk hangs for an election timeout, unless it is the only
+//!    voter.
+//! 4. A replica that has promised a higher ballot refuses the leader's messages. If enough other
+//!    replicas still follow the leader, the leader immediately starts a new election. These
+//!    followers promise ballots only to their leader, so the leader wins. Without this rule, a late
+//!    candidate would depose the leader.
 //!    - Before the new election, enough replicas must have answered the leader since its last
 //!      election. Without this condition, two candidates that were elected one after the other
 //!      would depose each other again and again.
@@ -44,11 +46,11 @@
 //!    the old search do not show what the replicas have promised since then.
 //! 6. If two replicas are candidates at the same time, the first of them that gets enough promises
 //!    becomes the leader and stays the leader. A replica that has promised a ballot waits a moment
-//!    before it promises another ballot. A candidate also waits while the other replicas can still
-//!    elect it. Without this rule, the second candidate would immediately depose the first
-//!    candidate, and the entries that the first candidate has proposed would be lost. If neither
-//!    candidate gets enough promises, the higher ballot wins: the candidate with the lower ballot
-//!    announces that it gives up, which ends the wait.
+//!    before it promises another ballot. A candidate delays its promise to a rival in the same way,
+//!    as long as it can still win. Without this rule, the second candidate would immediately depose
+//!    the first candidate, and the entries that the first candidate has proposed would be lost. If
+//!    neither candidate gets enough promises, the higher ballot wins: the candidate with the lower
+//!    ballot announces that it gives up, which ends the wait.
 
 use std::collections::BTreeMap;
 
@@ -63,12 +65,12 @@ use crate::{
     wire::{self, Beat, BeatReply, Body},
 };
 
-/// Number of heartbeat intervals for which a replica waits for a better candidate, although a
-/// quorum would already elect this replica.
+/// Number of heartbeat intervals for which a replica delays its candidacy, to let a better replica
+/// become a candidate first.
 const PATIENCE_BEATS: u32 = 2;
 
-/// Number of heartbeat intervals for which a replica lets a candidate finish phase 1, counted from
-/// the candidate's last message. This time is enough for a few round trips and syncs.
+/// Maximum silence of a candidate in phase 1, in heartbeat intervals. After this time, other
+/// replicas stop waiting for the candidate. The time is enough for a few round trips and syncs.
 const CANDIDATE_BEATS: u32 = 3;
 
 /// The order of preference among possible leaders: priority, then the last slot known to be chosen,
@@ -82,16 +84,16 @@ struct Neighbour {
     answered: Option<Time>,
     /// Whether the other replica would promise a ballot to this replica.
     free: bool,
-    /// When the other replica last announced that it reaches a quorum but finds no leader, and its
-    /// rank at that time.
+    /// The time and the `Rank` of the other replica's last announcement that it reaches a quorum
+    /// but finds no leader.
     seeks: Option<(Time, Rank)>,
 }
 
 /// What this replica has learned in its search for a leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seek {
-    /// The replica searches for a leader in rounds, and sends heartbeats to all voters in each
-    /// round. This is the number of the last round. It starts at zero at every boot.
+    /// The number of the last search round. In each round, the replica sends a heartbeat to all
+    /// voters. The number starts at zero at every boot.
     round: u64,
     /// The time since which this replica reaches a quorum but finds no leader.
     connected_since: Option<Time>,
@@ -103,9 +105,8 @@ pub(crate) struct Seek {
     config_seen: u64,
 }
 
-/// Whether a leader can continue to lead, which means that it can choose entries and confirm reads.
-/// `reaches` must return true exactly for the leader itself and for the replicas that the leader
-/// can reach.
+/// Whether a leader reaches enough replicas to choose entries and to confirm reads. `reaches` must
+/// return true for the leader itself and for each reachable replica, and false for all others.
 pub(crate) fn can_lead(membership: &Membership, reaches: &dyn Fn(ReplicaId) -> bool) -> bool {
     membership.is_commit_quorum(reaches) && membership.meets_every_elect_quorum(reaches)
 }
@@ -283,8 +284,8 @@ impl Paxos {
         let waits = better.into_iter().any(|(said, other)| {
             other > rank && now.since(said) < heartbeat * (PATIENCE_BEATS + 1)
         });
-        // If this replica became the leader now, the whole group would wait until it has fetched a
-        // snapshot. So other replicas can become candidates first.
+        // This replica may still be fetching a snapshot. If it became the leader now, the whole
+        // group would wait for the fetch. So it lets other replicas become candidates first.
         let patience = match (self.fetch.is_idle(), waits) {
             (false, _) => self.settings.timing.election,
             (true, true) => heartbeat * PATIENCE_BEATS,
@@ -294,8 +295,8 @@ impl Paxos {
             return;
         }
         if self.last_config() > self.members.number() && self.catch_up.is_asking() {
-            // This replica is fetching newer chosen entries from a peer. One of these entries can
-            // remove this replica as a voter, so the replica waits for them.
+            // This replica is fetching newer chosen entries from a peer. Wait for them, because one
+            // of them may take away this replica's vote.
             return;
         }
         self.campaign(false);
@@ -307,9 +308,9 @@ impl Paxos {
         self.members.number().max(self.ballot().config).max(self.seek.config_seen)
     }
 
-    /// Takes this replica's next ballot and runs phase 1 in it. The ballot belongs to the latest
+    /// Becomes a candidate: picks a new ballot and starts phase 1. The ballot belongs to the latest
     /// configuration, because replicas refuse ballots of earlier configurations. `transfer` is true
-    /// if the leader of the last promised ballot asked for this election.
+    /// if the previous leader asked for this election, to hand over its leadership.
     pub(crate) fn campaign(&mut self, transfer: bool) {
         let handed_over_in = transfer.then(|| self.ballot());
         let round = self.ballot().round.max(self.seek.ballots_seen);
@@ -397,8 +398,8 @@ impl Paxos {
         members.contains(replica).then(|| self.seek.neighbours.entry(replica).or_default())
     }
 
-    /// Handles a heartbeat of a candidate. If this replica has promised the candidate's ballot, the
-    /// replica waits longer for the candidate, which still runs phase 1.
+    /// Handles a heartbeat of a candidate that is still in phase 1. If this replica has promised
+    /// the candidate's ballot, it gives the candidate more time.
     pub(crate) fn on_candidate_beat(&mut self, ballot: Ballot) {
         if ballot == self.ballot() && matches!(self.role, Role::Follower) && self.leader.is_none() {
             self.wait_for_candidate();
@@ -411,14 +412,14 @@ impl Paxos {
         self.election_due = self.election_due.max(self.now.after(patience));
     }
 
-    /// Must be called after each promise, even if this replica promised its own ballot. For a short
-    /// time, this replica then promises no ballot to other candidates.
+    /// Starts a short wait, during which this replica promises no ballot to other candidates. Must
+    /// be called after each promise, including a promise of this replica's own ballot.
     pub(crate) fn start_promise_wait(&mut self) {
         self.firm_until = self.now.after(self.settings.timing.heartbeat * CANDIDATE_BEATS);
     }
 
-    /// Whether this replica must wait before it promises the higher ballot of `rival`. This is
-    /// necessary while the candidate to which it made its last promise can still become the leader.
+    /// Whether this replica must wait before it promises the higher ballot of `rival`. It waits
+    /// while the candidate that it already supports can still become the leader.
     pub(crate) fn must_wait_for_candidate(&mut self, rival: ReplicaId) -> bool {
         if self.now >= self.firm_until || self.ballot().replica == rival {
             return false;
@@ -441,8 +442,8 @@ impl Paxos {
         continues
     }
 
-    /// Gives up the candidacy, and announces this to the other voters. Without this message, the
-    /// replicas that promised the ballot would make other candidates wait.
+    /// Gives up the candidacy, and tells the other voters. Without this message, the supporters of
+    /// this candidate would keep other candidates waiting.
     pub(crate) fn give_up(&mut self) {
         for to in self.other_voters() {
             let message = self.message(to, Body::Beat(self.beat_of(wire::RESIGNED, 0, false)));
@@ -489,10 +490,11 @@ impl Paxos {
         self.campaign_again_if_refused();
     }
 
-    /// If a peer has refused this leader's ballot, steps down or starts a new election. Starts a
-    /// new election only if enough peers have answered this leader since its last election. Their
-    /// promises from that election are not enough, because a peer may have promised a higher ballot
-    /// since then.
+    /// If a peer has refused this leader's ballot, steps down or starts a new election.
+    ///
+    /// A new election requires that enough peers have answered this leader since it was elected.
+    /// The promises from the last election do not count, because a peer may have promised a higher
+    /// ballot since then.
     pub(crate) fn campaign_again_if_refused(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !leader.peers.values().any(|peer| peer.refused) {
@@ -514,8 +516,8 @@ impl Paxos {
         } else if self.now >= leader.anew_after
             && is_followed_by(|peer| !peer.refused && peer.follows)
         {
-            // A *stop* is the entry that ends a configuration. A leader that has proposed it must
-            // propose nothing more in this configuration. So it does not keep new proposals.
+            // Keep the proposals that arrive during the election, unless this leader has proposed a
+            // *stop*. A stop ends the configuration, and no proposal may follow it.
             let keeps = leader.stop.is_none();
             self.campaign(false);
             if let Role::Candidate(candidate) = &mut self.role {

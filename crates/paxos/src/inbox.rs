@@ -1,14 +1,14 @@
 //! Checks incoming messages, and passes them to their handlers.
 //!
 //! *Requests* are accepted from any replica, because a new replica does not know the members yet.
-//! The promises of the receiver determine its answer. *Answers* are accepted only from members,
-//! from the current leader and, if this replica leads, from its peers. Answers from other replicas
-//! must not count for a quorum of this replica's configuration. The transport guarantees that the
-//! sender is authentic.
+//! The reply depends on the ballot that this replica has promised. *Answers* are accepted only from
+//! members and from the current leader. A leader also accepts answers from all its peers. Answers
+//! from other replicas must not count for a quorum of this replica's configuration. The transport
+//! guarantees that the sender is authentic.
 //!
 //! A request is refused with a `Nack` if its ballot is too low or belongs to a configuration that
-//! has ended. So a configuration that has ended can choose no more entries. The `Nack` also tells
-//! the sender up to which slot entries are chosen.
+//! has ended. This rule prevents an old configuration from choosing more entries. The `Nack` also
+//! tells the sender up to which slot entries are chosen.
 
 use std::time::Duration;
 
@@ -56,8 +56,8 @@ impl Paxos {
             },
             Body::BeatReply(reply) => {
                 if self.is_leader() {
-                    // Before its election, this replica searched for a leader. Ignore late answers
-                    // to that search, because they do not confirm that this replica still leads.
+                    // Ignore late answers to the search that this replica ran before its election.
+                    // They do not confirm that this replica still leads.
                     if ballot == self.ballot() && !reply.search {
                         self.on_beat_reply(from, reply).map_err(bad)?;
                     }
@@ -134,7 +134,8 @@ impl Paxos {
         true
     }
 
-    /// Handles the ballot of a leader's message: follows the leader unless the ballot is refused.
+    /// Follows the sender as the leader, unless this replica must refuse `ballot`. Returns whether
+    /// this replica follows the sender.
     fn accept_leader(&mut self, from: ReplicaId, ballot: Ballot) -> bool {
         if self.refuses(from, ballot) {
             return false;
@@ -151,8 +152,8 @@ impl Paxos {
         self.note_ballot(promised);
         if Ballot::from(nack.refused) == self.ballot() && self.ballot().replica == self.id {
             match &self.role {
-                // This leadership has ended. The replica only helps other replicas that do not know
-                // this yet.
+                // This leader's configuration has ended. The leader stays only to inform the other
+                // replicas of the change.
                 Role::Leader(leader) if leader.is_over => {}
                 Role::Leader(_) => self.on_refused_as_leader(from),
                 // The configuration of the candidate's ballot has ended.

@@ -2,19 +2,20 @@
 //! than the operator has stated. [`Lease`](conclave_consensus::parts::Lease) explains the promises,
 //! the clocks and the rules.
 //!
-//! In Paxos, a replica keeps its lease promise to a leader by promising no ballot to other
-//! replicas. Paxos adds these rules:
+//! A *lease promise* is a follower's promise to elect no other leader for some time. In Paxos, the
+//! follower keeps it by refusing the ballots of other candidates. Paxos adds these rules:
 //!
 //! 1. A leader can ask another replica, the *target*, to take over the leadership. The target's
 //!    request for promises names the ballot of this leader. So replicas can promise the target's
 //!    ballot without a wait. But a replica that has promised a later ballot treats the target like
 //!    any other candidate, because the leader of the later ballot can hold a lease.
-//! 2. A replica can accept entries from a new leader even if its own promise to the old leader
-//!    still holds. This is safe, because some of the replicas that elected the new leader had made
-//!    the same promise, and waited until it ended.
+//! 2. A replica can accept entries from a new leader even if its own lease promise to the old
+//!    leader still holds. This is safe, because the old lease has ended: the election needed some
+//!    of the replicas that granted the lease, and they waited until their promises ended.
 //! 3. A lease ends with its configuration. The last entry of a configuration is its *stop*. The
-//!    leader gives up its leadership when it learns that the stop is chosen. Another replica can
-//!    learn this earlier only if it is elected, and an election waits for the promises to end.
+//!    leader gives up its leadership when it learns that the stop is chosen. No other replica can
+//!    learn this while the lease holds: it would have to be elected first, and an election waits
+//!    for the lease promises to end.
 
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ impl Paxos {
     /// to other replicas. The answer to the leader waits until the promise is durable.
     pub(crate) fn promise_to_lease(&mut self, asked: Duration) {
         let longer = asked > self.meta.lease;
-        // A shorter promise replaces the recorded promise only after the recorded promise has
-        // ended.
+        // The durable record stores the duration of the promise. Store a shorter duration only
+        // after the earlier, longer promise has ended.
         if longer || (asked < self.meta.lease && self.now >= self.promised_until) {
             self.meta.lease = asked;
             self.write_meta();

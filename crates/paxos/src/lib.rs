@@ -33,9 +33,9 @@
 //!
 //! **A new leader** asks the acceptors which values they have accepted, beginning at the first slot
 //! that it does not know to be chosen. At each slot it must propose the reported value with the
-//! highest ballot ([`synod::Reports`]). A slot can have no reported value although a later slot has
-//! one. The leader proposes a no-op in such a gap. Without the no-op, the later slots could never
-//! be delivered.
+//! highest ballot ([`synod::Reports`]). The reports can have a gap: a slot without a value, below a
+//! slot with a value. The leader proposes a no-op in such a gap. Without the no-op, the later slots
+//! could never be delivered.
 //!
 //! **Chosen.** The leader is the first to know that a slot is chosen, because it counts the
 //! acknowledgements of each slot. Its next message tells the followers the last chosen slot. A
@@ -43,7 +43,7 @@
 //! ballot*. An entry from an earlier ballot can hold another value.
 //!
 //! **The choice of a leader** affects liveness, not safety. Any replica can lead, because phase 1
-//! supplies the entries that it lacks. So a replica that can reach a quorum becomes the leader.
+//! supplies the entries that it lacks. A leader only needs to reach a quorum.
 //!
 //! **The membership** is decided in the log as well. An entry called the *stop* ends one
 //! configuration and contains the next configuration.
@@ -66,16 +66,17 @@
 //!
 //! # The rules
 //!
-//! The word *else* introduces what breaks without a rule. The tests in brackets check the rule.
-//! `file::test` is in `tests/suite`, or among the tests that every engine passes
-//! (`conclave_consensus::conformance`).
+//! In each rule, the sentence after *Else* says what would break without the rule. The names in
+//! brackets are the tests of the rule, in the form `file::test`. They are in `tests/suite`, or
+//! among the tests that every engine passes (`conclave_consensus::conformance`).
+//!
 //! 1. **A promise covers** all slots, is durable before the replica reports it, and survives a
 //!    restart (PMS 2.2). *Else* two leaders can get different values chosen at one slot
 //!    (`wounds::a_promise_outlives_a_restart`, `wounds::no_promise_leaves_before_it_is_durable`,
 //!    `schedules`).
-//! 2. **The highest ballot binds** a new leader: at each slot it proposes the reported value with
-//!    the highest ballot. It proposes a no-op only where no value was reported (PMS 2.2 and 3).
-//!    *Else* chosen values are replaced
+//! 2. **The value with the highest ballot wins.** At each slot, a new leader proposes the reported
+//!    value with the highest ballot. It proposes a no-op only where no value was reported (PMS 2.2
+//!    and 3). *Else* chosen values are replaced
 //!    (`recovery::a_new_leader_proposes_the_value_of_the_highest_ballot_and_fills_gaps`,
 //!    `recovery::a_chosen_value_in_a_gap_is_not_replaced_by_a_no_op`).
 //! 3. **A new leader first learns everything.** An elect quorum reports its accepted entries in
@@ -97,33 +98,33 @@
 //!    `wounds::an_overwritten_slot_is_durable_only_with_its_own_write`).
 //! 6. **Election by quorum connection** (*Omni-Paxos* 5). A replica without a leader first asks the
 //!    other replicas whether they have a leader. This question changes no state. The replica
-//!    becomes a candidate only under two conditions: all replicas that answer can together choose
-//!    entries, and the answering replicas without a leader can elect this replica. A replica that
-//!    has promised a candidate's ballot gives this candidate a short time to become the leader,
-//!    before it promises another ballot. *Else* the only replica that could lead is not elected, or
-//!    leadership keeps moving (`partitions`: quorum loss, constrained election, chains, any lasting
-//!    loss of links; `partitions::the_candidate_promised_first_stays_leader`).
-//! 7. **A leader without answers steps down**, and so does a leader whose disk hangs. A replica
-//!    that heard from the leader within an election timeout promises no ballot to other replicas,
-//!    unless the leader itself asked for the election. *Else* a group waits for a leader that can
-//!    do nothing, or a replica that returns after a partition deposes a working leader
+//!    becomes a candidate only under two conditions: the replicas that answer form a commit quorum,
+//!    and those without a leader form an elect quorum. After a promise, a replica waits briefly
+//!    before it promises another ballot, so that the first candidate can win. *Else* the only
+//!    replica that could lead is not elected, or leadership keeps moving (`partitions`: quorum
+//!    loss, constrained election, chains, any lasting loss of links;
+//!    `partitions::the_candidate_promised_first_stays_leader`).
+//! 7. **A leader without answers steps down**, and so does a leader whose disk hangs. For one
+//!    election timeout after a message from the leader, a replica promises no ballot to other
+//!    replicas, unless the leader itself asked for the election. *Else* a group waits for a leader
+//!    that can do nothing, or a replica that returns after a partition deposes a working leader
 //!    (`partitions::a_leader_that_receives_nothing_steps_down`,
 //!    `wounds::a_leader_with_a_hanging_disk_steps_down`,
 //!    `partitions::a_returning_replica_does_not_depose_the_leader`).
 //! 8. **Quorums intersect.** Elect and commit quorums can have any sizes whose sum is greater than
 //!    the number of voters (*Flexible Paxos*). The sizes are part of the configuration and are
-//!    checked with each change. A read barrier and a lease need answers from replicas that together
-//!    intersect every elect quorum. *Else* two values are chosen, or reads are stale
+//!    checked with each change. A read barrier and a lease need answers from at least one replica
+//!    of every elect quorum. *Else* two values are chosen, or reads are stale
 //!    (`membership::with_small_commit_quorums_two_choose_and_four_elect`,
 //!    `membership::quorum_sizes_that_do_not_intersect_are_refused`).
 //! 9. **Nothing is proposed beyond a stop.** A new leader ignores entries that it finds beyond a
 //!    stop. *Else* an old configuration decides slots of the new configuration
 //!    (`recovery::nothing_is_recovered_beyond_a_stop`,
 //!    `membership::nothing_is_proposed_beyond_a_stop`).
-//! 10. **A new configuration governs as soon as the stop that contains it is chosen.** Its ballots
-//!     are higher than all ballots of the previous configuration. Replicas that know the new
-//!     configuration refuse the old ballots. *Else* the old configuration continues to decide slots
-//!     (`membership::an_old_configuration_is_not_revived`).
+//! 10. **A new configuration is in force as soon as the stop that contains it is chosen.** Its
+//!     ballots are higher than all ballots of the previous configuration. Replicas that know the
+//!     new configuration refuse the old ballots. *Else* the old configuration continues to decide
+//!     slots (`membership::an_old_configuration_is_not_revived`).
 //! 11. **Removed replicas stay until the change is settled**: a commit quorum of the new
 //!     configuration holds all earlier entries, and has recorded that this configuration is in
 //!     force. *Else* the removed replicas could have held the only copy of an entry, or the group
@@ -132,7 +133,7 @@
 //!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
 //! 12. **A read** waits for a round of heartbeats that begins after the read arrived. When the
 //!     round begins, the leader stores its last chosen slot. The read is served at this slot, as
-//!     soon as the replicas that answered intersect every elect quorum. If the operator has stated
+//!     soon as at least one replica of every elect quorum has answered. If the operator has stated
 //!     a bound on clock drift, the leader can serve the read immediately under a *lease* (PML 5.2).
 //!     *Else* reads are stale (`wounds`, `lease`).
 //! 13. **A snapshot replaces only chosen entries.** Entries that the replica accepted at later
@@ -169,16 +170,16 @@
 //!   alone, some of them can exist only in the operating system's cache. So sync the log before you
 //!   boot the replica. There can be gaps between the entries. The log must also support writes over
 //!   an existing slot and beyond a gap.
-//! * An entry in `Commit` has the ballot `Ballot::default()`, and so has a `SnapshotMeta` that is
-//!   made from it. `InstallSnapshot` contains the ballot that this replica's log has at the
-//!   snapshot's slot. So pass its `meta` to the log unchanged.
+//! * Entries in `Commit` have the ballot `Ballot::default()`. A `SnapshotMeta` made from such an
+//!   entry has the same ballot. But `InstallSnapshot` contains the ballot that this replica's log
+//!   has at the snapshot's slot. So pass the `meta` of `InstallSnapshot` to the log unchanged.
 //! * Carry out `InstallSnapshot` in order with the writes: its `LogOp::Reset` must reach the log
 //!   after every `Persist` that was drained earlier. If a drain after `SnapshotReady` gives no
 //!   `InstallSnapshot`, the engine refused the snapshot, and the driver can delete it.
 //! * If a membership change adds a replica, boot the new replica with `Membership::default()`.
 //!   Until it learns the group's members, it answers any candidate and any leader, and starts no
-//!   election. Its driver must be able to send messages to a leader that the replica's own
-//!   configuration does not contain.
+//!   election. Its driver must be able to send messages to the leader, although the leader is not
+//!   yet in the replica's configuration.
 //! * The host can destroy a replica as soon as the configuration in a `committed` `Membership`
 //!   effect [has removed](conclave_consensus::Membership::has_removed) it. The leader informs a
 //!   removed replica for a limited time only. If the replica was unreachable for longer, it learns
@@ -198,8 +199,7 @@
 //! * The leader sends chosen entries to a lagging follower as proposals in its own ballot, not in a
 //!   separate kind of message.
 //! * A follower that accepts an entry in a ballot also promises that ballot. A replica that learns
-//!   a chosen entry also promises the entry's ballot if this ballot is higher than the promised
-//!   ballot.
+//!   a chosen entry with a higher ballot promises that ballot too.
 //! * The voters change through a joint configuration, although stops alone would be safe
 //!   ([`MembershipChange`](conclave_consensus::MembershipChange)). In the joint configuration, the
 //!   old voters can still supply earlier entries that the new voters lack.
@@ -210,8 +210,9 @@
 //!   round trips.
 //! * If a candidate lacks entries that no log still holds, it first fetches a snapshot. During the
 //!   fetch, the group has no leader.
-//! * A value can be chosen long after it was proposed, if the replicas that held it were
-//!   unreachable in between. By then its proposer has already received the outcome `Unknown`.
+//! * A value can be chosen long after it was proposed, for example after a partition has cut off
+//!   all replicas that hold it. By then the value's proposer has already received the outcome
+//!   `Unknown`.
 //! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that
 //!   cannot step its groups must stop these heartbeats.
 

@@ -5,11 +5,12 @@
 //! `Effect::ReadLog`, which is asynchronous, so no step waits for a disk. Entries that are not
 //! known to be chosen are always in memory, because a new leader can ask for them.
 //!
-//! Entries are stored as the [runs](Entries) in which they arrived, and are usually passed on as
-//! whole runs. Each run stores the ballot in which it was accepted. Its entries do not carry the
-//! ballot, so the log can share them with the state machine. Each run also stores the number of the
-//! write that makes it durable. Entries that replace earlier entries form a new run with its own
-//! write. So the late completion of an old write never marks a new entry as durable.
+//! Entries arrive in [runs](Entries), which are groups of entries at consecutive slots. The log
+//! stores these runs, and usually passes them on whole. Each run stores the ballot in which it was
+//! accepted. Its entries do not carry the ballot, so the log can share them with the state machine.
+//! Each run also stores the number of the write that makes it durable. Entries that replace earlier
+//! entries form a new run with its own write. So the late completion of an old write never marks a
+//! new entry as durable.
 
 use std::collections::VecDeque;
 
@@ -93,7 +94,7 @@ impl Log {
         self.bytes
     }
 
-    /// The number of runs (groups of entries at successive slots) that begin at or before the slot.
+    /// Counts the runs whose first slot is at or before `slot`.
     fn begun_by(&self, slot: Slot) -> usize {
         // Check the newest run first, because the newest slots are requested most often.
         match self.runs.back() {
@@ -119,13 +120,12 @@ impl Log {
         self.place(slot).map(|(at, _)| self.runs[at].ballot)
     }
 
-    /// Returns the highest slot with this property: all slots from `from` up to this slot are in
-    /// memory, in runs that satisfy `fits`. Returns the slot before `from` if there is no such
-    /// slot.
+    /// Walks upwards from `from` while each slot is in memory and its run satisfies `fits`. Returns
+    /// the last such slot, or `from - 1` if there is none.
     fn reach(&self, from: Slot, fits: impl Fn(&Run) -> bool) -> Slot {
         let mut reached = from.before();
         let at = match self.runs.back() {
-            // Most requests are for the newest run. No run follows it, so the search ends here.
+            // Fast path: most calls ask about the newest run, and there is no later run to check.
             Some(newest) if newest.first <= from => {
                 let is_held = from <= newest.last() && fits(newest);
                 return if is_held { newest.last() } else { reached };
@@ -144,15 +144,14 @@ impl Log {
         reached
     }
 
-    /// Returns the highest slot with this property: all slots from `from` up to this slot were
-    /// accepted in `ballot`. Returns the slot before `from` if there is no such slot.
+    /// Walks upwards from `from` while each slot was accepted in `ballot`. Returns the last such
+    /// slot, or `from - 1` if there is none.
     pub(crate) fn accepted_to(&self, from: Slot, ballot: Ballot) -> Slot {
         self.reach(from, |run| run.ballot == ballot)
     }
 
-    /// Returns the highest slot with this property: all slots from `from` up to this slot are
-    /// durable. Returns the slot before `from` if there is no such slot. `durable` is the number of
-    /// the last durable write.
+    /// Walks upwards from `from` while each slot is durable. Returns the last such slot, or
+    /// `from - 1` if there is none. `durable` is the number of the last durable write.
     pub(crate) fn durable_to(&self, from: Slot, durable: u64) -> Slot {
         self.reach(from, |run| run.written <= durable)
     }
@@ -293,8 +292,8 @@ impl Log {
         runs.map(size_of).sum()
     }
 
-    /// The first run of entries in memory. `None` if there is a gap between this run and the slots
-    /// whose entries were released from memory.
+    /// The oldest run in memory. `None` if the run does not start at `base + 1`, directly after the
+    /// released slots.
     pub(crate) fn front(&self) -> Option<&Entries> {
         self.runs.front().filter(|run| run.first == self.base.next()).map(|run| &run.entries)
     }

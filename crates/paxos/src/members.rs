@@ -18,8 +18,8 @@ pub(crate) struct Members {
     at: Slot,
     current: Membership,
     before: Option<(Slot, Membership)>,
-    /// The number of the newest configuration known to be settled, which means that the previous
-    /// configuration is no longer needed.
+    /// The number of the newest configuration that is known to be *settled*. A settled
+    /// configuration no longer needs the previous configuration.
     settled: Option<u64>,
 }
 
@@ -27,8 +27,8 @@ impl Members {
     /// Starts with the configuration that was in force at slot `at`. The configuration may have
     /// come into force at a lower slot.
     pub(crate) fn new(at: Slot, membership: Membership) -> Self {
-        // A configuration is settled when the previous configuration is no longer needed. A group's
-        // first configuration has no previous one.
+        // A group's first configuration is settled from the start, because there is no previous
+        // configuration to take over from.
         let settled = (at == Slot(0)).then_some(membership.number);
         Self { at, current: membership, before: None, settled }
     }
@@ -84,14 +84,15 @@ impl Members {
         self.settled.is_some_and(|settled| settled >= self.current.number)
     }
 
-    /// The number of the newest configuration known to be settled, which means that the previous
-    /// configuration is no longer needed. Zero if unknown: configuration 0 is always settled.
+    /// The number of the newest configuration that is known to be *settled*: it no longer needs the
+    /// previous configuration. Returns 0 if the number is unknown, because configuration 0 is
+    /// always settled.
     pub(crate) fn settled(&self) -> u64 {
         self.settled.unwrap_or(0)
     }
 
-    /// Records that a configuration is settled, which means that the previous configuration is no
-    /// longer needed. Returns true if the current configuration has become settled with this call.
+    /// Records that configuration `number` is *settled*: it no longer needs the previous
+    /// configuration. Returns true if this call made the current configuration settled.
     pub(crate) fn mark_settled(&mut self, number: u64) -> bool {
         let before = self.is_settled();
         self.settled = self.settled.max(Some(number));

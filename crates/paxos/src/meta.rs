@@ -31,24 +31,23 @@ struct Record {
 pub(crate) struct Meta {
     /// One promise for all slots.
     pub(crate) promise: Promise,
-    /// The duration of the longest promise to elect no other leader that can still be in force
-    /// ([`crate::lease`]). Zero if there is no such promise.
+    /// The duration of this replica's longest lease promise that may still be in force, or zero if
+    /// there is none. A lease promise is a promise to elect no other leader ([`crate::lease`]).
     pub(crate) lease: Duration,
 }
 
 impl Meta {
-    /// Encodes the state. `chosen` is the last slot that this replica stores and knows to be
-    /// chosen. After a reboot, the group does not choose the entries up to this slot again. More
-    /// slots can be chosen after the write, so the record can lag behind.
+    /// Encodes the record. `chosen` is the last slot that this replica stores and knows to be
+    /// chosen. It saves work after a reboot: the entries up to `chosen` need not be chosen again.
+    /// The stored value can lag behind, because more slots can be chosen after the write.
     pub(crate) fn encode(self, chosen: Slot) -> Bytes {
         let promise_us = u64::try_from(self.lease.as_micros()).unwrap_or(u64::MAX);
         let promised = self.promise.ballot().into();
         Record { version: VERSION, promised, promise_us, chosen: chosen.0 }.encode_to_vec().into()
     }
 
-    /// Reads a record that [`encode`](Self::encode) wrote. Also reads a record of a later program,
-    /// if the record says that readers of the current format version can read it. Empty bytes mean
-    /// the first boot.
+    /// Decodes a record that [`encode`](Self::encode) wrote. Also accepts a record from a newer
+    /// release, if its `version` field allows this. Empty bytes mean the first boot.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, Slot)> {
         if bytes.is_empty() {
             return Some((Self::default(), Slot(0)));

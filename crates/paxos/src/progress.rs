@@ -13,9 +13,8 @@ use conclave_consensus::{
     parts::{Contact, Inflight, LiveFollower},
 };
 
-/// A follower can acknowledge slots beyond the first slot that it lacks. The leader remembers these
-/// slots as ranges, at most this number. The leader forgets all further ranges, and sends their
-/// entries again.
+/// Maximum number of acknowledged slot ranges that the leader remembers beyond a gap in a
+/// follower's log. The leader forgets further ranges, and sends their entries again.
 const RUNS_MAX: usize = 64;
 
 /// How the leader sends entries to a follower.
@@ -44,12 +43,12 @@ pub(crate) struct Peer {
     pub(crate) next: Slot,
     /// The last chosen slot that the leader reported to the follower.
     pub(crate) told: Slot,
-    /// The last slot that the follower knows to be chosen. If an entry up to this slot holds a
-    /// configuration, the follower has durably recorded that the configuration is in force.
+    /// The last slot that the follower knows to be chosen. The follower has durably recorded every
+    /// configuration change up to this slot.
     pub(crate) knows: Slot,
     pub(crate) contact: Contact,
-    /// Whether the follower has answered in this ballot. After such an answer, the follower
-    /// promises no ballot to other replicas while it hears from the leader.
+    /// Whether the follower has answered in this ballot. If so, the follower supports no other
+    /// candidate as long as it hears from the leader.
     pub(crate) follows: bool,
     /// Whether the follower has promised a higher ballot.
     pub(crate) refused: bool,
@@ -63,7 +62,7 @@ pub(crate) struct Peer {
     expected: Slot,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The slot at which the leader's log began when the leader told the follower to fetch a
+    /// The first slot of the leader's log at the time when the follower was told to fetch a
     /// snapshot. The leader keeps its log from this slot on, so that the follower can continue
     /// after the snapshot.
     pub(crate) awaits: Slot,
@@ -110,8 +109,8 @@ impl Peer {
         (self.next, self.poke) = (last.next(), false);
     }
 
-    /// Returns the highest slot with this property: the follower has accepted all slots from `from`
-    /// up to this slot. Returns the slot before `from` if there is no such slot.
+    /// Walks upwards from `from` while the follower has accepted each slot. Returns the last such
+    /// slot, or `from - 1` if there is none.
     pub(crate) fn accepted_run_end(&self, from: Slot) -> Slot {
         if self.matched >= from {
             return self.matched;
@@ -232,7 +231,8 @@ impl Peer {
         }
     }
 
-    /// The lowest slot that the follower can still request from a log that begins at `first`.
+    /// The lowest slot that the follower may still need. `first` is the first slot of the leader's
+    /// log.
     pub(crate) fn needs(&self, first: Slot) -> Slot {
         match self.mode {
             // If the snapshot took too long, the log can already begin after `awaits`.

@@ -39,9 +39,9 @@ impl Paxos {
         }
         let Role::Leader(leader) = &self.role else { return self.keep(batch) };
         if leader.transfers.is_under_way() || leader.stop.is_some() || leader.is_over {
-            // This leader accepts no proposals during a transfer, or after it has proposed the
-            // entry that ends its configuration (the *stop*). Its leadership will end soon, so the
-            // error is `NotLeader`, not `Busy`.
+            // This leader accepts no proposals during a leadership transfer, or after it has
+            // proposed a *stop* (the entry that ends its configuration). In both cases it will soon
+            // stop leading, so the error is `NotLeader`, not `Busy`.
             return Err(StepError::NotLeader { leader: None });
         }
         self.settings.check_sizes(&batch)?;
@@ -82,8 +82,8 @@ impl Paxos {
         self.accept((last + 1..=upto.0).map(noop).collect());
     }
 
-    /// Keeps the proposals if this replica was the leader and now tries to be re-elected. In all
-    /// other cases, refuses the proposals, because this replica does not lead.
+    /// Queues the proposals if this replica is a former leader that is trying to be re-elected. Any
+    /// other non-leader refuses the proposals.
     fn keep(&mut self, batch: Vec<Proposal>) -> Result<(), StepError> {
         let waiting = match &mut self.role {
             Role::Candidate(candidate) => candidate.waiting.as_mut(),
@@ -128,9 +128,10 @@ impl Paxos {
         }
     }
 
-    /// Records that `entry` is no longer in this replica's log. Either another entry replaced it,
-    /// or it became void: it was proposed in an earlier configuration, which no longer decides its
-    /// slot.
+    /// Records that `entry` is no longer in this replica's log. There are two possible reasons:
+    ///
+    /// - Another entry replaced it.
+    /// - It was proposed in a configuration that ended before the entry's slot.
     pub(crate) fn note_replaced(&mut self, entry: &Entry) {
         if entry.id.is_none()
             || !self.own.contains(entry.slot)
@@ -154,9 +155,11 @@ impl Paxos {
         }
     }
 
-    /// After the timeout, reports the outcome `Unknown` for proposals whose slots are still
-    /// undecided. If this replica leads again, it has proposed the entries in its log again. In
-    /// that case, it reports only proposals whose entries are no longer in its log.
+    /// When `doubt_until` has passed, reports the outcome `Unknown` for proposals that are still
+    /// undecided.
+    ///
+    /// If this replica leads again, it reports only the proposals that are no longer in its log. It
+    /// has already proposed the others again.
     pub(crate) fn report_doubtful(&mut self) {
         if self.doubt_until.take_if(|until| *until <= self.now).is_none() {
             return;
@@ -175,8 +178,8 @@ impl Paxos {
         }
     }
 
-    /// Reports a proposal of unknown outcome as `Dropped` if another entry was delivered at its
-    /// slot.
+    /// Reports an undecided proposal as `Dropped` if `entries` holds a different entry at the
+    /// proposal's slot.
     pub(crate) fn report_decided(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
         self.own.delivered(last.slot);

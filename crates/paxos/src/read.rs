@@ -15,7 +15,8 @@ use crate::{
 };
 
 impl Paxos {
-    /// Gives the common rules for reads ([`Reads`]) access to the state of this replica.
+    /// Returns the read logic that all engines share ([`Reads`]), connected to this replica's
+    /// state.
     pub(crate) fn reads(&mut self) -> Reads<'_, impl Fn(ReplicaId, ReadMessage) -> Message> {
         let (id, ballot) = (self.id, self.ballot());
         Reads {

@@ -18,13 +18,13 @@
 //!    proposes in its ballot, so the old configuration decides nothing beyond it. A later leader of
 //!    the old configuration ignores entries that it finds beyond the stop ([`crate::recovery`]).
 //! 2. The next configuration comes into force when the stop is chosen, never earlier, so it is
-//!    never rolled back. Its number comes first in the ballots of its leaders. Replicas that know
-//!    the new configuration refuse ballots of the old configuration.
+//!    never rolled back. The configuration number is the most significant field of a ballot.
+//!    Replicas that know the new configuration refuse ballots of the old configuration.
 //! 3. The first leader of the new configuration runs phase 1 among the new members, from the slot
 //!    after the stop on. Members that lack earlier entries catch up like any other replica.
 //! 4. The next change can begin as soon as the previous change is *settled*: a commit quorum of the
 //!    configuration in force durably holds all earlier entries and has recorded that this
-//!    configuration is in force. Before that, the leader tells no removed replica that it can be
+//!    configuration is in force. Until then, the leader does not allow removed replicas to be
 //!    destroyed. Without this rule, the only replicas that hold the earlier decisions could be
 //!    destroyed. Or, after a power failure, the group could wait for a quorum of replicas that no
 //!    longer exist.
@@ -36,8 +36,8 @@
 //!    voter that holds every entry up to the stop. Until there is such a voter, the leader
 //!    continues to send entries to the other replicas.
 //! 7. A removed replica belongs to no quorum. The leader still sends messages to this replica, so
-//!    that it learns of its removal. These messages end when [`LEAVING_ELECTIONS`] election
-//!    timeouts have passed since the removal was settled.
+//!    that it learns of its removal. After the removal is settled, the leader continues for
+//!    [`LEAVING_ELECTIONS`] election timeouts.
 //! 8. New replicas get their ids from the chosen stop, so no two replicas get the same id.
 //!
 //! The first stop of a change carries the id of the request for this change. One `Membership`
@@ -55,8 +55,8 @@ use crate::{
     wire::{self, Body, ROUND_MAX},
 };
 
-/// Number of election timeouts for which the leader still sends messages to a removed replica. The
-/// time begins when the removal is settled, which means that the group no longer needs the removed
+/// Number of election timeouts for which the leader keeps sending messages to a removed replica.
+/// The count starts when the removal is *settled*, that is, when the group no longer needs the
 /// replica.
 const LEAVING_ELECTIONS: u32 = 4;
 
@@ -64,8 +64,8 @@ const LEAVING_ELECTIONS: u32 = 4;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leaving {
     replica: ReplicaId,
-    /// The time at which the leader stops sending messages to this peer. `None` until the removal
-    /// of the peer is settled, which means that the group no longer needs the peer.
+    /// The time at which the leader stops sending messages to this peer. `None` while the group
+    /// still needs the peer, that is, until its removal is *settled*.
     until: Option<Time>,
 }
 
@@ -119,11 +119,12 @@ impl Paxos {
         Ok(Membership { number: self.members.number() + 1, ..next })
     }
 
-    /// Makes this replica the only member of its group. First treats every accepted entry up to the
-    /// first gap as chosen. Then adds a *stop*, which is an entry with the next configuration. This
-    /// configuration contains only this replica. Also treats the stop as chosen, and writes this to
-    /// the durable record. So the next boot starts in the new configuration, and entries beyond the
-    /// stop are void.
+    /// Makes this replica the only member of its group:
+    ///
+    /// 1. Marks every accepted entry up to the first gap as chosen, and forgets the later entries.
+    /// 2. Appends a *stop*: an entry with the next configuration, which contains only this replica.
+    /// 3. Marks the stop as chosen in the durable record, so that the next boot starts in the new
+    ///    configuration.
     pub(crate) fn become_sole_member(&mut self, node: NodeId) -> Result<(), StepError> {
         let round = self.ballot().round;
         if round >= ROUND_MAX {
@@ -140,9 +141,8 @@ impl Paxos {
         Ok(())
     }
 
-    /// The last slot up to which this replica holds valid entries without a gap. A *stop* is an
-    /// entry with the next configuration. An entry beyond a stop is invalid if its ballot belongs
-    /// to an earlier configuration than the configuration in the stop.
+    /// The last slot before the first gap or the first invalid entry. An entry is invalid if it was
+    /// accepted in a configuration that ended at an earlier slot.
     fn last_valid(&self) -> Slot {
         let (mut last, mut number) = (self.chosen, self.members.number());
         while let Some(entry) = self.log.get(last.next())
@@ -193,7 +193,7 @@ impl Paxos {
 
     fn begin_config(&mut self) {
         self.forget_neighbours();
-        // The replica records the new configuration before it reports any further chosen slot.
+        // Make the new configuration durable before this replica reports any further chosen slot.
         self.entered_in = self.write_meta();
         if self.leader.is_some() && matches!(self.role, Role::Follower) {
             self.acknowledges = true;
@@ -226,9 +226,8 @@ impl Paxos {
         self.received = self.received.min(self.log.last()).max(self.chosen);
     }
 
-    /// The *stop* is the log entry that contains the next configuration. If this leader's stop is
-    /// chosen and the leader has a vote in the next configuration, it immediately starts an
-    /// election in that configuration.
+    /// Starts an election in the next configuration without delay. Does so only if this leader's
+    /// configuration has ended, and the leader is a voter in the next configuration.
     pub(crate) fn campaign_in_next_config(&mut self) {
         let is_over = matches!(&self.role, Role::Leader(leader) if leader.is_over);
         if is_over && self.members.current().is_voter(self.id) && !self.disk_stalls() {
@@ -236,8 +235,8 @@ impl Paxos {
         }
     }
 
-    /// A leader without a vote in the next configuration transfers leadership to a voter that holds
-    /// all entries up to the stop, which is the entry with the next configuration.
+    /// Transfers leadership if this leader has no vote in the next configuration. The target must
+    /// be a voter that holds every entry of the old configuration.
     pub(crate) fn hand_over_to_next_config(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !leader.is_over {
@@ -263,10 +262,10 @@ impl Paxos {
         self.settle_if_held();
     }
 
-    /// Checks whether a commit quorum of the configuration in force holds all earlier entries. If
-    /// so, the leader tells all replicas that the configuration is *settled*: the previous
-    /// configuration is no longer needed. If this configuration is joint, the leader then proposes
-    /// the next configuration.
+    /// Marks the current configuration as *settled* as soon as one of its commit quorums holds all
+    /// earlier entries, and tells all replicas. The previous configuration is then no longer
+    /// needed. If the current configuration is joint, the leader also proposes the final
+    /// configuration.
     pub(crate) fn settle_if_held(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if leader.is_over {
@@ -300,17 +299,16 @@ impl Paxos {
         }
     }
 
-    /// Leaves a joint configuration as soon as it is settled, which means that the group no longer
-    /// needs the previous configuration.
+    /// Proposes the final configuration as soon as the joint configuration is *settled*, that is,
+    /// no longer needs the previous configuration.
     fn leave_joint_if_settled(&mut self) {
         let membership = self.members.current();
         if !membership.is_joint() || !self.members.is_settled() || !self.is_serving() {
             return;
         }
         let Role::Leader(leader) = &self.role else { return };
-        // During a transfer, this leader proposes nothing. The target will leave the joint
-        // configuration after its election. If the transfer fails, this leader leaves the joint
-        // configuration.
+        // This leader proposes nothing during a leadership transfer. Whichever replica leads after
+        // the transfer will leave the joint configuration.
         if leader.transfers.is_under_way() || leader.stop.is_some() {
             return;
         }
@@ -344,8 +342,8 @@ impl Paxos {
         });
     }
 
-    /// Whether this leader can start a membership change or a transfer without a request. This is
-    /// true if the leader serves, and no other change or transfer is under way.
+    /// Whether this leader may start a membership change or a leadership transfer on its own
+    /// initiative. The leader must be serving, and no other change or transfer may be under way.
     pub(crate) fn may_start_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         self.is_serving()

@@ -17,20 +17,21 @@
 //!    entry at each later slot, up to the last slot in any report. At each slot, it proposes the
 //!    entry that was accepted there in the highest ballot ([`Reports`]). If no entry was accepted
 //!    there, the candidate proposes a no-op, because a gap would block the delivery of later slots.
-//! 3. The recovery ends at the first *stop*, an entry that holds a configuration. Entries beyond it
-//!    are void in this configuration, because their proposer did not know the stop. No replica has
-//!    delivered them, because entries are delivered in slot order, and this proposer got no value
-//!    chosen at the stop's slot.
+//! 3. The recovery ends at the first *stop*, the entry that ends a configuration. The candidate
+//!    ignores entries beyond the stop, because they come from a leader that did not know the stop.
+//!    That leader got no value chosen at the stop's slot. Entries are delivered in slot order, so
+//!    no replica has delivered the ignored entries.
 //! 4. An entry that was accepted in a ballot of an earlier configuration does not count for slots
 //!    that a later configuration governs.
 //! 5. A candidate gives up if it learns that its configuration has ended, or that it has no vote in
 //!    the configuration of its ballot.
 //! 6. A replica that has seen a ballot of a later configuration starts its elections in that
 //!    configuration, even if it does not know the members. The replica learns the missing entries
-//!    from an elect quorum of the configuration that it knows. The later ballot proves that all
-//!    slots up to the first stop are chosen. So at each of these slots, the reported entry with the
-//!    highest ballot *is* the chosen entry. Without this rule, a group could wait forever for a
-//!    lost leader, if only that leader knew that the stop was chosen.
+//!    from an elect quorum of its own, older configuration. The later ballot proves that all slots
+//!    up to the first stop are chosen. So at each of these slots, the reported entry with the
+//!    highest ballot *is* the chosen entry. This rule matters if a leader dies as the only replica
+//!    that knows that the stop is chosen. Without the rule, the group could wait for this leader
+//!    forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,8 +68,8 @@ pub(crate) struct Candidate {
     /// this write is durable.
     promised_in: u64,
     told: BTreeMap<ReplicaId, Told>,
-    /// The replicas that have promised this candidate's ballot, or have said that they would
-    /// promise it. Replicas that have promised another ballot since then are not included.
+    /// The replicas that have promised this candidate's ballot, or have said that they would. A
+    /// replica leaves this set when it promises another ballot.
     pub(crate) supporters: BTreeSet<ReplicaId>,
     reports: BTreeMap<Slot, Reports<Entry>>,
     /// The time at which the candidate last made progress.
@@ -77,8 +78,8 @@ pub(crate) struct Candidate {
     /// The ballot of the leader that transfers its leadership to this candidate. `None` if there is
     /// no transfer.
     handed_over_in: Option<Ballot>,
-    /// The proposals that arrive while an old leader tries to be re-elected. If the old leader is
-    /// re-elected, it proposes them. If not, it drops them.
+    /// Proposals that arrive while this replica, the former leader, tries to be re-elected. It
+    /// proposes them if it wins, and drops them if it loses.
     pub(crate) waiting: Option<Waiting>,
 }
 
@@ -158,12 +159,12 @@ impl Paxos {
         }
     }
 
-    /// Handles a request for a promise. The answer depends on what this replica has promised, and
-    /// on whether it hears from a leader.
+    /// Handles a candidate's `Prepare` request. The answer depends on this replica's promised
+    /// ballot, and on whether this replica still has a live leader.
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, prepare: wire::Prepare) {
-        // The leader that asked for the transfer holds no lease. But a leader that was elected
-        // later can hold a lease. So the transfer counts only if this replica has promised no later
-        // ballot.
+        // In a transfer, the old leader has given up its lease, so this replica need not wait
+        // before it promises. But a leader with a later ballot can hold a lease. So treat the
+        // request as a transfer only if this replica has promised no later ballot.
         let is_handed_over =
             prepare.handed_over_in.is_some_and(|ballot| Ballot::from(ballot) >= self.ballot());
         #[cfg(feature = "mutants")]
@@ -208,13 +209,13 @@ impl Paxos {
             chosen: Slot(promise.chosen),
         });
         told.chosen = told.chosen.max(Slot(promise.chosen));
-        // If a page of accepted entries begins after the next expected slot, it is the answer to a
-        // different request. Such a page would leave a gap, so the candidate ignores it.
+        // Ignore a page that begins after the next expected slot. It answers a different request,
+        // and would leave a gap in the reported entries.
         if Slot(promise.from) > told.next.max(chosen.next()) || told.done {
             return;
         }
-        // After a repeated page of accepted entries, the candidate requests no further page. If it
-        // did, each copy of a page would cause another request, and the copies would multiply.
+        // Ignore a duplicate page. If each duplicate caused a request for the next page, the
+        // duplicates would multiply.
         if Slot(promise.next) <= told.next && !promise.done {
             return;
         }
@@ -270,10 +271,9 @@ impl Paxos {
         self.propose_waiting(waiting);
     }
 
-    /// Continues phase 1 if the candidate's ballot belongs to a later configuration than the
-    /// configuration that the candidate knows. The reports contain the *stop entry* that ended the
-    /// known configuration. The candidate learns the next members from this entry, and sends them
-    /// its request.
+    /// Continues phase 1 when this candidate's ballot belongs to a configuration whose members it
+    /// does not know yet. The candidate searches the reports for the *stop*, the entry that names
+    /// the next members. Then it sends `Prepare` to these members.
     fn recover_stop(&mut self) {
         let mut reports = match &self.role {
             Role::Candidate(candidate) => candidate.reports.clone(),

@@ -9,10 +9,11 @@
 //!
 //! If a follower lacks entries that were chosen earlier, the leader proposes them to it again in
 //! its own ballot. This is safe: after a value is chosen at a slot, every later ballot proposes the
-//! same value there. So followers receive all entries in the same way, and need only one rule to
-//! know which slots are chosen. The leader reports its last chosen slot. A follower treats each
-//! slot up to this one as chosen if it accepted the slot's entry in this leader's ballot. An entry
-//! from an earlier ballot can hold another value.
+//! same value there. So followers receive all entries in the same way.
+//!
+//! The leader reports its last chosen slot. Up to this slot, a follower marks an entry as chosen
+//! only if it accepted the entry in this leader's ballot. An entry from an earlier ballot can hold
+//! another value.
 //!
 //! # Invariants
 //!
@@ -20,9 +21,9 @@
 //!    each slot.
 //! 2. An acknowledgement leaves only after all slots that it names are durable. The core puts it
 //!    into the field `then` of an `Effect::Persist`, and the driver sends it after the sync.
-//! 3. A slot is chosen when a commit quorum of the governing configuration durably holds its entry
-//!    in one ballot of that configuration. The leader counts its own acceptance only after its own
-//!    disk holds the entry.
+//! 3. A slot is chosen when a commit quorum durably holds its entry in the same ballot. Both the
+//!    quorum and the ballot must belong to the configuration that governs the slot. The leader
+//!    counts its own acceptance only after its own disk holds the entry.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -41,7 +42,7 @@ use crate::{
 const WINDOW: u64 = 2;
 
 impl Paxos {
-    /// Sends each follower the entries that it lacks, within the limits.
+    /// Sends each follower the entries that it lacks, as far as flow control allows.
     pub(crate) fn send_accepts(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let mut peers = std::mem::take(&mut leader.peers);
@@ -79,8 +80,8 @@ impl Paxos {
         }
     }
 
-    /// Proposes entries in this leader's ballot. The message itself contains the ballot, so its
-    /// entries do not.
+    /// Sends an `Accept` message in this leader's ballot. The entries carry no ballot, because the
+    /// message contains it once for all of them.
     fn send_accept(&mut self, to: ReplicaId, peer: &mut Peer, entries: Entries) {
         if let Some(last) = entries.last().map(|entry| entry.slot) {
             peer.sent(last, entries.size_bytes());
@@ -91,8 +92,8 @@ impl Paxos {
         self.outbox.send(wire::message(self.id, to, self.ballot(), Body::Accept(accept), entries));
     }
 
-    /// Handles the result of a log read. The leader needs these entries for a follower, but no
-    /// longer has them in memory.
+    /// Handles the result of a log read. The leader reads the log if a follower needs entries that
+    /// are no longer in memory.
     pub(crate) fn on_log_read_for_peer(
         &mut self,
         id: LogReadId,
@@ -144,9 +145,9 @@ impl Paxos {
         self.note_settled(accept.settled);
     }
 
-    /// Accepts the entries that this replica lacks, until its limit on undecided entries is
-    /// reached. The slots of `entries` follow each other without a gap. Returns the last slot up to
-    /// which this replica now holds all of `entries`.
+    /// Accepts the entries that this replica lacks, and stops at the limit on undecided entries.
+    /// `entries` must have consecutive slots. Returns the slot of the last entry that this replica
+    /// accepted or already held.
     fn accept_missing(&mut self, entries: Entries) -> Slot {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Slot(0) };
         let (first, last) = (first.slot, last.slot);
@@ -159,8 +160,8 @@ impl Paxos {
         }
         let ballot = self.ballot();
         let mut end = Slot(0);
-        // The current range of missing entries, as indexes in `entries`, and the size of these
-        // entries.
+        // `entries[from..until]` are missing entries that the loop has collected but not accepted
+        // yet. `bytes` is their size.
         let (mut from, mut until, mut bytes) = (0, 0, 0);
         for (place, entry) in entries.iter().enumerate() {
             let unchosen_bytes = self.unchosen_bytes + bytes;
@@ -232,8 +233,8 @@ impl Paxos {
         self.outbox.send_after_writes(message);
     }
 
-    /// The slot before the first slot of the log. The log can bring a follower up to date only if
-    /// the follower already holds every entry up to this slot, from its own log or from a snapshot.
+    /// The slot before the first slot of the log. A follower that lacks any entry up to this slot
+    /// needs a snapshot.
     pub(crate) fn floor(&self) -> Slot {
         self.log.first().before()
     }
@@ -324,8 +325,8 @@ impl Paxos {
         if self.now < leader.beat_due {
             return;
         }
-        // Only this function sets the time of the next heartbeat. If the heartbeats of read rounds
-        // also moved this time, constant reads would delay the periodic work below forever.
+        // Only this function sets `beat_due`. If the extra heartbeats for reads also moved it, a
+        // constant stream of reads would postpone the periodic work below forever.
         leader.beat_due = self.now.after(self.settings.timing.heartbeat);
         for (_, peer) in leader.peers.iter_mut() {
             peer.note_beat();
@@ -349,8 +350,8 @@ impl Paxos {
         self.hand_to_preferred();
     }
 
-    /// Sends heartbeats to all peers. If leases are enabled, these heartbeats get a new round
-    /// number, because a lease starts at the time when its round was sent.
+    /// Sends heartbeats to all peers. If leases are enabled, the heartbeats get a new round number.
+    /// A lease counts from the time at which a round was sent, so only a new round can extend it.
     pub(crate) fn beat_in_new_round(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         if self.settings.lease_drift_ppm.is_some() {

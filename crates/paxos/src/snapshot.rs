@@ -2,8 +2,8 @@
 //!
 //! A leader does not send snapshots. If a follower needs a snapshot, the leader only informs the
 //! follower, and names a slot that the snapshot must contain. The follower's host then fetches the
-//! last durable checkpoint of any replica that has such a checkpoint. The follower installs this
-//! snapshot only if it contains entries that the follower lacks.
+//! last durable checkpoint of any replica, provided that the checkpoint contains this slot. The
+//! follower installs this snapshot only if it contains entries that the follower lacks.
 //!
 //! # Accepted entries survive a snapshot
 //!
@@ -11,11 +11,11 @@
 //! stay. But [`LogOp::Reset`] keeps later entries only if the log's entry at the snapshot's last
 //! slot has the snapshot's ballot.
 //!
-//! In Paxos, replicas can accept the same entry in different ballots. So the replica replaces the
-//! snapshot's ballot by the ballot that its own log has at this slot. If its log has no entry
-//! there, the replica first writes a *filler*, an entry in the default ballot. After a crash
-//! between the filler and the snapshot, the next boot ignores the filler, because no real entry has
-//! the default ballot.
+//! In Paxos, replicas can accept the same entry in different ballots. So the two ballots can
+//! differ. To make them equal, the replica copies the ballot from its own log into the snapshot's
+//! metadata. If its log has no entry at the snapshot's last slot, the replica first writes a
+//! *filler*, an entry in the default ballot. If the replica crashes before it installs the
+//! snapshot, the next boot ignores the filler, because no real entry has the default ballot.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -42,9 +42,9 @@ impl Paxos {
         self.fetch_snapshot(from, at_least);
     }
 
-    /// Asks the host to fetch a snapshot. The first source is the replica that offered it, and the
-    /// other voters are further sources. If another replica offers a snapshot during the fetch, the
-    /// host gets this replica as an additional source, because the first replica might be down.
+    /// Asks the host to fetch a snapshot, preferably from the replica `from`, and otherwise from
+    /// the other voters. If a fetch is already running, `from` becomes an additional source,
+    /// because the first source might be down.
     pub(crate) fn fetch_snapshot(&mut self, from: ReplicaId, at_least: Slot) {
         if self.fetch.is_installing() || self.fetch == Fetch::Asked(from) {
             return;
@@ -64,9 +64,9 @@ impl Paxos {
             return;
         }
         self.fetch = Fetch::Idle;
-        // The snapshot comes from another node, so this replica checks it. A slot out of range or a
-        // group without voters is invalid. A membership without this replica is valid, because the
-        // entry that adds this replica can come after the snapshot.
+        // Validate the snapshot, because it comes from another node. Its slot must be in range, and
+        // its membership must have voters. The membership may lack this replica, which can have
+        // been added after the snapshot.
         if meta.slot.0 > SLOT_MAX || meta.config.voters.is_empty() {
             return;
         }
@@ -102,7 +102,8 @@ impl Paxos {
     }
 
     /// Returns the ballot that a snapshot up to `slot` must carry, so that the durable log keeps
-    /// the entries above `slot`. If the log has no entry at `slot`, writes a filler there.
+    /// the entries above `slot`. If the log has no entry at `slot`, first writes a placeholder
+    /// entry there.
     fn keep_suffix(&mut self, slot: Slot) -> Ballot {
         if let Some(ballot) = self.log.ballot_at(slot) {
             return ballot;
@@ -133,8 +134,9 @@ impl Paxos {
         }
     }
 
-    /// Called when a checkpoint is durable. Cuts the log below the checkpoint, except for a margin.
-    /// Up to a limit, the log also keeps entries that live followers still need.
+    /// Cuts old entries from the log after a checkpoint has become durable. The log keeps a fixed
+    /// number of entries below the checkpoint. Up to a limit, it also keeps entries that live
+    /// followers still need.
     pub(crate) fn on_compacted(&mut self, meta: SnapshotMeta) -> Result<(), StepError> {
         if meta.slot > self.delivery.delivered() {
             return Err(StepError::Broken("a checkpoint covers slots that were never delivered"));
@@ -152,7 +154,7 @@ impl Paxos {
         Ok(())
     }
 
-    /// The lowest slot that each live follower can still need from this leader's log.
+    /// For each live follower, the lowest slot that it may still need from this leader's log.
     pub(crate) fn needed_slots(&self) -> impl Iterator<Item = Slot> {
         let peers = match &self.role {
             Role::Leader(leader) => Some(leader.peers.values()),

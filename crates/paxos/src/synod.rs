@@ -29,8 +29,8 @@
 //! both accepted *v* in *b* and promised *c*. It accepted *v* first, because after promising *c* it
 //! would have refused *b*.
 //!
-//! So this acceptor reported *v* to the proposer of *c*, or a value that it accepted in a ballot
-//! between *b* and *c*. That value is also *v*, because *c* is the lowest ballot with another
+//! So in its promise of *c*, this acceptor reported a value that it had accepted in *b* or in a
+//! ballot between *b* and *c*. That value is *v*, because *c* is the lowest ballot with another
 //! value. For the same reason no acceptor reported another value with a higher ballot than *b*. So
 //! *c* proposes *v*, which contradicts the assumption.
 //!
@@ -131,8 +131,8 @@ impl<V> Reports<V> {
     }
 }
 
-/// An acceptor that helps to choose one value. Both fields must be durable before the acceptor
-/// answers.
+/// An acceptor of the Synod protocol, which chooses a single value. Both fields must be durable
+/// before the acceptor answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acceptor<V> {
     promise: Promise,

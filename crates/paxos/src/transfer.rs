@@ -3,7 +3,7 @@
 //! During a transfer, the leader accepts no proposals, and waits until the target holds every
 //! entry. This keeps the target's phase 1 short. Then the leader tells the target to start an
 //! election immediately. [`Transfers`](conclave_consensus::parts::Transfers) limits how long a
-//! transfer takes, and how often the leader starts a transfer without a request.
+//! transfer takes, and how often the leader starts a transfer on its own initiative.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -32,8 +32,8 @@ impl Paxos {
         Ok(())
     }
 
-    /// If `replica` is the target of the current transfer of leadership and holds every entry,
-    /// tells it to start an election.
+    /// Tells `replica` to start an election if it is the target of the leadership transfer and
+    /// holds every entry.
     pub(crate) fn hand_over_if_ready(&mut self, replica: ReplicaId) {
         let Role::Leader(leader) = &mut self.role else { return };
         let is_complete =
@@ -46,8 +46,8 @@ impl Paxos {
         }
     }
 
-    /// Asks the target of the current transfer of leadership again to start an election, because
-    /// messages can be lost.
+    /// Tells the target of the leadership transfer again to start an election, because the first
+    /// message can be lost.
     pub(crate) fn retry_hand_over(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if let Some(target) = leader.transfers.target() {

@@ -63,8 +63,8 @@ impl From<WireBallot> for Ballot {
     }
 }
 
-/// The content of a message. The head also contains the last ballot that the sender has promised.
-/// If the sender leads or is a candidate, this is its own ballot.
+/// The content of a message. Besides the body, the message's head contains the sender's promised
+/// ballot. For a leader or a candidate, that is its own ballot.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Body {
     /// A heartbeat of a leader, of a candidate, or of a replica that searches for a leader.
@@ -114,8 +114,12 @@ pub(crate) struct Beat {
     /// round. The reply repeats this number.
     #[prost(uint64, tag = "1")]
     pub(crate) round: u64,
-    /// What the sender does. 0: it searches for a leader. 1: it asks for promises. 2: it leads. 3:
-    /// it has given up its role.
+    /// The sender's role:
+    ///
+    /// - 0: it searches for a leader.
+    /// - 1: it is a candidate and asks for promises.
+    /// - 2: it leads.
+    /// - 3: it has given up its candidacy or leadership.
     #[prost(uint32, tag = "2")]
     pub(crate) stage: u32,
     /// Whether the sender reaches enough replicas to lead.
@@ -134,9 +138,9 @@ pub(crate) struct Beat {
     /// The sender's priority to become the leader, at most 255.
     #[prost(uint32, tag = "7")]
     pub(crate) priority: u32,
-    /// Asks the receiver to sleep, because the group is idle ([`crate::quiescence`]). Replicas of
-    /// earlier versions ignore this field. In that case, the leader stays awake too, because it
-    /// sleeps only if all followers sleep.
+    /// Asks the receiver to sleep, because the group is idle ([`crate::quiescence`]). A follower of
+    /// an earlier release ignores this field and stays awake. Its leader then stays awake too,
+    /// because a leader sleeps only if all followers sleep.
     #[prost(bool, tag = "8")]
     pub(crate) sleep: bool,
 }
@@ -157,8 +161,8 @@ pub(crate) struct BeatReply {
     /// slot is chosen. The entries might not be durable yet.
     #[prost(uint64, tag = "3")]
     pub(crate) received: u64,
-    /// The last slot known to be chosen. If an entry up to this slot holds a configuration, the
-    /// replica has durably recorded it.
+    /// The last slot that the sender knows to be chosen. The sender has durably recorded every
+    /// configuration change up to this slot.
     #[prost(uint64, tag = "4")]
     pub(crate) chosen: u64,
     #[prost(uint32, tag = "5")]
@@ -176,9 +180,11 @@ pub(crate) struct BeatReply {
 pub(crate) struct Prepare {
     #[prost(uint64, tag = "1")]
     pub(crate) from: u64,
-    /// If a leader asked for this election, the ballot of that leader. A replica that has promised
-    /// no later ballot then immediately promises the candidate's ballot, even if it still hears
-    /// from that leader. Do not use field number 2, because an earlier version used it.
+    /// In a leadership transfer, the ballot of the old leader. The receiver then promises the
+    /// candidate's ballot at once, even if it still hears from the old leader. This does not apply
+    /// if the receiver has promised a ballot above the old leader's.
+    ///
+    /// Do not use field number 2, because an earlier version used it.
     #[prost(message, optional, tag = "3")]
     pub(crate) handed_over_in: Option<WireBallot>,
 }
@@ -223,8 +229,8 @@ pub(crate) struct Accepted {
     pub(crate) firsts: Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]
     pub(crate) lasts: Vec<u64>,
-    /// The last slot known to be chosen. If an entry up to this slot holds a configuration, the
-    /// replica has durably recorded it.
+    /// The last slot that the sender knows to be chosen. The sender has durably recorded every
+    /// configuration change up to this slot.
     #[prost(uint64, tag = "4")]
     pub(crate) chosen: u64,
 }
@@ -252,8 +258,8 @@ pub(crate) struct Tell {
     /// The last slot that the sender knows to be chosen.
     #[prost(uint64, tag = "1")]
     pub(crate) chosen: u64,
-    /// Zero if the log still holds the requested slot. If this value is not zero, the asker needs a
-    /// snapshot that contains the slot with this number.
+    /// Zero if the sender's log still holds the requested slot. Any other value is a slot: the
+    /// receiver must fetch a snapshot that contains this slot.
     #[prost(uint64, tag = "2")]
     pub(crate) snapshot: u64,
     /// The number of the newest settled configuration, as in [`Beat`].
@@ -263,8 +269,8 @@ pub(crate) struct Tell {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct SnapshotOffer {
-    /// The snapshot must contain this slot. The leader's log cannot continue from an older
-    /// snapshot.
+    /// The snapshot must contain this slot. After an older snapshot, the receiver would need
+    /// entries that the leader's log no longer holds.
     #[prost(uint64, tag = "1")]
     pub(crate) at_least: u64,
 }
@@ -279,8 +285,8 @@ pub(crate) struct TakeOver {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct ReadAsk {
-    /// A random number that the asker draws at boot. The answer repeats this number. So after a
-    /// restart, the asker recognizes and ignores answers to its earlier questions.
+    /// A random number that the sender draws at boot. The answer repeats this number, so the sender
+    /// can ignore answers to requests from before its last restart.
     #[prost(fixed64, tag = "1")]
     pub(crate) life: u64,
     #[prost(uint64, tag = "2")]
@@ -406,7 +412,8 @@ pub(crate) fn decode(message: &Message) -> Result<(Ballot, Body), &'static str> 
     if ballot.round > ROUND_MAX || ballot.config > ROUND_MAX {
         return Err("ballot out of range");
     }
-    // A leader or candidate sends these messages only in its own ballot.
+    // Some messages are valid only if the ballot belongs to the sender, as the leader or a
+    // candidate.
     let is_own = ballot.replica == message.from;
     let (is_in_range, is_its_own) = match &body {
         Body::Accept(accept) => (accept.chosen <= SLOT_MAX, is_own),

@@ -49,9 +49,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         while turn(&mut replicas, now, &mut effects)? {}
     }
 
-    // The number of open proposals is limited, so that they fit into the CPU caches. With more open
-    // proposals, the program would measure the speed of the memory instead of the speed of the
-    // engine.
+    // Limit the number of pending proposals, so that they fit into the CPU caches. Without the
+    // limit, the program would measure the speed of the memory, not of the engine.
     let begin = Instant::now();
     let (mut proposed, total) = (0, BATCH * BATCHES);
     while replicas.iter().any(|replica| replica.expected < total) {

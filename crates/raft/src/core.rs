@@ -25,8 +25,8 @@ use crate::{
     wire::{self, Body},
 };
 
-/// The reason why a replica cannot start. `Meta` and all variants after it mean that the disk has
-/// lost or changed data that the replica wrote.
+/// The reason why a replica cannot start. The variant `Meta` and all variants below it mean that
+/// the disk has lost or changed data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -42,8 +42,8 @@ pub enum BootError {
     /// The record of term and vote cannot be read.
     #[error("the record of term and vote cannot be read")]
     Meta,
-    /// The log holds an entry of a higher term than the recorded term. So the disk has reordered or
-    /// lost writes.
+    /// An entry in the log has a higher term than the durable record of term and vote. This can
+    /// happen only if the disk has reordered or lost writes.
     #[error(
         "the log has term {log}, but the record of term and vote has {meta}: the disk reordered or lost writes"
     )]
@@ -106,8 +106,8 @@ pub(crate) struct Leader {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. While the replica
-    /// [yields](Consensus::yield_leadership), the priority in `settings` is 0.
+    /// The configured priority of this replica. It is saved here because the priority in `settings`
+    /// is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
     priority: u8,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -121,16 +121,15 @@ pub struct Raft {
 
     pub(crate) role: Role,
     pub(crate) leader: Option<ReplicaId>,
-    /// The time until which this replica ignores candidates. If the replica did not ignore them, it
-    /// could help to elect another leader while the current leader still serves reads under its
-    /// lease.
+    /// Until this time, this replica ignores candidates. This prevents the election of a new leader
+    /// while the current leader still serves reads under its lease.
     pub(crate) quiet_until: Time,
     /// The end of the lease promise that `meta` records. The leader's heartbeats renew the promise.
     pub(crate) promised_until: Time,
     pub(crate) election_due: Time,
     /// Whether a candidate with a shorter log has asked for this replica's vote since the last
-    /// message from a leader. If so, this replica can start an election even without a vote,
-    /// because perhaps no other replica can win.
+    /// message from a leader. If so, this replica may start an election even as a learner, because
+    /// it may be the only replica that can win.
     pub(crate) called: bool,
     pub(crate) sleep: Sleep,
 
@@ -141,15 +140,15 @@ pub struct Raft {
     pub(crate) uncommitted_bytes: usize,
 
     pub(crate) own: OwnProposals,
-    /// This replica's proposals that are in doubt: their entries were removed from this replica's
-    /// log, but another replica can still hold an entry, so it can still be chosen. The key is the
-    /// slot and the ballot of the entry.
+    /// This replica's proposals whose entries were truncated from its log, by slot and ballot.
+    /// Their outcome is in doubt: another replica may hold the entry, so the entry can still be
+    /// chosen.
     pub(crate) in_doubt: BTreeMap<(Slot, Ballot), ProposalId>,
     pub(crate) asking: ReadQuestions,
     pub(crate) fetch: Fetch,
     pub(crate) outbox: Outbox,
-    /// The acknowledgement that the next call of [`drain`](Consensus::drain) sends: the leader that
-    /// gets it, and the acknowledged slot.
+    /// The acknowledgement that the next call of [`drain`](Consensus::drain) sends, as
+    /// `(leader, acknowledged slot)`.
     pub(crate) acknowledge: Option<(ReplicaId, Slot)>,
 }
 
@@ -388,9 +387,9 @@ impl Consensus for Raft {
     }
 
     fn status(&self) -> Status {
-        // A new leader treats every replica as if it had just answered. So also check that the
-        // replica has answered this leader. Without this check, the caller could believe that a
-        // lost replica is active, and remove replicas that the group still needs.
+        // `is_active` alone is not enough, because a new leader initially counts every peer as
+        // active. The peer must also have answered this leader. Without this check, a dead replica
+        // would look active, and the caller could remove replicas that the group still needs.
         let is_active = |peer: &Peer| peer.has_answered && self.is_active(peer);
         let progress = match &self.role {
             Role::Leader(leader) => leader
@@ -457,7 +456,7 @@ impl Consensus for Raft {
     }
 
     fn cut_log(&mut self, below: Slot) {
-        // A message with entries also contains the ballot of the entry before them. So keep one
+        // An `Append` contains the ballot of the entry just before its first entry. So keep one
         // entry more than the followers need.
         let mut below = below.min(self.state.slot);
         let yields = self.settings.priority < self.priority;

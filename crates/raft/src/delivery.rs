@@ -3,10 +3,12 @@
 //! `Commit` delivers entries in slot order, as soon as they are committed *and* durable on this
 //! replica. The number of entries that are delivered but not applied yet is limited.
 //!
-//! Two limits bound the entries in memory. Above the lower limit (`cache_kept_bytes`), the engine
-//! releases entries that this replica has applied and that every live follower holds. Above the
-//! upper limit (`cache_bytes_max`), it releases every entry that is committed and durable, even if
-//! the entry is still needed. Later, the engine reads the needed entries back from the log.
+//! Two limits bound the entries in memory:
+//!
+//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader also
+//!   waits until every live follower holds them.
+//! - Above the higher limit `cache_bytes_max`, the replica releases every entry that is committed
+//!   and durable. If it needs such an entry later, it reads the entry back from the log.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;

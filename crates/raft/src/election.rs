@@ -25,13 +25,13 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Candidate {
     granted: BTreeSet<ReplicaId>,
-    /// The number of the batch that writes this replica's own vote. The vote is valid as soon as
-    /// this batch is durable.
+    /// The number of the write batch that contains this replica's vote for itself. The vote counts
+    /// only after this batch is durable.
     voted_in: u64,
 }
 
-/// Whether a leader can continue to lead. `reaches` must return true exactly for the leader itself
-/// and for the replicas that the leader can reach.
+/// Whether a leader reaches enough replicas to continue leading. `reaches` must return true for the
+/// leader itself and for each reachable replica, and false for all others.
 pub(crate) fn can_lead(membership: &Membership, reaches: &dyn Fn(ReplicaId) -> bool) -> bool {
     membership.meets_every_elect_quorum(reaches)
 }
@@ -46,9 +46,12 @@ impl Raft {
     }
 
     /// Whether this replica ignores candidates, so that it does not help to depose a live leader.
-    /// True if this replica leads or sleeps, or if it heard from a leader within an election
-    /// timeout. After a reboot, also true until an election timeout has passed, because the replica
-    /// may have answered a leader just before the reboot.
+    /// True in these cases:
+    ///
+    /// - The replica leads or sleeps.
+    /// - It heard from a leader within the last election timeout.
+    /// - It rebooted within the last election timeout. It may have answered a leader just before
+    ///   the reboot.
     pub(crate) fn hears_leader(&self) -> bool {
         self.is_leader() || self.now < self.quiet_until || self.is_asleep()
     }
@@ -117,12 +120,12 @@ impl Raft {
         self.rearm_election();
     }
 
-    /// Whether this replica is allowed to start an election. There are two cases (thesis, section
-    /// 4.2.2):
+    /// Whether this replica may start an election. There are two cases (thesis, section 4.2.2):
+    ///
     /// * The replica is a voter in the last committed configuration or in a later configuration.
-    /// * The replica is a learner, but a voter in the configuration of a candidate that has asked
-    ///   for its vote. The candidate has a shorter log, so perhaps only this replica can win the
-    ///   election. The learner's own vote does not count.
+    /// * The replica is a learner, and a candidate with a shorter log has asked for its vote. So
+    ///   the candidate already counts it as a voter, and it may be the only replica that can win.
+    ///   The learner's own vote does not count.
     pub(crate) fn may_campaign(&self) -> bool {
         self.members.may_campaign(self.id) || (self.called && self.members.contains(self.id))
     }
@@ -182,9 +185,11 @@ impl Raft {
         }
     }
 
-    /// Must be called when a candidate asks for a vote or pre-vote. Wakes this replica if it leads,
-    /// because another replica wants to lead. Also wakes this replica if the candidate was its
-    /// leader: that leader no longer leads, although its node is alive.
+    /// Call this when a candidate asks for a vote or pre-vote. Wakes this replica in two cases:
+    ///
+    /// - This replica leads, and so is being challenged.
+    /// - The candidate is this replica's leader. Its node is alive, but it evidently no longer
+    ///   leads.
     pub(crate) fn wake_by_candidate(&mut self, from: ReplicaId, term: u64) {
         if !self.is_asleep() || term < self.meta.term {
             return;
@@ -204,9 +209,9 @@ impl Raft {
             return;
         }
         let is_up_to_date = self.is_up_to_date(candidacy);
-        // `called` allows this replica to start an election. While this replica hears from a
-        // leader, no election is necessary. So a late request from a candidate of an earlier term
-        // does not set `called`.
+        // Set `called`, which lets this replica start an election, only if it hears from no leader.
+        // With a live leader, no election is necessary. So a late request from an earlier term does
+        // not set `called`.
         self.called |= !is_up_to_date && !self.hears_leader();
         let granted = term >= self.meta.term && is_up_to_date;
         #[cfg(feature = "mutants")]
@@ -282,8 +287,8 @@ impl Raft {
         // The new leader appends an entry immediately. Until an entry of its own term is committed,
         // it does not know which earlier entries are committed (Raft paper, sections 5.4.2 and 8).
         if next == Slot(1) {
-            // A replica that is added later starts with an empty log. This entry tells it the first
-            // members.
+            // The log is empty, so make the first entry the initial membership. A replica that is
+            // added later learns the initial members from this entry.
             let founding = self.members.current().encode();
             self.append(Kind::Config, ProposalId::NONE, founding);
         } else {
@@ -320,8 +325,8 @@ impl Raft {
         #[cfg(feature = "mutants")]
         let hears_quorum = hears_quorum || Mutant::PreVoteWithoutCheckQuorum.is_on();
         if !hears_quorum || (self.disk_stalls() && !self.is_sole_voter()) {
-            // Without a quorum or a working disk, this leader can deliver no new entries, and its
-            // clients would wait without a result. So another replica must be able to lead.
+            // Step down, so that another replica can lead. Without a quorum or a working disk, this
+            // leader can deliver no new entries, and its clients would wait in vain.
             self.become_follower(self.meta.term, None);
             return;
         }

@@ -13,8 +13,8 @@
 //!
 //! A replica accepts *answers* only from members, from the current leader, and from peers that are
 //! being removed ([`crate::reconfigure`]). An answer from a peer that is being removed counts for
-//! no quorum. If such an answer has a higher term, this term does not end the leadership. The
-//! transport guarantees that the sender is authentic.
+//! no quorum, and cannot depose the leader with a higher term. The transport guarantees that the
+//! sender is authentic.
 
 use std::time::Duration;
 
@@ -63,10 +63,10 @@ impl Raft {
                 self.on_pre_vote(from, term, *candidacy);
                 return Ok(());
             }
-            // While this replica hears from a leader, it ignores candidates, because the leader's
-            // lease can rely on this replica's promise not to vote. The replica also ignores
-            // candidates of its current term, because another message may already have raised the
-            // replica to this term.
+            // Ignore candidates while this replica hears from a leader, because the leader's lease
+            // may rely on this replica not voting. The check includes candidates of the current
+            // term (`>=`), because an earlier message may already have raised this replica to the
+            // candidate's term.
             Body::Vote(candidacy)
                 if term >= self.meta.term && !candidacy.transfer && self.hears_leader() =>
             {
@@ -151,7 +151,7 @@ impl Raft {
         }
     }
 
-    /// Refuses messages that no correct peer sends in this replica's term. Must be called before
+    /// Refuses a message of the current term that no correct peer would send. Must be called before
     /// the message changes any state.
     fn check_for_this_term(
         &self,
@@ -179,9 +179,10 @@ impl Raft {
         }
     }
 
-    /// Tells the sender of a message that its term has ended. Without this answer, this replica
-    /// could be excluded from the group forever: it refuses messages of the lower term, and the
-    /// other replicas do not vote for it while they hear from their leader.
+    /// Tells the sender that its term is outdated, which makes a leader step down. Without this
+    /// answer, this replica could be excluded from the group forever. It would refuse the leader's
+    /// messages because of their lower term. And it could win no election, because the other
+    /// replicas still hear from the leader.
     fn on_stale(&mut self, from: ReplicaId, body: &Body) {
         #[cfg(feature = "mutants")]
         if Mutant::StaleTermNotTold.is_on() {

@@ -18,8 +18,8 @@ impl Raft {
     /// answer to the leader waits until the promise is durable.
     pub(crate) fn promise(&mut self, asked: Duration) {
         let longer = asked > self.meta.promise;
-        // A promise says for how long this replica votes for no other replica. A shorter promise
-        // replaces the recorded promise only after the recorded promise has ended.
+        // The durable record stores how long this replica promises not to vote. Store a shorter
+        // duration only after the earlier, longer promise has ended.
         if longer || (asked < self.meta.promise && self.now >= self.promised_until) {
             self.meta.promise = asked;
             self.outbox.write_meta(self.meta.encode());

@@ -39,10 +39,10 @@
 //!
 //! # The rules
 //!
-//! In each rule, *else* introduces what breaks without the rule. After that, the rule names its
-//! tests. `file::test` is a test in `tests/suite`, or one of the tests that every engine passes
-//! (`conclave_consensus::conformance`). Each test in `golden` has a readable transcript,
-//! `testdata/<test>.txt`.
+//! In each rule, the sentence after *Else* says what would break without the rule. The names at the
+//! end are the tests of the rule. `file::test` is a test in `tests/suite`, or one of the tests that
+//! every engine passes (`conclave_consensus::conformance`). Each test in `golden` has a readable
+//! transcript, `testdata/<test>.txt`.
 //!
 //! ## Leadership
 //!
@@ -59,7 +59,7 @@
 //!    absence deposes the leader. `golden::pre_vote_after_an_absence`,
 //!    `wounds::a_granted_pre_vote_does_not_refresh_last_contact`.
 //! 3. **Check-quorum** (thesis 6.2): a leader that has not heard from a quorum for an election
-//!    timeout steps down. A replica that heard from a leader within an election timeout ignores
+//!    timeout steps down. For one election timeout after a message from a leader, a replica ignores
 //!    candidates, unless the leader itself asked for the election (rule 5). After a reboot, a
 //!    replica also ignores candidates for an election timeout, because it could have answered a
 //!    leader just before the crash. Pre-vote and check-quorum need each other, so both are always
@@ -90,18 +90,17 @@
 //!    entries, but never a committed entry. *Else* logs differ forever.
 //!    `golden::log_conflict_repaired`, `paper::section_5_3_figure_7_every_log_becomes_the_leaders`.
 //! 8. **An acknowledgement depends on the disk.** The follower puts the acknowledgement into the
-//!    `then` of the `Persist` that writes the entries. So the driver sends the acknowledgement only
-//!    after the entries are durable. When a write completes, only the entries of this write are
-//!    durable. If a slot was truncated and written again in the meantime, its new entry is not
-//!    durable yet. *Else* a crash loses acknowledged entries.
+//!    field `then` of the `Persist` effect that writes the entries. So the driver sends the
+//!    acknowledgement only after the entries are durable. When a write completes, only the entries
+//!    of this write are durable. If a slot was truncated and written again in the meantime, its new
+//!    entry is not durable yet. *Else* a crash loses acknowledged entries.
 //!    `golden::crash_loses_unsynced_entries`,
 //!    `wounds::a_completed_write_does_not_count_for_truncated_entries`.
-//! 9. **A leader commits an entry by counting replicas only if the entry is of its own term**
-//!    (paper 5.4.2). It counts itself only after its own disk holds the entry. Entries of earlier
-//!    terms are committed together with the first entry of the leader's term. So a new leader
-//!    immediately appends a no-op (thesis 6.4), or the group's first configuration if the log is
-//!    empty. *Else* committed entries can be replaced, as in the paper's Figure 8.
-//!    `golden::commit_of_own_term_only`,
+//! 9. **A quorum commits only entries of the leader's own term** (paper 5.4.2). The leader counts
+//!    itself only after its own disk holds the entry. Entries of earlier terms are committed
+//!    together with the first entry of the leader's term. So a new leader immediately appends a
+//!    no-op (thesis 6.4), or the group's first configuration if the log is empty. *Else* committed
+//!    entries can be replaced, as in the paper's Figure 8. `golden::commit_of_own_term_only`,
 //!    `paper::section_5_4_2_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting`.
 //! 10. **Delivered entries are committed, and durable on this replica.** *Else*, after a crash, the
 //!     state machine contains entries that the log lacks.
@@ -134,17 +133,17 @@
 //! 14. **A read waits for a round** (thesis 6.4). When a serving leader begins a round, it stores
 //!     its commit slot. After a quorum has answered, the reads that arrived before the round can be
 //!     served at this slot. For reads on a follower, the follower asks the leader for such a slot.
-//!     The leader's answer is valid only for this question, and only until the follower restarts.
-//!     *Else* reads are stale. `golden::read_confirmed_by_a_round`,
+//!     The follower uses the answer only for this one request, and never after a restart. *Else*
+//!     reads are stale. `golden::read_confirmed_by_a_round`,
 //!     `golden::read_waits_for_the_leader_to_serve`, `golden::reads_on_a_follower`,
 //!     `wounds::an_answer_from_before_a_restart_confirms_no_read`.
 //! 15. **Under a lease** (thesis 6.4.1) a read is served immediately. A replica that answers a
 //!     heartbeat makes a durable promise: until the leader's election timeout has passed, it votes
-//!     for no other replica. The leader relies on the promises for a shorter time, because clocks
-//!     drift. The operator states the maximum drift. Before the leader tells a transfer target to
-//!     start an election, it gives up the lease for the rest of its leadership. *Else* reads are
-//!     stale. They can also be stale if a clock drifts more than stated.
-//!     `golden::read_under_a_lease`, `lease::reads_are_never_stale_within_the_stated_clock_drift`,
+//!     for no other replica. The lease is shorter than these promises, because clocks drift. The
+//!     operator states the maximum drift. Before the leader tells a transfer target to start an
+//!     election, it gives up the lease for the rest of its leadership. *Else* reads are stale. They
+//!     can also be stale if a clock drifts more than stated. `golden::read_under_a_lease`,
+//!     `lease::reads_are_never_stale_within_the_stated_clock_drift`,
 //!     `lease::a_transfer_ends_the_lease_for_good`.
 //!
 //! ## Membership
@@ -163,8 +162,8 @@
 //!     `membership::thesis_4_1_no_change_before_an_entry_of_the_term_is_committed`,
 //!     `membership::the_next_leader_leaves_a_joint_configuration`.
 //! 18. **A replica accepts requests from replicas outside its configuration, but not their
-//!     answers** (thesis 4.1). The configuration of the replica that asks determines whose answers
-//!     count. *Else* a group that added a voter might be unable to elect a leader, or a
+//!     answers** (thesis 4.1). The sender of a request uses its own configuration to decide whose
+//!     answers count. *Else* a group that added a voter might be unable to elect a leader, or a
 //!     non-member's vote counts.
 //!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`,
 //!     `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
@@ -174,12 +173,12 @@
 //!     of entries (thesis 4.2.1). *Else* the group can lose its majority because a new voter has an
 //!     empty log. `golden::learner_promoted`, `membership::learners_count_for_no_quorum`.
 //! 20. **A removed leader** continues to lead until its removal is committed, but does not count
-//!     itself for quorums. After that, it tells another replica to start an election. If it loses
-//!     leadership before it knows that its removal is committed, it can start an election again
-//!     (thesis 4.2.2). A learner can start an election if a candidate with a shorter log has asked
-//!     for its vote. A removed replica that does not know of its removal disturbs no election
-//!     (rules 2 and 3). *Else* the group has no leader if a removed leader or a learner has the
-//!     only complete log. `golden::leader_removed_from_its_group`,
+//!     itself for quorums. After that, it tells another replica to start an election. Until it
+//!     knows that its removal is committed, it may also start new elections (thesis 4.2.2). A
+//!     learner can start an election if a candidate with a shorter log has asked for its vote. A
+//!     removed replica that does not know of its removal disturbs no election (rules 2 and 3).
+//!     *Else* the group has no leader if a removed leader or a learner has the only complete log.
+//!     `golden::leader_removed_from_its_group`,
 //!     `membership::thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed`,
 //!     `membership::thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote`,
 //!     `membership::a_removed_replica_that_missed_its_removal_disturbs_no_election`.
@@ -229,14 +228,14 @@
 //!
 //! * A leader sends entries while its own disk still writes them (thesis 10.2.1), and it sends
 //!   several messages before the first acknowledgement.
-//! * A follower that rejects entries reports the last slot at which the two logs can match, and the
-//!   term of its own entry at this slot (end of paper 5.3). So one round trip skips all entries of
-//!   a term.
+//! * When a follower rejects entries, it sends a hint (end of paper 5.3). The hint contains the
+//!   last slot at which the two logs can match, and the follower's term at this slot. So one round
+//!   trip skips all entries of a term.
 //! * A leader does not send snapshots. It names a slot that the snapshot must contain, and the
 //!   follower's host fetches a snapshot from any replica.
-//! * A replica in a higher term answers the messages of a leader in a lower term. The answer makes
-//!   this leader step down. Without the answer, pre-vote and check-quorum could exclude the replica
-//!   from the group forever.
+//! * If a replica gets a message from a leader of a lower term, it answers with its own term. The
+//!   answer makes the leader step down. Without the answer, pre-vote and check-quorum could exclude
+//!   the replica from the group forever.
 //! * A replica that gets too few pre-votes asks again after one to three heartbeats. It does not
 //!   need to wait for a full election timeout, because pre-votes change no state.
 //! * A truncated proposal is `Dropped` as soon as an entry of a higher term is chosen at its slot

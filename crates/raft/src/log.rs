@@ -62,10 +62,11 @@ impl Log {
         self.base.next()
     }
 
-    /// The last slot that a follower must already hold to get all later entries from this log. A
-    /// follower that lacks this slot, or an earlier slot, needs a snapshot. The next `Append`
-    /// contains the ballot at this slot, so the leader must know this ballot. The leader always
-    /// knows the ballot at `state`, the last slot of the newest snapshot.
+    /// The last slot that a follower must already hold to catch up from this log. A follower with a
+    /// shorter log needs a snapshot.
+    ///
+    /// The leader must know the ballot at the returned slot, because the next `Append` contains it.
+    /// It always knows the ballot at `state`, the last slot of the newest snapshot.
     pub(crate) fn floor(&self, state: Slot) -> Slot {
         let cut = self.first.before();
         let known = cut == state || self.ballot_at(cut).is_some();
@@ -125,8 +126,8 @@ impl Log {
         }
     }
 
-    /// The highest slot at or below `slot` whose ballot is at most `ballot`, among the slots in
-    /// memory. Ballots never decrease along a log.
+    /// Searches the entries in memory backwards from `slot`, and returns the first slot whose
+    /// ballot is at most `ballot`. Relies on ballots never decreasing along a log.
     pub(crate) fn last_at_most(&self, slot: Slot, ballot: Ballot) -> Option<Slot> {
         let top = slot.min(self.last);
         let runs = self.runs.partition_point(|run| run.entries[0].ballot <= ballot);
@@ -227,13 +228,15 @@ impl Log {
         self.first = self.first.max(slot);
     }
 
-    /// Makes the log begin at the slot after the snapshot's last slot. If the log holds an entry
-    /// with the snapshot's ballot at the snapshot's last slot, this method keeps the later entries
-    /// and returns no entries. If not, this method drops all entries and returns them.
+    /// Makes the log begin directly after the snapshot, and returns the dropped entries.
+    ///
+    /// - If the log has the snapshot's ballot at the snapshot's last slot, the later entries stay.
+    ///   The result is empty.
+    /// - If not, all entries are dropped.
     pub(crate) fn reset(&mut self, meta: &SnapshotMeta) -> Vec<Entry> {
         self.first = meta.slot.next();
-        // Entries that are no longer in memory are committed. So a snapshot that ends at such an
-        // entry always matches the log.
+        // A snapshot that ends below `base` always matches the log, because only committed entries
+        // are released from memory.
         let fits = meta.slot < self.base || self.ballot_at(meta.slot) == Some(meta.ballot);
         #[cfg(feature = "mutants")]
         let fits = fits && !conclave_consensus::Mutant::DelayedSnapshotForgets.is_on();

@@ -26,8 +26,10 @@ struct Record {
 }
 
 /// The term and the vote (Raft paper, figure 2, "persistent state on all servers"), and the
-/// duration of the longest promise to elect no other leader that can still be in force
-/// ([`crate::lease`]). The duration is zero if there is no such promise.
+/// duration of the lease promise.
+///
+/// A lease promise is a promise to elect no other leader ([`crate::lease`]). The record stores the
+/// longest promise that may still be in force, or zero if there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) term: u64,

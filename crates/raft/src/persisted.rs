@@ -21,8 +21,8 @@ pub(crate) struct Persisted {
 /// A batch that makes the log durable up to a slot. Later truncations lower this slot.
 #[derive(Clone, Debug)]
 struct Write {
-    /// The number of the batch. The state explorer of `conclave-sim` recognises this field by its
-    /// name.
+    /// The number of the batch. Do not rename this field: the state explorer of `conclave-sim`
+    /// finds it by name.
     written: u64,
     upto: Slot,
 }

@@ -51,7 +51,7 @@ pub(crate) struct Peer {
     pub(crate) overdue: bool,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The slot at which the leader's log began when the leader told the follower to fetch a
+    /// The first slot of the leader's log at the time when the follower was told to fetch a
     /// snapshot. The leader keeps its log from this slot on, so that the follower can continue
     /// after the snapshot.
     pub(crate) awaits: Slot,
@@ -113,9 +113,9 @@ impl Peer {
         }
     }
 
-    /// Handles an acknowledgement: the follower holds every slot up to `matched`. If `matched` is
-    /// lower than the slot that `floor` returns, the follower still needs a snapshot. Returns
-    /// whether `matched` is higher than in all earlier acknowledgements.
+    /// Handles an acknowledgement: the follower holds every slot up to `matched`. If
+    /// `matched < floor()`, the follower still needs a snapshot. Returns whether `matched` is
+    /// higher than in all earlier acknowledgements.
     pub(crate) fn accepted(&mut self, matched: Slot, floor: impl FnOnce() -> Slot) -> bool {
         let news = matched > self.matched;
         self.overdue = false;

@@ -37,9 +37,10 @@ impl Raft {
             return Err(StepError::NotLeader { leader: self.leader });
         };
         if leader.transfers.is_under_way() || !self.members.current().is_voter(self.id) {
-            // During a transfer, the leader refuses proposals, because another replica will
-            // probably lead soon. A leader without a vote also refuses proposals, because it might
-            // never learn their outcome. In both cases, the error is `NotLeader` and not `Busy`.
+            // A leader refuses proposals with `NotLeader`, not `Busy`, in two cases:
+            //
+            // - During a leadership transfer, because another replica will probably lead soon.
+            // - If it is not a voter, because it might never learn their outcome.
             return Err(StepError::NotLeader { leader: None });
         }
         self.settings.check_sizes(&batch)?;
@@ -84,8 +85,8 @@ impl Raft {
         self.own.forget_above(first.slot.before());
     }
 
-    /// Reports the proposals *in doubt* (their entries were truncated from this log) that can no
-    /// longer be chosen. The newly delivered `entries` show which proposals these are.
+    /// Checks the truncated proposals in `in_doubt` against the newly delivered `entries`, and
+    /// reports those that can no longer be chosen.
     pub(crate) fn report_decided(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
         self.own.delivered(last.slot);

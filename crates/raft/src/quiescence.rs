@@ -60,9 +60,9 @@ impl Raft {
         let (now, election) = (self.now, self.settings.timing.election);
         if let Role::Leader(leader) = &mut self.role {
             for (replica, peer) in leader.peers.iter_mut() {
-                // While this leader slept, it got only the host's reports about nodes. So it treats
-                // a follower as if the follower had answered just now, unless the last report said
-                // that the follower's node is silent.
+                // While asleep, this leader got no answers from followers, only the host's reports
+                // about nodes. So treat each follower as if it had just answered, unless its node
+                // was last reported as silent.
                 if self.sleep.was_alive(self.members.current(), replica) {
                     peer.contact.heard = now;
                 }
@@ -78,8 +78,8 @@ impl Raft {
         }
     }
 
-    /// Must be called when this follower has sent its leader a message that the leader must answer.
-    /// If this follower sleeps, and the leader does not answer in time, this follower wakes.
+    /// Call this after sending the leader a message that needs an answer. If the answer does not
+    /// arrive in time, a sleeping follower wakes.
     pub(crate) fn expect_leader(&mut self) {
         self.sleep.expect_leader(self.now.after(self.settings.timing.election));
     }

@@ -10,30 +10,29 @@
 //!
 //! 1. A configuration is in force while its entry is in the log, even if the entry is not committed
 //!    yet (section 4.1).
-//! 2. Every change of the voters goes through a joint configuration (section 4.3). There is no
-//!    simpler way for small changes, because it would need additional safety rules.
-//! 3. A leader appends a configuration only after an entry of its own term and the configuration in
-//!    force are committed. Without this rule, two successive leaders could count quorums in two
-//!    different new configurations (the bug of single-server changes, Ongaro's note of 2015), or
-//!    several entries could end the same joint configuration.
-//! 4. Any serving leader leaves a committed joint configuration, even if another leader began it,
-//!    and even if the serving leader has no vote in the next configuration.
+//! 2. Every change of the voters goes through a joint configuration (section 4.3). The engine has
+//!    no shortcut for small changes, because a shortcut would need additional safety rules.
+//! 3. A leader appends a configuration only after two entries are committed: an entry of its own
+//!    term, and the configuration in force. Without this rule, two successive leaders could count
+//!    quorums in two different new configurations (the bug of single-server changes, Ongaro's note
+//!    of 2015). Several entries could also end the same joint configuration.
+//! 4. Once a joint configuration is committed, any serving leader appends the new configuration. It
+//!    does so even if another leader began the change, or if it loses its own vote by the change.
 //! 5. A leader that appends its own removal continues to lead until the removal is committed
 //!    (section 4.2.2). During this time it accepts no proposals and does not count itself for
 //!    quorums. Then it tells the voter with the most complete log to start an election, and steps
-//!    down. If the leader loses leadership before it knows that its removal is committed, it can
-//!    start an election again, because its log can be the only complete log. Its own vote does not
-//!    count.
+//!    down. Until it knows that its removal is committed, it may start new elections, because its
+//!    log can be the only complete log. Its own vote does not count.
 //! 6. A learner can start an election after a candidate with a shorter log has asked for its vote.
 //!    This candidate already knows that the learner has become a voter. Perhaps only the learner
 //!    has a complete log, because the last leader crashed before it sent its last entries to the
 //!    other replicas. In that case, no other replica can win. Like the removed leader of invariant
 //!    5, the learner leads without a vote.
 //! 7. A removed replica belongs to no quorum. But the leader still sends entries to it, so that the
-//!    replica's host learns of the removal and can destroy the replica. These messages end when
-//!    [`LEAVING_ELECTIONS`] election timeouts have passed since the removal was committed. A
-//!    removed replica that was unreachable during this time continues to ask for pre-votes. This
-//!    does no harm, because replicas that hear from a leader do not answer.
+//!    replica's host learns of the removal and can destroy the replica. After the removal is
+//!    committed, the leader continues for [`LEAVING_ELECTIONS`] election timeouts. A removed
+//!    replica that was unreachable during this time continues to ask for pre-votes. This does no
+//!    harm, because replicas that hear from a leader do not answer.
 //! 8. Each replica id is assigned only once, even if the entry that assigns it is truncated (see
 //!    [`IDS_PER_TERM`]).
 //!
@@ -131,9 +130,8 @@ impl Raft {
         let (first, end) = (ids(self.meta.term)?, ids(self.meta.term + 1)?);
         let membership = self.members.current();
         let next = membership.changed(changes, ReplicaId(first))?;
-        // The caller of `add_assigned` chooses replica ids itself, and these ids are above `end`.
-        // So the next id can already be above `end`. This is an error only if this change needs an
-        // id from the leader.
+        // `next_replica` may already be above `end`, because callers of `add_assigned` choose their
+        // own, higher ids. So fail only if this change has taken a new id.
         let is_beyond = next.next_replica.0 > end && next.next_replica != membership.next_replica;
         if is_beyond { Err(ChangeError::IdsExhausted) } else { Ok(next) }
     }
@@ -186,9 +184,8 @@ impl Raft {
         if !membership.is_joint() || !self.members.is_settled() || !self.is_serving() {
             return;
         }
-        // During a transfer, the leader appends no entry, because the target's log must stay
-        // complete. Later, the new leader leaves the joint configuration, or this replica does if
-        // the transfer fails.
+        // Append nothing during a leadership transfer, because the target's log must stay complete.
+        // Whichever replica leads after the transfer will leave the joint configuration.
         if matches!(&self.role, Role::Leader(leader) if leader.transfers.is_under_way()) {
             return;
         }
@@ -243,8 +240,8 @@ impl Raft {
         });
     }
 
-    /// Whether this leader can start a membership change or a transfer without a request. This is
-    /// true if the leader serves requests, and no other change or transfer is under way.
+    /// Whether this leader may start a membership change or a leadership transfer on its own
+    /// initiative. The leader must be serving, and no other change or transfer may be under way.
     pub(crate) fn may_start_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         self.is_serving()

@@ -27,7 +27,7 @@ enum Next {
 }
 
 impl Raft {
-    /// Sends each follower the entries that it lacks, within the limits.
+    /// Sends each follower the entries that it lacks, as far as flow control allows.
     pub(crate) fn send_appends(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let mut peers = std::mem::take(&mut leader.peers);
@@ -70,10 +70,10 @@ impl Raft {
         if let Some(prev) = self.ballot_known(peer, peer.next.before()) {
             self.send_append(to, peer, prev, Entries::default());
         } else if peer.poke {
-            // An `Append` without entries needs the ballot of the slot before `next`, but this
-            // ballot is no longer in memory. So the leader reads the entries after `matched` from
-            // the log, and sends them again. If the leader sent nothing, it could wait forever:
-            // after the loss of all messages in flight, no acknowledgement arrives.
+            // An acknowledgement is overdue, so the leader must send something: if all messages in
+            // flight were lost, it would wait forever. It cannot send an empty `Append`, because
+            // the ballot at `next - 1` is no longer in memory. So it reads the entries after
+            // `matched` from the log, and sends them again.
             peer.poke = false;
             peer.probe_from(peer.matched.next());
             self.send_to(to, peer);
@@ -212,9 +212,9 @@ impl Raft {
         })
     }
 
-    /// Whether terms would decrease along the log if this replica accepted the entries. No correct
-    /// leader sends such entries. If `prev_slot` is not committed, this check is not necessary,
-    /// because [`on_append`](Self::on_append) then compares the previous entry.
+    /// Whether accepting the entries would make terms decrease along the log. No correct leader
+    /// sends such entries. The check is needed only if `prev_slot` is committed. For later slots,
+    /// [`on_append`](Self::on_append) compares the previous entry itself.
     pub(crate) fn would_decrease_terms(&self, append: &Append, entries: &[Entry]) -> bool {
         if Slot(append.prev_slot) > self.committed {
             return false;
@@ -296,10 +296,10 @@ impl Raft {
             return;
         }
         let hint = Slot(reply.hint_slot).min(log.last());
-        // The follower's entry at the hint has the term `hint_term`. Up to the hint, the logs can
-        // match only at slots where the leader's entry has this term or a lower one. So the leader
-        // tries the last of these slots next. If this slot is no longer in memory, the leader tries
-        // the hint. Each hint is lower than the rejected slot, so the search ends.
+        // Find the next slot to try. Up to `hint`, the follower's terms are at most `hint_term`, so
+        // the logs cannot match where the leader has a higher term. Skip these slots. If the
+        // resulting slot is no longer in memory, try `hint` itself. The search ends, because each
+        // hint is lower than the rejected slot.
         let found = log.last_at_most(hint, Ballot::term(reply.hint_term)).unwrap_or(hint);
         peer.probe_from(found.next());
     }
@@ -313,7 +313,7 @@ impl Raft {
     }
 
     /// Answers the leader's heartbeat with the number `round`. `asleep` says whether this replica
-    /// sends no messages by itself now, because the group is idle.
+    /// now sleeps because the group is idle.
     pub(crate) fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool) {
         let priority = u32::from(self.settings.priority);
         let message = self.message(leader, Body::BeatReply(BeatReply { round, priority, asleep }));
@@ -395,9 +395,9 @@ impl Raft {
         self.outbox.send(message);
     }
 
-    /// Commits the entries that a quorum durably holds, if the last of them is of the leader's own
-    /// term (Raft paper, section 5.4.2). The leader counts itself only after its own disk holds the
-    /// entries.
+    /// Commits the entries that a quorum durably holds, but only if the last of them has the
+    /// leader's own term (Raft paper, section 5.4.2). The leader counts itself only after its own
+    /// disk holds the entries.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let persisted = self.persisted.slot();

@@ -40,9 +40,9 @@ impl Raft {
             return;
         }
         self.fetch = Fetch::Idle;
-        // The snapshot comes from another node, so this replica checks it. A slot out of range or a
-        // group without voters is invalid. A membership without this replica is valid, because the
-        // entry that adds this replica can come after the snapshot.
+        // Validate the snapshot, because it comes from another node. Its slot must be in range, and
+        // its membership must have voters. The membership may lack this replica, which can have
+        // been added after the snapshot.
         if meta.slot.0 > SLOT_MAX || meta.config.voters.is_empty() {
             return;
         }
@@ -131,7 +131,7 @@ impl Raft {
         Ok(())
     }
 
-    /// The lowest slot that each live follower can still need from this leader's log.
+    /// For each live follower, the lowest slot that it may still need from this leader's log.
     pub(crate) fn needed_slots(&self) -> impl Iterator<Item = Slot> {
         let peers = match &self.role {
             Role::Leader(leader) => Some(leader.peers.values()),

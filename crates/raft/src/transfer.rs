@@ -3,7 +3,7 @@
 //! During a transfer, the leader accepts no proposals, and waits until the target's log is
 //! complete. Then it tells the target to start an election immediately.
 //! [`Transfers`](conclave_consensus::parts::Transfers) limits how long a transfer takes, and how
-//! often the leader starts a transfer without a request.
+//! often the leader starts a transfer on its own initiative.
 //!
 //! Each replica has a [priority](conclave_consensus::Settings::priority). Elections ignore the
 //! priorities, so that the group quickly gets a new leader when the replica with the highest

@@ -23,8 +23,8 @@ pub(crate) const TERM_MAX: u64 = 1 << 62;
 pub(crate) const PROMISE_US_MAX: u64 = 3_600_000_000;
 pub(crate) const SLOT_MAX: u64 = 1 << 62;
 const VERSION: u32 = 1;
-/// This constant and the next five identify the kinds of messages whose head consists of numbers
-/// with a fixed width. The other kinds have a head in the protobuf format.
+/// The six constants below identify the kinds of messages whose head is encoded as fixed-width
+/// numbers. All other messages have a protobuf head.
 const APPEND: u8 = 1;
 const QUIET_APPEND: u8 = 2;
 const APPEND_REPLY: u8 = 3;
@@ -167,8 +167,8 @@ pub(crate) struct BeatReply {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct SnapshotOffer {
-    /// The snapshot must contain every entry up to this slot. The leader's log no longer holds the
-    /// entries that would follow an older snapshot.
+    /// The snapshot must contain every entry up to this slot. After an older snapshot, the receiver
+    /// would need entries that the leader's log no longer holds.
     #[prost(uint64, tag = "1")]
     pub(crate) at_least: u64,
 }
@@ -178,8 +178,8 @@ pub(crate) struct TimeoutNow {}
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct ReadAsk {
-    /// A random number that the sender draws at boot. The reply repeats it. So after a restart, the
-    /// sender ignores replies to its earlier questions.
+    /// A random number that the sender draws at boot. The reply repeats this number, so the sender
+    /// can ignore replies to requests from before its last restart.
     #[prost(fixed64, tag = "1")]
     pub(crate) life: u64,
     #[prost(uint64, tag = "2")]

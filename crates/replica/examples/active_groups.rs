@@ -1,5 +1,5 @@
-//! Measures the costs of groups: the CPU time and the memory of idle groups, and the costs of a put
-//! with few or many active groups at the same total load.
+//! Measures the CPU time and the memory of idle groups. Also measures the cost of a put when few or
+//! many active groups share the same total load.
 //!
 //! `cargo run --release -p conclave-replica --example active_groups -- [idle | CLIENTS] [SECONDS]
 //! [GROUPS ...]`
@@ -11,7 +11,7 @@
 //! gets an equal share of these limits. Idle groups sleep, and the nodes exchange heartbeats for
 //! them.
 //!
-//! With `idle`, the groups get no requests. With a number, this number of clients put values of 256
+//! With `idle`, the groups get no requests. With `CLIENTS`, that many clients put values of 256
 //! bytes. Each client sends its next put after the answer to its previous put. The clients are
 //! spread evenly over groups and nodes, so followers receive and forward two out of three puts. The
 //! output shows the CPU time of the whole process by thread, including the clients. Each `GROUPS`

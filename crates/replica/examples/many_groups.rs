@@ -8,11 +8,13 @@
 //! between them. The example passes each put to a host separately, and carries out the effects
 //! before the next put. So batches do not reduce the costs.
 //!
-//! The output shows the CPU time of a put in two columns. For the column `one a ms in each`, every
-//! active group gets one put per millisecond. This column shows how the cost of a put grows with
-//! the number of groups. For the column `32 a ms in all`, the active groups share 32 puts per
-//! millisecond. In this column, a put costs less if few groups are active. The leader of a busy
-//! group sends the commit of a put together with the next entries.
+//! The output shows the CPU time of a put in two columns:
+//!
+//! - `one a ms in each`: every active group gets one put per millisecond. This column shows how the
+//!   cost of a put grows with the number of groups.
+//! - `32 a ms in all`: the active groups share 32 puts per millisecond. Here a put costs less if
+//!   few groups are active, because a busy leader sends the commit of a put together with the next
+//!   entries.
 
 #[path = "../tests/support/cluster.rs"]
 mod cluster;

@@ -44,8 +44,8 @@ impl StateMachine for Dictionary {
     ) {
         let mut words = self.0.write();
         for entry in entries.iter().filter(|entry| entry.kind == Kind::Command) {
-            // Every replica must reach the same state, so an invalid command has no effect on any
-            // replica. The client still gets an answer.
+            // Every replica ignores an invalid command in the same way, so all replicas keep the
+            // same state. The client still gets an answer.
             let command =
                 std::str::from_utf8(&entry.payload).ok().and_then(|text| text.split_once('='));
             let before = command

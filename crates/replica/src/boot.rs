@@ -22,8 +22,8 @@ pub struct HostRecord {
     pub epoch: u64,
 }
 
-/// The reason why a node cannot start from its disk. Do not add variants: programs can match this
-/// enum without a wildcard, and a new variant would break them.
+/// The reason why a node cannot start from its disk. Do not add variants: that would break programs
+/// that match this enum without a wildcard arm.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     /// The log cannot be read or written.
@@ -107,8 +107,8 @@ pub fn begin_epoch(log: &dyn LogStore, cluster: u64, node: NodeId) -> Result<Epo
 }
 
 /// Reads the data from which a group's core is created. `state` is the position of the last
-/// checkpoint, and the log has the entries after it. If there is no checkpoint, the group starts
-/// with the membership `initial`.
+/// checkpoint. The log provides the entries after this position. If there is no checkpoint, the
+/// group starts with the membership `initial`.
 ///
 /// # Errors
 /// If the log is destroyed, if entries are missing between the state and the log, or if the log
@@ -155,8 +155,8 @@ pub fn boot_group(
 }
 
 /// Durably makes the replica on this node the only member of its group. Use this only after a
-/// permanent loss of the quorum. `core` must be a new core from this log. After this call, do not
-/// use `core` again, but create another core from the changed log.
+/// permanent loss of the quorum. `core` must have just been booted from `log`. After this call, do
+/// not use `core` again, but create another core from the changed log.
 ///
 /// # Errors
 /// If the engine does not support this, or the log cannot be written.

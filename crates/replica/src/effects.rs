@@ -1,5 +1,5 @@
-//! The inputs and the effects of the host of the groups. The *driver* of the host is the code that
-//! passes the inputs to the host and carries out its effects.
+//! The inputs and the effects of `Host`. The *driver* is the code that passes the inputs to the
+//! host and carries out its effects.
 
 use conclave_consensus::{
     Ballot, Entries, GroupId, LogOp, LogReadId, LogSlice, Mark, Membership, MembershipChange,
@@ -69,7 +69,7 @@ pub enum HostInput {
         /// The changes, in order.
         changes: Vec<MembershipChange>,
     },
-    /// The group's log operations are synced up to the [`HostEffect::Log`] with this mark.
+    /// The group's log is synced up to and including the [`HostEffect::Log`] that had this mark.
     Logged {
         /// The id of the group.
         group: GroupId,
@@ -154,9 +154,9 @@ pub enum HostEffect {
         /// The packet.
         packet: Packet,
     },
-    /// Append the operations to the log. If `mark` is set, then sync the log, send the packets in
-    /// `then`, and pass `Logged` to the host, in this order. [`LogBatch`](crate::LogBatch) does
-    /// this for many effects together.
+    /// Append the operations to the log. If `mark` is set, continue in this order: sync the log,
+    /// send the packets in the field `then`, and pass `Logged` to the host.
+    /// [`LogBatch`](crate::LogBatch) does this for many effects together.
     Log {
         /// The id of the group.
         group: GroupId,
@@ -197,8 +197,11 @@ pub enum HostEffect {
         /// The log position of the snapshot.
         meta: SnapshotMeta,
     },
-    /// A request has ended without an applied log entry. Either a proposal of a client or an
-    /// accepted membership change has failed, or a transfer of leadership has ended.
+    /// A request has ended without an applied log entry. There are three cases:
+    ///
+    /// - A client's proposal has failed.
+    /// - An accepted membership change has failed.
+    /// - A leadership transfer has ended, successfully or not.
     Failed {
         /// The id of the request.
         id: ProposalId,

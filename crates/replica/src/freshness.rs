@@ -1,13 +1,14 @@
-//! Finds out whether a replica's state is recent enough for a read that accepts an old state. A
-//! *read barrier* asks the leader up to which slot the replica must apply the log before its state
-//! is current.
+//! Decides whether a replica's state is recent enough for a read with bounded staleness.
+//!
+//! The decision uses the time of the last *read barrier*. In a read barrier, the replica asks the
+//! leader how far it must apply the log to be up to date.
 
 use std::time::Duration;
 
 use conclave_consensus::Time;
 
-/// The start time of the latest read barrier that a replica has passed. The replica's state
-/// contains every write that was acknowledged before that time.
+/// The start time of the replica's latest completed read barrier. The replica's state contains
+/// every write that was acknowledged before that time.
 ///
 /// All times are from the replica's own clock, so two clocks are never compared.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,8 +1,8 @@
-//! A table of values by group. The lookup time does not depend on the number of groups.
+//! A map from group ids to values, with constant lookup time.
 //!
-//! The table uses hashes, because lookups in a tree were slow: if inputs of many groups alternate,
-//! the processor cannot predict the results of the comparisons in the tree. Iteration uses a `Vec`,
-//! so the order of the hash table has no effect.
+//! The map uses hashing, because a tree is slow here: when inputs of many groups alternate, the
+//! processor mispredicts the branches of the tree search. Iteration uses a `Vec`, so its order does
+//! not depend on the hashes.
 
 use std::{
     collections::HashMap,
@@ -86,8 +86,8 @@ impl Hasher for Spread {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // Fibonacci hashing. The high bits of the product depend on all bits of the id, but the low
-        // bits do not. `HashMap` uses both, so copy high bits to the low bits.
+        // Fibonacci hashing. Only the high bits of the product depend on all bits of the id.
+        // `HashMap` also uses the low bits, so mix the high bits into them.
         let product = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = product ^ product >> 32;
     }

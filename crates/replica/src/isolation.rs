@@ -1,8 +1,9 @@
-//! Keeps the panic of one group away from the other groups.
+//! Prevents a panic in one group from stopping the other groups.
 //!
-//! A [`Shell`](crate::Shell) runs the groups of a node. A group that was added to a running shell
-//! is *isolated*: if a part of it panics, only this group ends. If a part of any other group
-//! panics, the whole shell stops.
+//! A [`Shell`](crate::Shell) runs the groups of a node. There are two kinds of groups:
+//!
+//! - A group that was added to a running shell is *isolated*. If it panics, only this group ends.
+//! - A group that the shell started with is not isolated. If it panics, the whole shell stops.
 
 use std::{
     io,
@@ -14,11 +15,11 @@ use bytes::Bytes;
 use conclave_consensus::SnapshotMeta;
 use conclave_storage::{SnapshotSink, SnapshotSource, StateError};
 
-/// Runs a part of a group, for example its core. Returns `None` if the group is isolated and `part`
-/// has panicked. In that case, the caller must not use this part again.
+/// Runs `part`, which calls a component of a group, for example its core. Returns `None` if the
+/// group is isolated and `part` has panicked. The caller must then not use the component again.
 pub(crate) fn run<T>(is_isolated: bool, part: impl FnOnce() -> T) -> Option<T> {
-    // A panic can leave the part in an invalid state. This is harmless, because the caller does not
-    // use the part again.
+    // `AssertUnwindSafe` is correct here: a panic can leave the component in an invalid state, but
+    // the caller never uses it again.
     if is_isolated { catch_unwind(AssertUnwindSafe(part)).ok() } else { Some(part()) }
 }
 

@@ -20,16 +20,16 @@ use crate::ApplyWork;
 /// With [`begin_turn`](Self::begin_turn), a batch with many bytes is synced in several steps. So a
 /// group with few operations does not wait for the operations of all other groups.
 ///
-/// If the log can [run out of space](conclave_storage::LogStore::try_append), it sometimes appends
-/// only the first operations. In that case, [`split_to`](Self::split_to) moves the appended
-/// operations to a separate batch. Sync and finish this batch as above, and append the other
-/// operations later.
+/// A log that [runs out of space](conclave_storage::LogStore::try_append) may append only the first
+/// operations. In that case, [`split_to`](Self::split_to) moves the appended operations to a
+/// separate batch. Sync and finish the separate batch as above, and append the remaining operations
+/// later.
 #[derive(Debug, Default)]
 pub struct LogBatch {
     operations: Vec<(GroupId, Vec<LogOp>)>,
     /// The work that waits for each element of `operations`.
     waiting: Vec<Waiting>,
-    /// The number of elements at the start of `operations` that only cut the log.
+    /// The first `cuts` elements of `operations` do nothing but remove old entries from the log.
     cuts: usize,
 }
 
@@ -54,10 +54,11 @@ pub struct Logged {
 }
 
 impl LogBatch {
-    /// Adds the operations of a [`HostEffect::Log`](crate::HostEffect::Log). Operations that only
-    /// cut the log go before all other operations, because they can free the space that the other
-    /// operations need. This order is safe, because cuts remove only entries that are in a durable
-    /// checkpoint.
+    /// Adds the operations of a [`HostEffect::Log`](crate::HostEffect::Log).
+    ///
+    /// Operations that only remove old entries (*cuts*) move to the front of the batch, because
+    /// they can free space for the other operations. This reordering is safe, because a cut removes
+    /// only entries that are in a durable checkpoint.
     pub fn append(
         &mut self,
         group: GroupId,
@@ -127,9 +128,9 @@ impl LogBatch {
                 (place, element)
             })
             .collect();
-        // `place` is the number of bytes that the group has in earlier elements. So after the sort,
-        // the first elements of all groups come first. The operations of each group keep their
-        // order, because the sort is stable and `place` never decreases within a group.
+        // Interleave the groups. `place` is the total size of the same group's earlier elements, so
+        // the first element of each group sorts first. Each group keeps its own order, because the
+        // sort is stable and `place` never decreases within a group.
         elements.sort_by_key(|(place, _)| *place);
         for (_, (operations, waiting)) in elements {
             self.operations.push(operations);
@@ -160,8 +161,8 @@ impl LogBatch {
         }
     }
 
-    /// Whether the log must be synced after these operations, because the consensus core waits for
-    /// the report that they are durable, or because a snapshot can be installed only after that.
+    /// Whether the log must be synced after these operations. True if a core waits for them to be
+    /// durable, or if the installation of a snapshot does.
     #[must_use]
     pub fn must_sync(&self) -> bool {
         self.waiting.iter().any(|waiting| match waiting {

@@ -1,11 +1,13 @@
 //! Says whether a node has enough free space for new commands.
 
-/// How much room the disks of a node have.
+/// How much free space the disks of a node have.
 ///
-/// A node needs free space to release space. The node first writes a deletion to its log. After
-/// that, a merge of data files writes new files before it removes the old files. So a node keeps a
-/// reserve of free space. When only this reserve is left, a service should stop proposing new data.
-/// The [`Shell`](crate::Shell) accepts all proposals, because only the service knows which commands
+/// Deleting data needs free space too. The deletion is first written to the log, and a merge of
+/// data files writes new files before it removes the old ones. So a node keeps a reserve of free
+/// space.
+///
+/// When only the reserve is left, a service should stop proposing new data. The
+/// [`Shell`](crate::Shell) does not enforce this, because only the service knows which commands
 /// free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Room {
@@ -31,8 +33,8 @@ impl Room {
         }
     }
 
-    /// Returns how much room the node has, if `self` is the room of its log. While a checkpoint
-    /// waits for free space, only the reserve is left.
+    /// Combines `self`, the free space for the log, with the state of checkpoints. While a
+    /// checkpoint waits for free space (`is_postponed`), the result is at best `Reserve`.
     #[must_use]
     pub fn with_checkpoint(self, is_postponed: bool) -> Self {
         if is_postponed { self.max(Self::Reserve) } else { self }

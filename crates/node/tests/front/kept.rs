@@ -99,8 +99,8 @@ async fn many_leases_that_end_together_delay_no_request() {
     let requests = futures::stream::iter(1..=LEASES).map(|id| {
         let (mut leases, mut kv) = (leases.clone(), kv.clone());
         async move {
-            // All leases must end at the same time, after the last grant. So a lease that is
-            // granted later gets a shorter TTL.
+            // All leases must expire at the same time, once all of them have been granted. So later
+            // grants get a shorter TTL.
             let ttl = 8 - i64::try_from(began.elapsed().as_secs()).unwrap_or(6).min(6);
             leases.lease_grant(LeaseGrantRequest { id, ttl }).await?;
             kv.put(leased(format!("{id:06}"), id)).await

@@ -1,5 +1,4 @@
-//! Tests a member that knows no leader, with requests that require a leader and with requests that
-//! do not.
+//! Tests a member that knows no leader. Some requests require a leader, and other requests do not.
 
 use conclave_api::etcdserverpb::watch_client::WatchClient;
 use conclave_api::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest};
@@ -27,7 +26,7 @@ fn request<T>(message: T, requires_leader: bool) -> Request<T> {
 
 type Opened = Result<BoxStream<'static, Result<(), Status>>, Status>;
 
-/// An open stream. The test ignores the contents of its responses.
+/// Converts the answer to an `Opened` stream, which discards the contents of each response.
 fn opened<T: Send + 'static>(answer: Result<Response<Streaming<T>>, Status>) -> Opened {
     answer.map(|answer| answer.into_inner().map_ok(drop).boxed())
 }
@@ -93,8 +92,8 @@ async fn streams_that_require_no_leader_continue_without_one() {
     let running = start(|_| {});
     running.fake.raft.lock().unwrap().leader = None;
     let mut open = open_all(&running, false).await.map(Result::unwrap);
-    // The server ends `demanding`, because this stream requires a leader. At that time, the streams
-    // above must still be open.
+    // Open a second stream, `demanding`, which requires a leader. When the server ends `demanding`,
+    // the streams in `open` must still be open.
     running.fake.raft.lock().unwrap().leader = Some(0xa);
     let [demanding, ..] = open_all(&running, true).await;
     running.fake.raft.lock().unwrap().leader = None;
@@ -108,8 +107,8 @@ async fn streams_that_require_no_leader_continue_without_one() {
     running.front.shutdown().await;
 }
 
-/// A renewal can wait several seconds for a new leader. The server ends the stream earlier, so that
-/// the client can try another member.
+/// A lease renewal can wait several seconds for a new leader. The server must end the stream
+/// without waiting for the renewal, so that the client can try another member.
 #[tokio::test]
 async fn a_pending_renewal_does_not_delay_the_end_of_its_stream() {
     let running = start(|_| {});

@@ -24,7 +24,7 @@ fn lock(name: &'static [u8], lease: i64) -> LockRequest {
 
 type Locking = JoinHandle<Result<Response<LockResponse>, Status>>;
 
-/// Starts a call that takes the lock. Returns when the key of the call is in the queue.
+/// Starts a `Lock` call, and returns as soon as the call has put its key into the lock's queue.
 async fn begin(running: &Running, name: &'static [u8], lease: i64) -> Locking {
     let before = keys(running).len();
     let mut client = locks(running);
@@ -110,9 +110,8 @@ async fn ownership_is_checked_again_after_the_wait() {
     running.grant(2).await;
     locks(&running).lock(lock(b"name", 1)).await.unwrap();
     let second = begin(&running, b"name", 2).await;
-    // After the owner's lease has ended, the server waits for a read barrier before it gives the
-    // lock to the next client. These failures delay the barrier until the lease of the next client
-    // has ended too.
+    // The server waits for a read barrier before it passes the lock to the next client. Make the
+    // barrier fail 20 times, so that the next client's lease ends during this wait.
     (0..20).for_each(|_| running.fake.fail(Fault::Barrier(BarrierError::NoLeader)));
     running.fake.end_lease(1);
     while running.fake.faults_left() == 20 {
@@ -141,7 +140,7 @@ async fn a_cancelled_call_leaves_no_key() {
     let mut leases = running.leases();
     let all = leases.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     assert_eq!(all.len(), 3, "the session for the cancelled call is gone too");
-    // A call must also leave no key if the client cancels it after a timeout.
+    // If the client cancels a call after a timeout, the server must delete the call's key.
     let mut client = locks(&running);
     let limited = tokio::time::timeout(Duration::from_millis(50), client.lock(lock(b"name", 2)));
     assert!(limited.await.is_err());
@@ -173,8 +172,8 @@ async fn calls_with_the_same_lease_share_a_place() {
     running.front.shutdown().await;
 }
 
-/// The first call puts a key into the queue. The second call has the same lease, so it uses this
-/// key too. Then the client cancels the first call, which must not delete the key.
+/// Two calls use the same lease, so they share one key in the queue. When the client cancels the
+/// first call, the server must keep the key for the second call.
 #[tokio::test]
 async fn a_repeated_call_keeps_the_place_of_the_cancelled_one() {
     let running = start(|_| {});
@@ -203,9 +202,9 @@ async fn a_lock_without_a_lease_gets_a_session_of_one_minute() {
     assert_eq!(keys(&running).len(), 2);
     assert_eq!(keys(&running)[0].as_bytes(), &owned.key[..]);
     running.fake.pass(1);
-    // The two calls named no lease, so the server created a lease for each of them. Both leases
-    // began at the same time, so both have expired. As in etcd, the server never renews a lease
-    // that it created, not even while a call waits.
+    // The two calls named no lease, so the server created a lease for each of them. As in etcd, the
+    // server never renews these leases, even while a call waits. Both began at the same time, so
+    // both have expired.
     expect!["Unknown: mutex: session is expired"].assert_eq(&told(waiting.await.unwrap()));
     assert!(keys(&running).is_empty());
     running.front.shutdown().await;

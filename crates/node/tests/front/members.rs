@@ -89,7 +89,7 @@ impl Cluster {
             self.nodes[member].take().unwrap().shutdown().await;
             self.put((member + 1) % self.ports.len()).await;
             self.nodes[member] = Some(Node::start(self.config(member, listens)).await.unwrap());
-            // Restart the next member only after this member participates again.
+            // Wait until this member can write again before restarting the next member.
             self.put(member).await;
         }
     }
@@ -143,8 +143,8 @@ async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates
     cluster.stop().await;
 }
 
-/// The test never changes the registered addresses to `https`. Members that listen only with TLS
-/// must still use TLS for these addresses.
+/// The members' addresses in the registry keep the scheme `http` for the whole test. A member that
+/// listens only with TLS must connect to these addresses with TLS anyway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
     let mut cluster = Cluster::new();

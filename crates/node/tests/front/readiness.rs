@@ -15,7 +15,7 @@ use crate::ports::free_port;
 /// Maximum time until a member is ready, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Members on loopback. Each member has its own port for connections of the other members.
+/// Members on loopback. Each member has its own peer port.
 struct Members {
     directory: tempfile::TempDir,
     ports: [u16; 3],

@@ -1,5 +1,5 @@
-//! Checks that a backend that was written for the first released version of Conclave still works.
-//! This backend implements only the methods that the trait had in that version.
+//! Checks that a backend written for the first release of Conclave still works. The backend
+//! implements only the trait methods that existed in that release.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -56,7 +56,8 @@ async fn a_repeated_request_gets_the_first_answer() {
     let first = kv.put(named(&id(1), put("1"))).await.unwrap().into_inner();
     assert_eq!(kv.put(named(&id(1), put("2"))).await.unwrap().into_inner(), first);
     let first = kv.txn(named(&id(2), txn("3"))).await.unwrap().into_inner();
-    // If a command was certainly dropped, the server itself proposes it again with the same id.
+    // If the server knows that a command was dropped, it proposes the command again with the same
+    // request id.
     running.fake.fail(Fault::Propose(ProposeError::Dropped));
     assert_eq!(kv.txn(named(&id(2), txn("4"))).await.unwrap().into_inner(), first);
     let first = kv.delete_range(named(&id(3), deletion())).await.unwrap().into_inner();
@@ -72,7 +73,8 @@ async fn a_repeated_request_gets_the_first_answer() {
     running.front.shutdown().await;
 }
 
-/// If the server treated the retry of a revocation as a new request, it would end the new lease.
+/// A client revokes a lease, and grants a new lease with the same lease id. A retry of the
+/// revocation must not end the new lease.
 #[tokio::test]
 async fn a_repeated_revocation_does_not_end_a_new_lease_with_the_same_id() {
     let running = start(|_| {});

@@ -1,4 +1,5 @@
-//! Tests a member whose disk is almost full, and a member of a cluster whose other disks are.
+//! Tests two cases: the member's own disk is almost full, or the disks of other members are almost
+//! full.
 
 use std::sync::atomic::Ordering;
 
@@ -63,8 +64,8 @@ async fn a_full_disk_refuses_only_what_needs_space() {
         compact: ok
     "#]]
     .assert_eq(&outcomes(&running, 1).await);
-    // A request with an id gets a different error, because it may be the retry of a request that
-    // this member has already applied.
+    // A request with a request id gets a different error. The request may be a retry, and this
+    // member may already have applied the first attempt.
     assert_eq!(
         told(running.kv().put(named(&format!("{CLIENT}-1"), put.clone())).await),
         "Unavailable: etcdserver: no space left on the member's disk"

@@ -1,5 +1,5 @@
-//! Provides a state store with scans that a test can stop. So the test can keep the threads for
-//! long reads busy.
+//! Provides a state store whose scans a test can pause. A paused scan blocks one of the threads
+//! that serve long reads.
 
 use std::ops::Bound;
 use std::sync::{Arc, Condvar, Mutex};

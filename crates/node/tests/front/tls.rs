@@ -122,8 +122,8 @@ async fn the_gateway_is_served_with_tls() {
     let running = start(|config| {
         office.equip(config);
         config.client_tls.trusted_ca_file = Some(office.path("ca.pem"));
-        // This list excludes the host of the request below. The request must still succeed, because
-        // the list has no effect with TLS, as in etcd.
+        // The request below uses a host that is not in `host_whitelist`. The request must succeed
+        // anyway: as in etcd, the list has no effect with TLS.
         config.host_whitelist = vec!["elsewhere".to_owned()];
     });
     let client = office.client(Some(office.issue("root")));
@@ -236,7 +236,8 @@ async fn new_connections_use_a_new_certificate_and_an_invalid_one_is_logged() {
     let address = running.front.client_addr();
     let stream = TcpStream::connect(address).await.unwrap();
     let mut established = office.client(None).connect(stream, "127.0.0.1").await.unwrap();
-    // Send a request first, because the server soon closes a connection without any request.
+    // Send a request first, because the server soon closes a connection on which no request
+    // arrives.
     established.write_all(b"GET /health HTTP/1.1\r\nhost: h\r\n\r\n").await.unwrap();
     while established.read_u8().await.unwrap() != b'}' {}
 
@@ -331,7 +332,7 @@ async fn clients_use_a_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("client.sock");
     let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
-    // The second server must replace the socket of the first server, which has ended.
+    // The first server leaves its socket file behind. The second server must replace the file.
     for _ in 0..2 {
         let running = start(|config| config.listen_client_urls = vec![url.clone()]);
         let stream = tokio::net::UnixStream::connect(&path).await.unwrap();

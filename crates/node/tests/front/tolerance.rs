@@ -134,9 +134,9 @@ async fn a_client_may_cancel_thousands_of_requests_at_once() {
     running.front.shutdown().await;
 }
 
-/// After a lost connection, a client can renew all its leases before it reads any answer. HTTP/2
-/// limits the unread answers. At this limit, the server stops reading requests, and it must
-/// continue as soon as the client reads the answers.
+/// After a reconnect, a client can send renewals for all its leases before it reads any answer.
+/// HTTP/2 flow control limits the unread answers. At this limit, the server stops reading requests.
+/// It must resume as soon as the client reads the answers.
 #[tokio::test]
 async fn tens_of_thousands_of_buffered_renewals_are_answered() {
     const RENEWALS: usize = 50_000;

@@ -1,5 +1,4 @@
-//! Checks that the methods of etcd that this node does not support yet return `Unimplemented`, and
-//! never hang.
+//! Checks that unsupported etcd methods return `Unimplemented` and never hang.
 
 use conclave_api::etcdserverpb::SnapshotRequest;
 use expect_test::expect;
@@ -24,7 +23,8 @@ async fn unsupported_methods_return_unimplemented() {
     running.front.shutdown().await;
 }
 
-/// Members use these calls to apply commands without the permissions of a user.
+/// These calls are only for members, because they apply commands without checking a user's
+/// permissions.
 #[tokio::test]
 async fn clients_cannot_make_the_calls_of_members() {
     let running = start(|_| {});

@@ -1,11 +1,11 @@
-//! Finds free ports for servers whose ports a test must know before it starts them.
+//! Finds free ports, for tests that must know a server's port before the server starts.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// Returns a port on loopback that is free now. The function never returns the same port again.
-/// Systems choose the ports of outgoing connections from a higher range, so no outgoing connection
-/// takes this port.
+/// Returns a loopback port that is free now. Never returns the same port twice. Outgoing
+/// connections cannot take the port, because the operating system gives them ports from a higher
+/// range.
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {

@@ -1,7 +1,8 @@
-//! The transcripts in `testdata`. Each transcript contains a script and the engine's reactions to
-//! it. If the reactions differ from a transcript, find the cause before you accept the new
-//! reactions with `cargo xtask bless`. If the Raft engine has a transcript of the same name, both
-//! have the same script, so that readers can compare them. `cargo xtask tidy` compares the scripts.
+//! The golden transcripts in `testdata`. Each transcript contains a script and the engine's output.
+//! If the output changes, find the cause before you accept it with `cargo xtask bless`.
+//!
+//! A Raft transcript with the same name must have the same script, so that readers can compare the
+//! engines. `cargo xtask tidy` checks this.
 
 conclave_consensus::stories! {
     crate::PAXOS;

@@ -71,8 +71,8 @@ fn in_a_joint_configuration_both_majorities_must_agree() {
     }
 }
 
-/// The simulator found this bug: the leader of a store believed that a lost replica was active. The
-/// leader then removed two other voters, and the remaining voters could never form a quorum.
+/// Regression test: a leader believed that a dead replica was active, and removed two other voters.
+/// The remaining voters could never form a quorum.
 #[test]
 fn a_silent_replica_is_not_active_after_a_change_of_the_membership() {
     let mut cluster = led_by_one(PAXOS, 3);
@@ -90,10 +90,10 @@ fn a_silent_replica_is_not_active_after_a_change_of_the_membership() {
     assert_eq!(active(&cluster), [2, learner.0]);
 }
 
-/// The leader removes itself, and only the leader knows that this change is chosen. Another old
-/// voter is lost. So the new voters cannot elect a leader without the removed leader. The removed
-/// leader must run until it learns that its removal is settled, which means that the new voters
-/// hold all earlier entries.
+/// The leader removes itself, and no other replica knows that this change is chosen. Another old
+/// voter dies, so the new voters cannot elect a leader without the removed leader. The removed
+/// leader must keep running until the new voters hold all earlier entries, that is, until its
+/// removal is *settled*.
 #[test]
 fn a_removed_replica_is_needed_until_its_removal_is_settled() {
     for ends_early in [true, false] {
@@ -151,8 +151,11 @@ fn an_old_configuration_is_not_revived() {
 
 #[test]
 fn the_next_leader_leaves_a_joint_configuration() {
-    // The leader crashes at one of three stages: before its stop entry is chosen, just after that,
-    // or when the group no longer needs the configuration before the joint one.
+    // The leader crashes at one of three stages:
+    //
+    // - 0: before the joint configuration is chosen.
+    // - 1: just after the joint configuration is chosen.
+    // - 2: after the joint configuration is settled.
     for stage in 0..3 {
         let mut cluster = led_by_one(PAXOS, 3);
         cluster
@@ -182,9 +185,9 @@ fn the_next_leader_leaves_a_joint_configuration() {
     }
 }
 
-/// Only replica 1 knows that the *stop entry*, which ends the old configuration, is chosen. Replica
-/// 1 never returns. One of the other replicas has promised a ballot of the next configuration, so
-/// this replica no longer takes part in the old configuration.
+/// Replica 1 dies, and no other replica knows that the *stop* is chosen. The stop is the entry that
+/// ends the old configuration. One survivor has already promised a ballot of the next
+/// configuration, so it no longer takes part in the old one.
 #[test]
 fn a_chosen_stop_is_recovered_without_the_replicas_that_knew_it() {
     for (promises, lost) in

@@ -1,6 +1,6 @@
 //! Tests elections during partial partitions, and elections with several candidates. The partitions
-//! are from the Omni-Paxos paper (section 2). To find a leader in each of these partitions, an
-//! algorithm must check which replicas are connected to a quorum.
+//! are from the Omni-Paxos paper (section 2). An algorithm can elect a leader in all of them only
+//! if it checks which replicas can reach a quorum.
 
 use conclave_consensus::{
     Input, Message, Outcome,
@@ -79,8 +79,8 @@ pub(crate) fn a_higher_promise_of_a_returning_replica_costs_one_election() {
     rests(&mut cluster);
 }
 
-/// A replica has just made a promise. Late answers to its earlier search must not make it break
-/// this promise.
+/// A replica searches for a leader, and then promises another replica's ballot. Late answers to the
+/// search must not make it start an election.
 #[test]
 fn a_replica_starts_no_election_just_after_a_promise() {
     let mut cluster = Cluster::new(PAXOS, 3, 1);
@@ -104,9 +104,9 @@ fn a_replica_starts_no_election_just_after_a_promise() {
     assert_eq!(cluster.serving(), Some(replica(2)));
 }
 
-/// Replica 5 becomes a candidate, but its disk hangs. Its request arrives only after replica 1 has
-/// become the leader in a lower ballot. The other replicas do not promise the ballot of replica 5,
-/// and re-elect replica 1.
+/// Replica 5 becomes a candidate, but its disk hangs, which delays its `Prepare`. Meanwhile,
+/// replica 1 becomes the leader in a lower ballot. When the `Prepare` arrives, the other replicas
+/// refuse it and re-elect replica 1.
 #[test]
 fn a_late_candidate_does_not_depose_the_leader() {
     let mut cluster = Cluster::new(PAXOS, 5, 1);
@@ -184,8 +184,8 @@ fn the_candidate_promised_first_stays_leader() {
     assert!(cluster.chosen.values().any(|entry| ids.contains(&entry.id)));
 }
 
-/// Two of five replicas are down, so each candidate needs the other's promise. The candidate with
-/// the lower ballot gives up, and announces this to the replica that promised its ballot.
+/// Two of five replicas are down, so each of the two candidates needs the other candidate's
+/// promise. The candidate with the lower ballot gives up, and tells its supporter.
 #[test]
 fn the_higher_ballot_wins_if_two_candidates_need_each_other() {
     let mut cluster = two_stand(&[2, 4]);
@@ -223,9 +223,9 @@ fn a_leader_without_followers_yields_to_a_higher_candidate() {
     }
 }
 
-/// A replica refuses the leader, because it has promised a rival. Other replicas heard from the
-/// leader first, so they promise nothing to the rival. The leader waits for their answers, and is
-/// then re-elected.
+/// One replica refuses the leader, because it has promised a rival's higher ballot. The other
+/// replicas heard from the leader first, so they do not support the rival. The leader waits for
+/// their answers, and is then re-elected.
 #[test]
 fn a_refused_leader_waits_for_the_other_answers() {
     let mut cluster = two_stand(&[]);
@@ -287,8 +287,8 @@ fn a_leader_that_fails_reelection_drops_waiting_proposals() {
     assert!(cluster.serving().is_some_and(|leader| leader != replica(1)));
 }
 
-/// Before an election, a replica searches for replicas without a leader. After a failed election,
-/// it must search again, because the old answers do not show whether the replicas would promise its
+/// Before an election, a replica asks the other replicas whether they have a leader. After a failed
+/// election, it must ask again. The old answers do not show whether the replicas would promise its
 /// next ballot.
 #[test]
 fn a_failed_candidate_searches_before_its_next_election() {

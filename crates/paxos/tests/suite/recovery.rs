@@ -212,9 +212,9 @@ pub(crate) fn nothing_is_recovered_beyond_a_stop() {
     cluster.reconfigure(replica(2), &[MembershipChange::AddVoter(NodeId(4))]).unwrap();
     cluster.run_until_idle();
     cluster.crash(replica(3));
-    // At slot 1, replica 1 holds a command. Replica 2 holds a *stop* with a higher ballot, which is
-    // the last entry of a configuration. The new leader adopts the stop, so the later commands of
-    // replica 1 are void.
+    // At slot 1, replica 1 holds a command, and replica 2 holds a *stop* (an entry that ends the
+    // configuration). The stop has the higher ballot, so the new leader adopts it. The leader must
+    // then ignore the later commands of replica 1.
     cluster.cut.clear();
     cluster.crash(replica(1));
     cluster.restart(replica(1));

@@ -18,9 +18,9 @@ fn a_fetch_names_every_replica_that_can_serve_the_snapshot() {
 
 #[test]
 fn entries_accepted_above_a_snapshot_stay_on_disk() {
-    // The leader proposes six entries. Replica 3 accepts these entries, except the entries whose
-    // index is in `lost`, and does not learn whether any entry is chosen. Then replica 3 gets a
-    // snapshot of all slots up to `slot`.
+    // The leader proposes six entries. `lost` holds the indexes of the entries that never reach
+    // replica 3. Replica 3 accepts the rest, but does not learn that any entry is chosen. Then it
+    // gets a snapshot up to `slot`.
     for (lost, slot) in [(0..4, 4), (4..6, 2), (0..0, 4), (1..3, 2)] {
         let mut cluster = Cluster::new(PAXOS, 3, 1);
         cluster.elect_this(replica(1));

@@ -37,17 +37,17 @@ fn thesis_4_3_in_a_joint_configuration_both_majorities_must_agree() {
         let leader = cluster.elect();
         cluster.run(ELECTION * 2);
         let leader = cluster.serving().unwrap_or(leader);
-        // If replicas 2 and 3 hold the change, it completes. If they do not hold it, one of them
-        // can become the leader and replace the entry of the change.
+        // Both outcomes are valid. The change completes if replicas 2 and 3 hold its entry. If they
+        // lack the entry, one of them can become the leader and overwrite it.
         let (done, undone) = (nodes([1, 4, 5]), nodes([1, 2, 3]));
         let now = voters(&cluster, leader);
         assert!(now == done || (silent == [2, 3] && now == undone), "{now:?}");
     }
 }
 
-/// The simulator found this bug: while a store moved its replicas to other nodes, its leader was
-/// elected again. The leader believed that a lost replica was active, and removed two other voters.
-/// The remaining voters could never form a quorum.
+/// Regression test: a leader was re-elected while it moved replicas to other nodes. It believed
+/// that a dead replica was active, and removed two other voters. The remaining voters could never
+/// form a quorum.
 #[test]
 fn a_silent_replica_is_not_active_after_an_election() {
     let mut cluster = led_by_one(RAFT, 3);
@@ -128,9 +128,9 @@ fn thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed() 
     assert_eq!(cluster.status(replica(1)).ballot, term, "no further election follows");
 }
 
-/// Replica 3 needs the vote of replica 4, because only replica 3 knows that replica 4 becomes a
-/// voter. Replica 4 has the longest log, and replica 2 has the shortest log. Replica 1, the last
-/// leader, is down.
+/// Replica 1, the last leader, is down. Only replica 3 knows that the learner, replica 4, has
+/// become a voter. So replica 3 asks for its vote. Replica 4 has the longest log, and replica 2 has
+/// the shortest log.
 #[test]
 fn thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote() {
     let mut cluster = Cluster::with(RAFT, 3, 1, 1, Settings::default());
@@ -164,8 +164,8 @@ fn thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote() {
     cluster.check_outcomes();
 }
 
-/// Replica 3 asks replica 4 for its vote, because only replica 3 knows that replica 4 becomes a
-/// voter. But replica 4 follows a leader of a later term.
+/// Only replica 3 knows that the learner, replica 4, has become a voter. So replica 3 asks for its
+/// vote. But replica 4 already follows a leader of a later term.
 #[test]
 fn thesis_4_2_2_a_learner_with_a_leader_ignores_a_candidate_of_an_earlier_term() {
     let mut cluster = Cluster::with(RAFT, 3, 1, 1, Settings::default());
@@ -301,9 +301,8 @@ fn a_change_that_is_truncated_is_lost_and_no_longer_in_force() {
     cluster.run(ELECTION);
     assert_eq!(cluster.lost.get(&id), Some(&Outcome::Dropped));
     assert_eq!(voters(&cluster, replica(1)), nodes([1, 2, 3]));
-    // The next leader adds another replica. This new replica must not get the id of the replica
-    // that the first leader added. If both replicas had the same id, the vote of one replica would
-    // count as the vote of the other.
+    // The next leader adds another replica, which must get a different id from `added`. If the two
+    // replicas shared an id, a vote of one would count as a vote of the other.
     cluster.reconfigure(replica(2), &[Change::AddVoter(NodeId(5))]).unwrap();
     assert_ne!(on(&cluster, replica(2), 5), added);
     cluster.run(HEARTBEAT * 3);
@@ -314,8 +313,8 @@ fn a_change_that_is_truncated_is_lost_and_no_longer_in_force() {
     cluster.check_outcomes();
 }
 
-/// Each message contains only one entry. So at first, the new replica does not know the change that
-/// adds it.
+/// Each message contains only one entry. So the new replica receives slot 1 before the entry that
+/// adds it to the group.
 #[test]
 fn a_new_replica_learns_the_first_members_from_slot_1() {
     let config = Settings { message_bytes_max: 1, inflight_messages_max: 1, ..Settings::default() };
@@ -341,8 +340,8 @@ fn a_new_replica_learns_the_first_members_from_slot_1() {
     assert!(checkpoints > 0);
 }
 
-/// A second leader with an empty log can replace the first leader's entry, so the second leader
-/// must also write the members.
+/// The first leader writes the initial members at slot 1. A second leader with an empty log can
+/// overwrite this entry, so it must write the members too.
 #[test]
 fn each_leader_of_an_empty_log_writes_the_first_members_at_slot_1() {
     let mut cluster = Cluster::new(RAFT, 3, 1);
@@ -376,8 +375,8 @@ fn a_checkpoint_without_voters_is_refused() {
     cluster.reconfigure(replica(1), &[Change::AddLearner(NodeId(4))]).unwrap();
     cluster.run_until_idle();
     let ballot = cluster.status(replica(1)).ballot;
-    // The core no longer remembers the membership at slot 2, so it cannot compare this membership
-    // with the checkpoint. But it must notice that the checkpoint has no voters.
+    // The checkpoint has no voters. The core must notice this, although it no longer knows the
+    // membership at slot 2 and so cannot compare the two.
     let meta = SnapshotMeta { slot: Slot(2), ballot, ..Default::default() };
     let now = cluster.now;
     let core = cluster.core(replica(1));

@@ -41,9 +41,9 @@ fn a_commit_is_reported_at_once_and_together_with_new_entries() {
         (1..=3).all(|id| cluster.nodes[&replica(id)].delivered == Slot(2)),
         "no beat was needed"
     );
-    // Before the next call of `drain`, which sends the messages of the leader, the leader gets the
-    // acknowledgement that commits slot 3, and a new proposal. One message to each follower must
-    // report both.
+    // Between two calls of `drain`, the leader gets two inputs: the acknowledgement that commits
+    // slot 3, and a new proposal. It must send each follower only one message, which contains both
+    // the commit slot and the proposal.
     cluster.propose(replica(1), 1).unwrap();
     cluster.sync_all();
     while !cluster.network.iter().any(|message| message.to == replica(1)) {

@@ -117,8 +117,8 @@ pub(crate) fn a_truncated_entry_that_is_chosen_later_is_never_reported_dropped()
     let ids = cluster.propose(replica(1), 1).unwrap();
     cluster.run_until_idle();
     cluster.cut.clear();
-    // Replicas 1 and 2 are isolated, and replica 3 wins the next election. Of the messages with its
-    // no-op, only the one to replica 1 arrives. So only replica 1 replaces its entry.
+    // Replicas 1 and 2 are isolated, and replica 3 wins the next election. Its no-op reaches only
+    // replica 1, so only replica 1 overwrites its entry.
     cluster.isolate(replica(1));
     cluster.isolate(replica(2));
     cluster.now = cluster.now.after(ELECTION * 3);

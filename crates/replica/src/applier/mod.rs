@@ -16,8 +16,8 @@ use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateError, S
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct CheckpointPolicy {
-    /// A checkpoint is due when this many bytes exist only in memory. If these bytes reach four
-    /// times this limit, no entry is applied until the running checkpoint has ended. A state
+    /// A checkpoint is due when this many bytes of the state exist only in memory. At four times
+    /// this limit, the group stops applying entries until the running checkpoint has ended. A state
     /// machine can raise the limit with [`StateMachine::checkpoint_bytes_min`]. Default 24 MiB.
     pub pending_bytes: usize,
     /// A checkpoint is due when this many entries were applied since the last checkpoint. A restart
@@ -32,31 +32,31 @@ pub struct CheckpointPolicy {
 /// Limit for the pending bytes, as a multiple of [`CheckpointPolicy::pending_bytes`]. At this
 /// limit, the group applies no entries until the running checkpoint has ended.
 const SATURATION: usize = 4;
-/// Maximum time between an applied entry and the checkpoint that includes it. An almost idle group
-/// rarely reaches the limits of the policy. Without this maximum, the last checkpoint of such a
-/// group could be very old, and a restart would replay all entries since then.
+/// Maximum time from applying an entry until a checkpoint is due. `Applier::spread` can add up to
+/// the same time again. An almost idle group rarely reaches the limits of `CheckpointPolicy`.
+/// Without this maximum, its last checkpoint could be very old, and a restart would replay all
+/// later entries.
 const UNSAVED_MAX: Duration = Duration::from_secs(60);
-/// If at most this many entries follow the last checkpoint, and none of them contains a command,
-/// the group needs no new checkpoint. Each new leader adds such an entry without a command. A
-/// restart replays these entries at almost no cost, and they need little space in the log. So a few
-/// elections cause no checkpoint of an unused group.
+/// Maximum number of entries without a command that can follow the last checkpoint without causing
+/// a new checkpoint. Each new leader adds one such entry. These entries are cheap to store and to
+/// replay, so a few elections should not make an unused group write a checkpoint.
 const EMPTY_ENTRIES_MAX: u64 = 32;
-/// Minimum pause before a checkpoint that is due only because the state machine [asks for
-/// it](StateMachine::needs_checkpoint). If the last checkpoint took longer than this minimum, the
-/// pause is as long as that checkpoint, but at most [`REST_MAX`]. So a checkpoint of this kind is
-/// usually running for at most half of the time.
+/// Minimum pause before a checkpoint that the state machine [asks
+/// for](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
+/// clamped between this minimum and [`REST_MAX`]. So such checkpoints usually run for at most half
+/// of the time.
 const REST_MIN: Duration = Duration::from_millis(500);
-/// Maximum pause before a checkpoint that is due only because the state machine asks for it.
+/// Maximum pause before a checkpoint that the state machine asks for.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// Maximum delay of the checkpoint that a replica needs after a compaction. All replicas need this
-/// checkpoint after the same log entry. Each replica has a different delay, so that they do not
-/// write their checkpoints at the same moment.
+/// Maximum delay of the checkpoint that follows a compaction. All replicas need this checkpoint
+/// after the same log entry. Each replica uses a different delay, so that they do not all write at
+/// the same moment.
 const SPREAD: Duration = Duration::from_secs(2);
-/// Pause between a checkpoint that found the disk full and its retry.
+/// Pause before the retry of a checkpoint that failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum delay before each entry is applied. A group applies no entries while its pending bytes
-/// are at their limit (see [`SATURATION`]). The delay begins at half of this limit, and grows with
-/// the pending bytes.
+/// Maximum delay per applied entry, which slows down clients while a checkpoint runs. The delay
+/// starts when the pending bytes reach half of their hard limit (see [`SATURATION`]), and grows
+/// with them. At the hard limit, the group applies no entries.
 const DELAY_MAX: Duration = Duration::from_micros(200);
 /// Maximum total delay before the entries of one batch are applied.
 const DELAY_TOGETHER_MAX: Duration = Duration::from_millis(20);
@@ -70,11 +70,11 @@ impl Default for CheckpointPolicy {
 /// Work for an [`Applier`].
 #[derive(Debug)]
 pub enum ApplyWork {
-    /// Pass the entries to [`Applier::apply`]. Then step the host of the groups with the input
-    /// [`Applied`](crate::HostInput::Applied).
+    /// Pass the entries to [`Applier::apply`]. Then pass the input
+    /// [`Applied`](crate::HostInput::Applied) to `Host::step`.
     Entries(Entries),
-    /// Pass the snapshot to [`Applier::install`]. Then step the host of the groups with the input
-    /// [`Installed`](crate::HostInput::Installed).
+    /// Pass the snapshot to [`Applier::install`]. Then pass the input
+    /// [`Installed`](crate::HostInput::Installed) to `Host::step`.
     Install {
         /// Identifies this request. The answer `Installed` must contain the same mark.
         mark: Mark,
@@ -87,12 +87,12 @@ pub enum ApplyWork {
 ///
 /// # How to drive it
 ///
-/// [`add`](Self::add) work as it arrives. Do the work that [`next_work`](Self::next_work) returns,
-/// until it returns `None`. Call [`due_checkpoint`](Self::due_checkpoint) after each of these
-/// steps, and a few times per second while there is no work. If `due_checkpoint` returns a
-/// checkpoint, run the checkpoint on another thread. After the checkpoint has ended, call
-/// [`checkpointed`](Self::checkpointed), or [`postpone`](Self::postpone) if the disk is full. Then
-/// call `next_work` and `due_checkpoint` again.
+/// 1. [`add`](Self::add) work as it arrives.
+/// 2. Do the work that [`next_work`](Self::next_work) returns, until it returns `None`.
+/// 3. Call [`due_checkpoint`](Self::due_checkpoint) after each piece of work, and a few times per
+///    second while there is no work. If it returns a job, run the job on another thread.
+/// 4. After the job has ended, call [`checkpointed`](Self::checkpointed), or
+///    [`postpone`](Self::postpone) if the disk is full. Then continue with step 2.
 #[derive(Debug)]
 pub struct Applier {
     machine: Box<dyn StateMachine>,
@@ -111,14 +111,15 @@ pub struct Applier {
     unsaved_since: Option<Time>,
     /// A checkpoint is due when this time has passed since `unsaved_since`.
     unsaved_max: Duration,
-    /// A checkpoint that found the disk full, and the time at which it is due again.
+    /// A checkpoint that failed because the disk was full, and the time of its retry.
     postponed: Option<(Box<dyn Job>, Time)>,
-    /// Whether the last attempt at the running checkpoint found the disk full.
+    /// Whether the last attempt to write the running checkpoint failed because the disk was full.
     is_postponed: bool,
-    /// The time at which the last checkpoint started. `None` after
-    /// [`due_checkpoint`](Self::due_checkpoint) has found that this checkpoint has ended.
+    /// The start time of the last checkpoint. [`due_checkpoint`](Self::due_checkpoint) resets it to
+    /// `None` when it notices that the checkpoint has ended.
     began: Option<Time>,
-    /// Before this time, no checkpoint starts only because the state machine asks for one.
+    /// The earliest time for a checkpoint that the state machine asks for. Checkpoints with other
+    /// causes can start earlier.
     rests_until: Time,
     /// Pending work, in order.
     waiting: VecDeque<ApplyWork>,
@@ -150,10 +151,12 @@ impl Applier {
         }
     }
 
-    /// Delays the group's checkpoints by up to a minute. When a limit of the policy is reached, a
-    /// checkpoint is still due at once. The delay depends on the id of the group. If a node fails,
-    /// many groups elect a new leader at the same time, and each leader adds an entry to the log.
-    /// Without different delays, all these groups would take a checkpoint at the same moment.
+    /// Delays the group's time-based checkpoints by up to a minute, depending on the group's id.
+    /// Checkpoints at a limit of the policy are not delayed.
+    ///
+    /// If a node fails, many groups elect a new leader at the same time, and each leader adds a log
+    /// entry. Without different delays, all these groups would take a checkpoint at the same
+    /// moment.
     #[must_use]
     pub(crate) fn spread(mut self, group: GroupId) -> Self {
         const TIMES: u64 = 64;
@@ -180,14 +183,14 @@ impl Applier {
         let delay = match self.waiting.front()? {
             ApplyWork::Entries(_) if self.is_replaced() => Duration::ZERO,
             ApplyWork::Entries(_) if self.is_saturated() => return None,
-            // Wait for the running checkpoint, because the checkpoint and the installation would
-            // both write to the state engine. Do not wait for a checkpoint that found the disk
-            // full: the installation replaces this checkpoint, and can free disk space.
+            // An installation waits for the running checkpoint, because both write to the state
+            // engine. The exception is a checkpoint that was postponed because the disk is full:
+            // the installation replaces it, and can free disk space.
             ApplyWork::Install { .. } if self.is_checkpointing() && self.postponed.is_none() => {
                 return None;
             }
-            // A part of these entries was already returned. The delay before that part was for all
-            // of the entries, so do not wait again.
+            // The delay before the first part of this batch covered the whole batch, so do not wait
+            // again.
             ApplyWork::Entries(_) if self.is_begun => Duration::ZERO,
             ApplyWork::Entries(entries) => self.delay(entries.len()),
             ApplyWork::Install { .. } => Duration::ZERO,
@@ -270,11 +273,14 @@ impl Applier {
         changed
     }
 
-    /// Returns a checkpoint to run on another thread, if one is due. A checkpoint is due when a
-    /// limit of the [`CheckpointPolicy`] is reached, and also one minute after the first command
-    /// that is in no checkpoint. A checkpoint is also due if the state machine [asks for
-    /// it](StateMachine::needs_checkpoint), but only after a pause. `now` is the time that the node
-    /// also passes to the host of the groups.
+    /// Returns a checkpoint to run on another thread, if one is due. A checkpoint is due in these
+    /// cases:
+    ///
+    /// - A limit of the [`CheckpointPolicy`] is reached.
+    /// - An applied command has waited one minute for a checkpoint.
+    /// - The state machine [asks for it](StateMachine::needs_checkpoint), and a pause has passed.
+    ///
+    /// `now` must come from the same clock as the time that is passed to `Host::step`.
     pub fn due_checkpoint(&mut self, now: Time) -> Option<Box<dyn Job>> {
         if let Some((job, _)) = self.postponed.take_if(|(_, at)| *at <= now) {
             return Some(job);
@@ -372,9 +378,9 @@ impl Applier {
         let is_at_limit = self.is_at_limit();
         let job = self.machine.checkpoint(self.at.clone())?;
         self.has_new_commands = false;
-        // If no limit has caused this checkpoint, all replicas take it at about the same slot. In
-        // that case, the next checkpoint must again be due at `first_percent` of the limits. This
-        // percentage differs between the replicas, so they take that checkpoint at different slots.
+        // Keep the checkpoints of the replicas apart. If a checkpoint has another cause than a
+        // limit, all replicas take it at about the same slot. So make the next checkpoint due at
+        // `first_percent` of the limits again, which differs between the replicas.
         self.due_percent = if is_at_limit { 100 } else { self.policy.first_percent };
         self.running = Some(self.at.clone());
         Some(job)
@@ -387,7 +393,7 @@ impl Applier {
         self.is_postponed = true;
     }
 
-    /// Whether the last attempt to write a checkpoint found the disk full.
+    /// Whether the last attempt to write a checkpoint failed because the disk was full.
     #[must_use]
     pub fn is_postponed(&self) -> bool {
         self.is_postponed
@@ -439,19 +445,19 @@ impl Applier {
         self.running.is_some() && self.pending_bytes() >= SATURATION * self.pending_bytes_max()
     }
 
-    /// Whether the queue contains a snapshot that will replace a checkpoint that found the disk
-    /// full. In this case, the entries before the snapshot are applied without a limit, so that the
-    /// installation can begin. These entries need little memory, because the core delivers only a
-    /// [window](conclave_consensus::Settings::apply_window_bytes) of entries.
+    /// Whether a queued snapshot will replace a checkpoint that was postponed because the disk is
+    /// full. If so, the entries ahead of the snapshot are applied regardless of the memory limit,
+    /// so that the installation can begin. These entries need little memory, because the core
+    /// delivers only a [window](conclave_consensus::Settings::apply_window_bytes) of entries.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         let mut last_first = self.waiting.iter().rev();
         self.postponed.is_some() && last_first.any(|work| matches!(work, ApplyWork::Install { .. }))
     }
 
-    /// The time to wait before this number of entries is applied. The wait slows down clients, so
-    /// that the group rarely reaches the limit at which it applies nothing. There is no wait while
-    /// the running checkpoint keeps up.
+    /// How long to wait before applying `entries` entries. The wait slows down clients, so that the
+    /// group rarely reaches the hard limit on pending bytes, where it stops applying. There is no
+    /// wait while the running checkpoint keeps up.
     #[must_use]
     pub fn delay(&self, entries: usize) -> Duration {
         if self.running.is_none() {
@@ -512,9 +518,11 @@ fn has_one_reply_each(
     awaited.map(|entry| entry.id).eq(replies.iter().map(|(id, _)| *id))
 }
 
-/// Corrects the replies from index `told` on. Each entry with a waiting client keeps only its first
-/// reply. If such an entry has no reply, this function adds an empty reply. This function drops all
-/// other replies, because they could tell a client that a command is applied before it is applied.
+/// Corrects `replies[told..]`, so that each entry with a waiting client has exactly one reply:
+///
+/// - Keeps the first reply of each such entry, or adds an empty reply if there is none.
+/// - Drops all other replies. They could tell a client that its command is applied before it really
+///   is.
 fn keep_first_replies(
     entries: &[Entry],
     waits: &dyn Fn(ProposalId) -> bool,

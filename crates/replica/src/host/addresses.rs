@@ -4,13 +4,12 @@
 //!
 //! 1. A replica id is never reused, and never moves to another node. So an old configuration still
 //!    names the right node of a removed replica.
-//! 2. The host also answers a replica that the log of this node does not name yet. The host
-//!    remembers from which node the replica's first accepted message came. If a later message of
-//!    this replica comes from another node, the host drops the message.
-//! 3. The host remembers a limited number of former members, and a limited number of the replicas
-//!    of rule 2. If there are too many former members, the host forgets the member that was removed
-//!    first. If there are too many replicas of rule 2, the host forgets the replica that has been
-//!    silent for the longest time.
+//! 2. The host can also answer an *unknown* replica, which is not yet in any configuration on this
+//!    node. For this, the host remembers which node sent the replica's first accepted message. If a
+//!    later message of this replica comes from another node, the host drops the message.
+//! 3. The lists of former members and of unknown replicas are bounded. When a list is full, the
+//!    host forgets the member that was removed first, or the unknown replica that has been silent
+//!    longest.
 
 use std::collections::VecDeque;
 
@@ -56,8 +55,8 @@ impl Addresses {
         self.in_force.nodes.contains_key(&replica) || find(&self.former, replica).is_some()
     }
 
-    /// Records that a replica is on `node`, because the core has accepted a message that the
-    /// replica sent from there.
+    /// Records that `replica` is on `node`. Call this after the core has accepted a message that
+    /// the replica sent from `node`.
     pub(super) fn heard(&mut self, replica: ReplicaId, node: NodeId) {
         if !self.names(replica) {
             remember(&mut self.heard, replica, node);

@@ -32,7 +32,7 @@ impl Core {
         Self { core, replica, is_isolated, has_failed: Cell::new(false) }
     }
 
-    /// Drops the core. If the group is isolated, a panic of the core has no effect.
+    /// Drops the core. If the group is isolated, a panic during the drop is caught and ignored.
     pub(super) fn discard(self) {
         isolation::run(self.is_isolated, || drop(self.core));
     }

@@ -7,10 +7,11 @@ use conclave_consensus::{GroupId, Time};
 
 use super::{Group, fetch::Fetch};
 
-/// Groups by deadline. `Group::indexed` is the deadline under which the group is listed here. The
-/// group's real deadline can be later, because each message of a leader postpones the deadline of a
-/// follower. In this case, the host visits the group once too often. This costs less than an update
-/// of the index for each message.
+/// Groups by deadline. Each group is listed under its `Group::indexed`.
+///
+/// The real deadline can be later, because each message from the leader postpones a follower's
+/// deadline. The host then visits the group too early. One extra visit costs less than updating the
+/// index for each message.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines(BTreeSet<(Time, GroupId)>);
 

@@ -56,8 +56,8 @@ impl Host {
     /// Delivers the messages that arrived shortly before a new group was added.
     pub(crate) fn deliver_early(&mut self, now: Time, group: GroupId) {
         let messages = self.early.take(now, group);
-        // If the replica has run on this node before, drop the messages, because they may have been
-        // sent to its earlier run.
+        // Deliver the messages only to a replica that has never run. If it has run on this node
+        // before, the messages may have been meant for that earlier run.
         let is_new = |status: Status| (status.last, status.ballot) == Default::default();
         if !self.status(group).is_some_and(is_new) {
             return;
@@ -95,7 +95,7 @@ mod tests {
         Raft::new(boot, Settings::default()).unwrap()
     }
 
-    /// The request of replica 1 for the pre-vote of replica 2.
+    /// Returns the pre-vote request from replica 1 to replica 2.
     fn request() -> Message {
         use conclave_consensus::{Consensus as _, Effect};
         let (mut core, mut effects) = (core(1), Vec::new());

@@ -13,18 +13,17 @@
 //!
 //! The unit of all times is the *timeout*,
 //! [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout).
-//! - A missing piece is requested again after one timeout, or after twice the usual time for a
-//!   piece, if that is longer. This wait doubles with each request, up to eight times its first
-//!   value and at most sixteen timeouts.
-//! - The fetch waits for a silent source for [`PATIENCE`] timeouts, or for twice the usual interval
-//!   between two pieces if that is longer. Then the fetch changes to another source. The first
-//!   source that the fetch tries is the one that the core named most recently. If there is no other
-//!   source and nothing was received, the fetch ends after [`SILENCE_MAX`] timeouts.
+//! - A missing piece is requested again after a wait. The first wait is one timeout or twice the
+//!   average latency of a piece, whichever is longer. The wait doubles with each request, up to
+//!   eight times its first value, but never exceeds sixteen timeouts.
+//! - If a source is silent, the fetch changes to another source. It first waits for [`PATIENCE`]
+//!   timeouts or twice the usual interval between two pieces, whichever is longer. The first source
+//!   that the fetch tries is the one that the core named most recently. If there is no other source
+//!   and nothing was received, the fetch ends after [`SILENCE_MAX`] timeouts.
 //! - If the next source has the same snapshot, the fetch continues where the previous source
-//!   stopped. If no source that answers has the same snapshot, the received data is dropped, and
-//!   the fetch starts again with another snapshot. Before the fetch drops the data, it tries the
-//!   silent sources again. It does so for one second per 16 MiB of received data, but at most for
-//!   60 timeouts.
+//!   stopped. If all answering sources have other snapshots, the fetch first retries the silent
+//!   sources. The retries last one second per 16 MiB of received data, but at most 60 timeouts. If
+//!   they fail, the fetch drops the received data, and starts again with another snapshot.
 //! - A fetch also ends if it stores nothing for [`STANDSTILL_MAX`] timeouts, or if nothing was
 //!   received and no source can serve it. The core requests a snapshot again if it still needs a
 //!   snapshot. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the next fetch
@@ -41,8 +40,8 @@ use crate::snapshot::{BYTES_INFLIGHT_MAX, PIECES_INFLIGHT_MAX};
 /// Number of [timeouts](super::HostConfig::piece_timeout) without an answer after which the fetch
 /// tries another source.
 const PATIENCE: u32 = 4;
-/// Number of [timeouts](super::HostConfig::piece_timeout) without an answer after which a fetch
-/// ends, if it has only one source and has received nothing.
+/// Maximum silence of a fetch's only source before the first piece, in
+/// [timeouts](super::HostConfig::piece_timeout). After this time, the fetch ends.
 const SILENCE_MAX: u32 = 10;
 /// Number of [timeouts](super::HostConfig::piece_timeout) without a stored piece after which a
 /// fetch ends, even if sources answer.
@@ -50,11 +49,11 @@ const STANDSTILL_MAX: u32 = 60;
 /// Number of [timeouts](super::HostConfig::piece_timeout) for which the received data is kept after
 /// a fetch has ended.
 pub(super) const KEPT_FOR: u32 = 120;
-/// Before the fetch drops received data, it tries the silent sources again. It does so for one
-/// second per this number of received bytes.
+/// Number of received bytes that justify one second of retries. Before a fetch drops its received
+/// data, it retries the silent sources for `bytes / WORTH_A_SECOND_BYTES` seconds.
 const WORTH_A_SECOND_BYTES: u64 = 16 << 20;
 /// Maximum number of sources of a fetch. If the consensus core names more sources, the fetch
-/// forgets the source that the core named longest ago.
+/// forgets the oldest one.
 const SOURCES_MAX: usize = 8;
 /// Maximum factor by which the wait for a piece grows.
 const BACKOFF_MAX: u32 = 8;
@@ -245,9 +244,8 @@ impl Fetch {
         }
         let silence = now.since(std::mem::replace(&mut self.heard, now));
         if arrived.body.is_empty() {
-            // An empty last piece means that the source cannot continue the snapshot of which this
-            // node already has a part. Ignore this answer if that part has changed since the
-            // request.
+            // An empty last piece means that the source cannot continue this node's partial
+            // snapshot. Ignore this answer if the stored data has changed since the request.
             if arrived.last && arrived.after == self.have {
                 self.leave(now, SourceState::Refused, steps);
             }
@@ -285,8 +283,8 @@ impl Fetch {
         self.ask(now, steps);
     }
 
-    /// Reports that storage has dropped `piece`, because it does not continue the stored pieces.
-    /// After a timeout, the fetch requests all pieces after the stored ones again.
+    /// Handles the report that storage has dropped `piece`, because it does not follow the stored
+    /// pieces. After a timeout, the fetch requests all remaining pieces again.
     pub(super) fn mismatched(&mut self, now: Time, piece: u64) {
         if piece >= self.handed {
             return;
@@ -325,7 +323,7 @@ impl Fetch {
         self.prefer(sources);
     }
 
-    /// Resumes a fetch that had ended, because the consensus core has requested a snapshot again.
+    /// Resumes a fetch that had ended. Call this when the consensus core requests a snapshot again.
     /// The fetch tries the given sources first, and then its earlier sources.
     pub(super) fn resume(
         &mut self,
@@ -416,8 +414,8 @@ impl Fetch {
     fn patience_ends(&self) -> Time {
         let timeouts = if self.sources.len() == 1 { SILENCE_MAX } else { PATIENCE };
         let ends = self.heard.after((self.timeout * timeouts).max(self.pace * 2));
-        // Wait until `retry_until` at most. Ignore `retry_until` if the current source got its
-        // first request after that time, or has answered after that time.
+        // End the wait at `retry_until` at the latest, unless `heard` is later. A later `heard`
+        // means that the current source was first asked, or has answered, after `retry_until`.
         self.retry_until.filter(|until| *until > self.heard).map_or(ends, |until| ends.min(until))
     }
 

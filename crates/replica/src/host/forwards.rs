@@ -20,8 +20,9 @@ use super::{
 };
 use crate::{HostEffect, ProposeError};
 
-/// How long after a command's deadline the host still sends the command again, as a multiple of
-/// [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much earlier.
+/// Maximum time after a command's deadline during which the host still resends the command, as a
+/// multiple of [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much
+/// earlier.
 const PATIENCE: u32 = 3;
 /// Minimum time between two notifications by [`Host::announce_bindings`] for the same group.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -68,9 +69,9 @@ impl Host {
             }
         }
         let busy = match self.propose_here(group, &batch, None) {
-            // The commands came without a binding, which limits the ballot and the slots for a
-            // command (see the module `in_flight`). So tell the sender that this leader supports
-            // bindings.
+            // The sender did not use a binding, so tell it that this leader supports bindings. A
+            // binding limits the ballot and the slots of a forwarded command (see the module
+            // `in_flight`).
             Ok(()) => return self.announce_bindings(group, from),
             Err(error) => !matches!(error, StepError::NotLeader { .. }),
         };
@@ -79,10 +80,11 @@ impl Host {
         self.effects.push(HostEffect::Send { to: from, packet });
     }
 
-    /// Handles forwarded commands that have a [binding](super::in_flight), which limits the ballot
-    /// and the slots in which the commands can be proposed. If they are for another ballot or were
-    /// already accepted, this host does not answer, because the sender learns the outcome from the
-    /// chosen entries.
+    /// Handles forwarded commands that have a [binding](super::in_flight). The binding limits the
+    /// ballot and the slots in which the commands can be proposed.
+    ///
+    /// This host does not answer if the commands are for another ballot or were already accepted.
+    /// The sender learns their outcome from the chosen entries.
     fn forwarded_in(&mut self, from: NodeId, group: GroupId, binding: Binding, batch: &[Proposal]) {
         let (ballot, number) = (binding.ballot(), binding.number);
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -107,10 +109,11 @@ impl Host {
         self.effects.push(HostEffect::Send { to: from, packet });
     }
 
-    /// Handles a report from another node that proposals will not be chosen, or that their outcome
-    /// is unknown. If the first id is empty, the report can be about an earlier attempt to send the
-    /// same command. This host ignores such a report, because it learns the outcome from the chosen
-    /// entries.
+    /// Handles another node's report that forwarded proposals have failed, or that their outcome is
+    /// unknown.
+    ///
+    /// Ignores the report if its first id is empty, because it can then be about an earlier attempt
+    /// to send the same command. This host learns the outcome from the chosen entries instead.
     pub(super) fn refused(
         &mut self,
         group: GroupId,
@@ -151,10 +154,9 @@ impl Host {
         self.effects.splice(place..place, notes);
     }
 
-    /// Reminds a node that this leader supports [bindings](super::in_flight). A binding limits the
-    /// ballot and the slots of a forwarded command. The leader calls this method if the node
-    /// forwards commands without bindings. Nodes of an earlier release never use bindings, so the
-    /// leader sends at most one reminder per [`ANNOUNCE_EVERY`].
+    /// Reminds a node that this leader supports [bindings](super::in_flight), because the node has
+    /// forwarded commands without a binding. Sends at most one reminder per [`ANNOUNCE_EVERY`],
+    /// because nodes of an earlier release never use bindings.
     fn announce_bindings(&mut self, group: GroupId, to: NodeId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -167,7 +169,7 @@ impl Host {
     }
 
     pub(super) fn noted(&mut self, from: NodeId, body: Bytes) {
-        // Only nodes with a replica of the group can send notes about the group.
+        // Accept a `Note` about a group only from a node that has a replica of the group.
         let may_tell = |group| self.groups.get(group).is_none_or(|g| g.addresses.has_node(from));
         let Some(note) = Note::decode(body).ok().filter(|note| may_tell(note.group())) else {
             self.counters.bad_messages += 1;
@@ -207,8 +209,9 @@ impl Host {
         }
     }
 
-    /// Asks the leader to fill open slots, which are slots without a chosen entry. This is
-    /// necessary if these slots decide the outcome of commands that were sent to earlier leaders.
+    /// Asks the leader to fill undecided slots with no-ops, if commands that were sent to earlier
+    /// leaders can still be chosen there. Once these slots are decided, the outcome of the commands
+    /// is known.
     pub(super) fn have_filled(&mut self, group: GroupId) {
         let Some(g) = self.groups.get(group) else { return };
         let (Some(leader), Some(upto)) = (g.leader, g.in_flight.undecided_upto(g.ballot)) else {
@@ -221,9 +224,9 @@ impl Host {
         }
     }
 
-    /// If this node leads, fills all slots up to `upto` that have no chosen entry yet. Does nothing
-    /// if `upto` is more than [`REACH_MAX`] slots beyond the end of the log, because the
-    /// [binding](super::in_flight) of a command never allows slots that far away.
+    /// If this node leads, fills the undecided slots up to `upto` with no-ops. Does nothing if
+    /// `upto` is more than [`REACH_MAX`] slots beyond the end of the log. No
+    /// [binding](super::in_flight) allows a command to take such a distant slot.
     fn fill(&mut self, group: GroupId, upto: Slot) {
         let Some(g) = self.groups.get_mut(group) else { return };
         if let Some(LossRule::SlotBySlot(last)) = g.core.loss_rule()
@@ -240,9 +243,9 @@ impl Host {
         }
     }
 
-    /// Proposes lost commands again, if their deadline did not pass long ago. If a command was
-    /// forwarded without a [binding](super::in_flight), it is unknown whether the command is lost.
-    /// So the client of such a command gets an error instead.
+    /// Proposes lost commands again, unless their deadline passed long ago. A command that was
+    /// forwarded without a [binding](super::in_flight) is never proposed again, because it might
+    /// not be lost. Its client gets an error instead.
     pub(super) fn resend_lost(&mut self, group: GroupId, decided: &[Sent]) {
         let now = self.now;
         for batch in decided.chunk_by(Sent::is_of_batch_of) {

@@ -2,8 +2,8 @@
 //! larger batches.
 //!
 //! Each batch costs a log record on every replica and several messages, even if it has only one
-//! command. If a node has many busy groups, most batches would be so small that these costs exceed
-//! the costs of the commands.
+//! command. On a node with many busy groups, most batches are small without gathering. The overhead
+//! per batch would then exceed the cost of the commands.
 //!
 //! # Rules
 //!
@@ -15,9 +15,9 @@
 //!    client sends its next command soon after its last command was chosen.
 //! 3. No command waits longer than [`ROUNDS_MAX`] times the duration of the group's last round, and
 //!    never longer than [`HostConfig::gather_for`]. A round begins when the leader proposes
-//!    commands, and ends when all proposed commands are chosen. If several batches in a row were
-//!    still incomplete at the end of this time, the expected clients do not return. So the next
-//!    batch waits for only one round.
+//!    commands, and ends when all proposed commands are chosen. If several batches in a row time
+//!    out incomplete, the missing clients have probably left. So the next batch waits for only one
+//!    round.
 //! 4. The host delays the commands on their way to the consensus engine, and keeps their order. For
 //!    the engine and for the other nodes, a gathered command is a command that has arrived a little
 //!    later.
@@ -58,7 +58,8 @@ pub(super) struct Gathering {
     count: usize,
     /// The number of commands that the leader has proposed and that are not chosen yet.
     proposed: usize,
-    /// The number of commands in the current round. Rule 3 above defines a round.
+    /// The number of commands in the current round. A round lasts from a proposal until all
+    /// proposed commands are chosen.
     round: usize,
     /// The time at which the leader proposed the first command of the current round.
     began: Time,
@@ -68,7 +69,7 @@ pub(super) struct Gathering {
     expected: usize,
     /// The time at which the host proposes the gathered commands, even if the batch is incomplete.
     pub(super) until: Option<Time>,
-    /// The number of successive batches that were still incomplete at that time.
+    /// The number of batches in a row that were still incomplete when `until` passed.
     incomplete: u32,
 }
 
@@ -119,7 +120,7 @@ impl Gathering {
     }
 }
 
-/// The average number of groups that had work at each of the last calls of [`Host::drain`].
+/// A moving average of the number of groups that have work per call of [`Host::drain`].
 #[derive(Debug, Default)]
 pub(super) struct Busy {
     /// The average multiplied by [`DRAINS`].

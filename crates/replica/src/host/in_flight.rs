@@ -6,28 +6,28 @@
 //!
 //! # Rules
 //!
-//! A *bound* command is forwarded with two limits, its *binding*: the only ballot in which the
-//! leader can propose the command, and the last slot that the command can take. Each batch of bound
-//! commands has a number.
-//! 1. A leader proposes a batch only within these limits. The number of the batch must also be
-//!    higher than all numbers that the leader has accepted from the same node in this ballot
-//!    ([`Taken`]). So the leader never proposes a copy that arrives late or twice.
-//! 2. A leader appends batches in the order in which it accepts them. So once a command is
-//!    chosen, the outcome of each earlier command of the same node and ballot is final too: it is
-//!    already chosen, or it is lost.
-//! 3. A command is lost if all slots that it can take are chosen and contain other entries.
+//! A command can be forwarded with a *binding*, and is then called *bound*. The binding sets two
+//! limits: the leader may propose the command only in one ballot, and only up to a given slot. Each
+//! batch of bound commands has a number.
+//!
+//! 1. A leader proposes a batch only within these limits. Within a ballot, the batch numbers from
+//!    each node must also increase ([`Taken`]). So the leader never proposes a copy that arrives
+//!    late or twice.
+//! 2. A leader appends batches in the order in which it accepts them. So once a command is chosen,
+//!    the outcome of each earlier command of the same node and ballot is final too: it is already
+//!    chosen, or it is lost.
+//! 3. A command is lost if other entries are chosen in all slots that its binding allows.
 //! 4. In some engines, a new leader names the last [slot](conclave_consensus::LossRule::At) in
-//!    which commands of earlier ballots can be chosen. After every slot up to the named slot is
-//!    chosen, a command of an earlier ballot is lost if none of these slots contains it. This rule
-//!    holds only until a later ballot begins, because a later leader can put another entry into the
-//!    named slot.
+//!    which commands of earlier ballots can be chosen. Once the log is chosen up to this slot, each
+//!    such command is either in the log or lost. This rule holds only until a later ballot begins,
+//!    because a later leader can put another entry into the named slot.
 //! 5. The host sends only lost commands again. If it cannot find out whether a command is lost, the
 //!    client gets the error [`Unknown`](crate::ProposeError::Unknown).
 //!
 //! Raft uses rule 4, and its bindings allow any slot. Multi-Paxos uses rule 3, because a command
 //! can still be chosen in its slot until another entry is chosen there. In Multi-Paxos, a binding
-//! ends a few slots after the end of the log. A new leader fills these slots when a follower asks
-//! it to.
+//! ends a few slots after the end of the log. A new leader fills these slots with no-ops when a
+//! follower asks it to.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -48,9 +48,9 @@ const RESENT_BYTES_MAX: usize = 1 << 20;
 /// Initial number of slots after the end of the log that a bound command can take (see
 /// [`InFlight::reach`]). The number doubles each time it is too small.
 const REACH: u64 = 16;
-/// Maximum value of [`InFlight::reach`], which is the number of slots after the end of the log that
-/// a bound command can take. The limit is necessary, because a new leader must fill all these
-/// slots. Commands that need a higher value are not bound.
+/// Maximum value of [`InFlight::reach`]: how many slots beyond the end of the log a bound command
+/// can take. The limit is necessary, because a new leader must fill all these slots with no-ops.
+/// Commands that need more slots are sent without a binding.
 pub(super) const REACH_MAX: u64 = 16_384;
 /// The value of [`Sent::upto`] for a command that can take any slot.
 const ANYWHERE: Slot = Slot(u64::MAX);
@@ -63,8 +63,8 @@ pub(super) struct Sent {
     pub(super) until: Time,
     /// The ballot of the leader to which the command was sent.
     ballot: Ballot,
-    /// The number of the command's batch. `None` if the command is not bound, which means that it
-    /// was sent without limits for its ballot and slot.
+    /// The number of the command's batch. `None` if the command was sent without a binding (limits
+    /// for its ballot and slot).
     number: Option<u64>,
     /// The last slot that the command can take.
     upto: Slot,
@@ -140,9 +140,12 @@ impl InFlight {
         self.leads.filter(|leads| leads.ballot() == ballot)
     }
 
-    /// The last slot that the next batch of forwarded commands can take. `None` if the batch cannot
-    /// be bound, so that it is sent without such limits: the leader of the ballot does not support
-    /// bindings, too many bytes are pending, or [`reach`](Self::reach) is above [`REACH_MAX`].
+    /// The last slot that the next batch of forwarded commands may take. Returns `None` if the
+    /// batch must be sent without a binding, for one of these reasons:
+    ///
+    /// - The leader of `ballot` does not support bindings.
+    /// - Too many bytes are pending.
+    /// - [`reach`](Self::reach) is above [`REACH_MAX`].
     pub(super) fn limit(&self, ballot: Ballot, bytes_max: usize) -> Option<Slot> {
         let leads = self.leads_in(ballot)?;
         let limit = match leads.at() {
@@ -152,9 +155,9 @@ impl InFlight {
         (self.bytes < bytes_max && self.reach <= REACH_MAX).then_some(limit)
     }
 
-    /// Call this when the leader has declined commands because the last slot that they can take is
-    /// too low. `last` is the last slot of the leader's log. Doubles [`reach`](Self::reach) if it
-    /// was too small for these commands.
+    /// Call this when the leader has declined commands because their slot limit was too low. `last`
+    /// is the last slot of the leader's log. Doubles [`reach`](Self::reach) if it was too small for
+    /// these commands.
     pub(super) fn reach_beyond(&mut self, last: Slot, declined: &[Sent]) {
         let known = self.leader_last.replace(last);
         let is_short = |sent: &Sent| known.is_some_and(|known| sent.upto.0 >= known.0 + self.reach);
@@ -163,9 +166,8 @@ impl InFlight {
         }
     }
 
-    /// Records a batch that is sent to the leader of the ballot. `binding` has the number of a
-    /// bound batch and the last slot that its commands can take. Returns whether this call sets the
-    /// time of the next check.
+    /// Records a batch that is sent to the leader of the ballot. For a bound batch, `binding` holds
+    /// the batch number and the slot limit. Returns whether this call has scheduled the next check.
     pub(super) fn send(
         &mut self,
         (now, until): (Time, Time),
@@ -186,9 +188,9 @@ impl InFlight {
         is_new
     }
 
-    /// Records chosen entries. A *bound* command can be proposed only in one ballot. If a bound
-    /// command is chosen, all earlier bound commands of the same ballot are chosen or lost. Returns
-    /// the lost commands.
+    /// Records chosen entries, and returns the commands that are now known to be lost. Once a bound
+    /// command is chosen, each earlier bound command of the same ballot is either chosen or lost
+    /// (rule 2 in the module documentation).
     pub(super) fn chosen(&mut self, node: NodeId, entries: &[Entry]) -> Vec<Sent> {
         self.delivered = entries.last().map_or(self.delivered, |last| last.slot);
         let mut lost = Vec::new();
@@ -210,14 +212,13 @@ impl InFlight {
         lost
     }
 
-    /// Removes and returns the commands for which this node no longer has to wait. The
-    /// [bound](self) commands among them are lost. The outcome of the unbound commands stays
-    /// unknown.
+    /// Removes and returns the commands that this node no longer waits for. Each returned command
+    /// is lost if it is [bound](self). If it is unbound, its outcome stays unknown.
     pub(super) fn decided(&mut self, present: Ballot) -> Vec<Sent> {
         let delivered = self.delivered;
-        // Usually the node must still wait for all commands. To find this out quickly, check only
-        // the oldest command and the oldest bound command. This is enough, because the commands are
-        // sorted by ballot, and the bound commands are also sorted by their last allowed slot.
+        // Fast path: usually no command is decided yet. It is enough to check the oldest command
+        // and the oldest bound command. The commands are sorted by ballot, and the bound commands
+        // also by their slot limit.
         let is_earlier = self.sent.front().is_some_and(|oldest| oldest.ballot < present);
         let oldest_bound =
             if self.bound > 0 { self.sent.iter().find(|sent| sent.is_bound()) } else { None };
@@ -305,8 +306,8 @@ impl InFlight {
     }
 }
 
-/// Remembers which batches of [bound commands](self) a leader has accepted in its current ballot.
-/// So the leader recognizes copies that arrive late or twice.
+/// Remembers which batches of [bound commands](self) a leader has accepted in its current ballot,
+/// so that the leader can recognise late or duplicate copies.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     ballot: Ballot,
@@ -352,8 +353,8 @@ mod tests {
         sent.iter().map(|sent| sent.proposal.id.sequence & 0xff).collect()
     }
 
-    /// Four commands, each in a separate batch. Command N can take only slots up to `upto` + N, in
-    /// ballot 1.
+    /// Four commands in ballot 1, each in a separate batch. Command `n` has the slot limit
+    /// `upto + n`.
     fn four_upto(upto: Slot) -> InFlight {
         let mut in_flight = InFlight::default();
         for number in 1..=4 {

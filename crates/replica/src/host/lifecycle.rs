@@ -71,11 +71,12 @@ impl Host {
         self.share_nodes(group);
     }
 
-    /// Removes the replica of a group. The host drops the core's effects that
-    /// [`drain`](Self::drain) has not returned yet, and ignores later inputs and packets for the
-    /// group. Pending requests get no answer. If the group is added again, boot its core with
-    /// another seed. With the same seed, the core could accept a late answer to a message from its
-    /// earlier run.
+    /// Removes the replica of a group. The host drops the group's effects that
+    /// [`drain`](Self::drain) has not returned yet. It ignores later inputs and packets for the
+    /// group. Pending requests get no answer.
+    ///
+    /// If you add the group again, boot its core with another seed. With the same seed, the core
+    /// could accept a late answer to a message from its earlier run.
     pub fn remove_group(&mut self, group: GroupId) {
         let Some(gone) = self.groups.remove(group) else { return };
         self.deadlines.remove(group, &gone);

@@ -8,18 +8,18 @@
 //!    hang: a group waits for a sync, and no sync of this group has completed for
 //!    [`HostConfig::alive_for`](super::HostConfig::alive_for). If the heartbeats continued,
 //!    sleeping groups would rely on a replica that cannot act.
-//! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. When
-//!    another node returns, restarts or falls silent, the host immediately informs the groups whose
-//!    leader is on that node or on this node. The other groups do not rely on that node while they
-//!    sleep. So the host informs them before their next step.
+//! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. When a
+//!    remote node returns, restarts or falls silent, the host immediately informs each group that
+//!    is led from that node or from the local node. All other groups learn of the change only
+//!    before their next step, because they do not rely on that node while they sleep.
 //! 3. A core's information about other nodes expires after some time. Before each step of the core,
 //!    the host renews this information if less than half of `alive_for` is left. The host reports
 //!    the leader's node first, because a follower checks that node for every request.
-//! 4. If a node removes its replica of a group, the node still sends heartbeats. So its host tells
-//!    the nodes of the other members about the removal, and their hosts report the node as silent
-//!    to this group only. The host sends this message again after `alive_for`, because the first
-//!    packet can be lost. If both packets are lost, heartbeats are usually lost too, and the other
-//!    nodes treat this node as silent.
+//! 4. A node keeps sending heartbeats after it removes its replica of a group. So heartbeats do not
+//!    reveal the removal, and the host must announce it to the group's other nodes. These nodes
+//!    then report the node as silent, but only to this group. The host sends this message again
+//!    after `alive_for`, because the first packet can be lost. If both packets are lost, heartbeats
+//!    are usually lost too, and the other nodes treat this node as silent.
 //! 5. A heartbeat that only confirms that a node is still alive costs the same for ten thousand
 //!    groups as for one.
 
@@ -43,12 +43,14 @@ pub(super) struct Nodes {
     /// The time of this node's next heartbeat.
     due: Time,
     nodes: BTreeMap<NodeId, Node>,
-    /// Groups that wait for a sync of the log. The time is the start of the wait, or the end of the
-    /// group's last completed sync, if that is later. The [`Mark`] identifies the last sync that
-    /// the group requested.
+    /// The groups that wait for a sync of the log. Each value holds:
+    ///
+    /// - The time of the last progress: the start of the wait, or the group's last completed sync
+    ///   if that is later.
+    /// - The [`Mark`] of the last sync that the group requested.
     writing: Groups<(Time, Mark)>,
-    /// Groups that this node has removed. At the given time, the host tells the given nodes about
-    /// the removal a second time.
+    /// Groups that this node has removed. Each item holds the time at which the host announces the
+    /// removal a second time, the group, and the nodes to tell.
     removed: VecDeque<(Time, GroupId, BTreeSet<NodeId>)>,
 }
 
@@ -78,7 +80,7 @@ impl Nodes {
         }
     }
 
-    /// The sum of the numbers of known nodes, groups that wait for a sync, and removed groups.
+    /// The total number of entries: known nodes, groups that wait for a sync, and removed groups.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.nodes.len() + self.writing.len() + self.removed.len()
@@ -92,8 +94,8 @@ impl Nodes {
         lapse.map(|heard| heard.until).chain(heartbeat).chain(removed).min()
     }
 
-    /// Updates for each node the groups that it shares with this node. The nodes of `group` have
-    /// changed from `before` to `after`.
+    /// Records that the nodes of `group` have changed from `before` to `after`. Updates each
+    /// affected node's set of shared groups.
     pub(super) fn share(
         &mut self,
         group: GroupId,
@@ -119,7 +121,8 @@ impl Nodes {
         self.writing.remove(group);
     }
 
-    /// Records that a group has requested a sync of the log. Has no effect without heartbeats.
+    /// Records that a group has requested a sync of the log. Does nothing if heartbeats are
+    /// disabled.
     pub(super) fn writes(&mut self, now: Time, group: GroupId, mark: Mark) {
         if self.every.is_none() {
             return;
@@ -149,8 +152,8 @@ impl Nodes {
         if self.every.is_none() || now < g.refresh_at {
             return;
         }
-        // A `refresh_at` of zero means that a node of the group has changed. Report silent nodes
-        // only in this case, because the core treats each report of a silent node as a new change.
+        // `refresh_at` is zero if the group's nodes or their liveness have changed. Report silent
+        // nodes only in this case, because the core treats each such report as a new change.
         let all = g.refresh_at == Time(0);
         let leaders = g.leader.and_then(|leader| g.addresses.of(leader));
         let others = g.nodes.iter().copied().filter(|node| Some(*node) != leaders);
@@ -230,7 +233,7 @@ impl Host {
         while let Some((_, group, nodes)) =
             pop_front_if(&mut self.nodes.removed, |(at, ..)| *at <= now)
         {
-            // If the group was added again, the removal is outdated.
+            // Do not announce the removal if the group has been added again.
             if self.groups.get(group).is_none() {
                 self.send_removal(group, &nodes);
             }

@@ -5,8 +5,8 @@
 //! clock and never waits, so a simulator can use it without changes.
 //!
 //! In addition to the duties of the cores, a host has these duties:
-//! - It finds the node of each replica. If a message names a sender that is not on the node from
-//!   which the message came, the host drops the message (see `addresses`).
+//! - It finds the node of each replica. It drops a message that comes from another node than the
+//!   sender's (see `addresses`).
 //! - It forwards proposals to the leader's node. If the leader fails and a proposal is lost, the
 //!   host forwards the proposal to the next leader (see `in_flight`). While no leader is known,
 //!   proposals are *parked*: they wait, with limits for their number, bytes and time.
@@ -75,10 +75,13 @@ pub struct HostConfig {
     /// Maximum time that proposals wait for a leader before they fail. Default 3 s.
     pub parked_for: Duration,
     /// Time after which the host requests a missing piece of a snapshot again. The host waits
-    /// longer if pieces usually take longer. If the source, which is the node that sends the
-    /// snapshot, is silent for 4 of these timeouts, the fetch changes to another source. If there
-    /// is no other source and nothing was received, the fetch ends after 10 timeouts. The fetch
-    /// also ends if no piece was stored for 60 timeouts. Default 500 ms.
+    /// longer if pieces usually take longer. Default 500 ms.
+    ///
+    /// The other limits of a fetch are multiples of this timeout:
+    ///
+    /// - After 4 timeouts without an answer, the fetch asks another node for the snapshot.
+    /// - After 10 timeouts, the fetch ends if it has received nothing and has no other node to ask.
+    /// - After 60 timeouts without a stored piece, the fetch ends.
     pub piece_timeout: Duration,
     /// Interval at which this node sends a heartbeat to every other node. One heartbeat serves all
     /// shared groups and lets idle groups sleep (`Settings::quiesce`). With `None`, the default,
@@ -154,9 +157,8 @@ struct Group {
     in_flight: InFlight,
     /// The batches of forwarded proposals that this node has accepted as the leader.
     taken: Taken,
-    /// Before this time, this leader does not tell another node again that it supports bindings. A
-    /// binding limits the ballot and the slots in which a forwarded command can be proposed (see
-    /// [`in_flight`]).
+    /// The earliest time at which this leader may announce again that it supports bindings. A
+    /// binding limits the ballot and the slots of a forwarded command (see [`in_flight`]).
     announce_after: Time,
     gathering: Gathering,
     parked: VecDeque<Parked>,
@@ -215,10 +217,9 @@ pub struct Host {
     scratch: Vec<Effect>,
     /// The number of groups whose core needs the input `Applied` before it delivers more entries.
     awaiting_applied: usize,
-    /// The number of batches that were forwarded with a binding since the node started. A binding
-    /// limits the ballot and the slots in which a batch can be proposed (see [`in_flight`]). Each
-    /// of these batches gets its number from this counter. All groups share the counter, so a group
-    /// that is removed and added again never reuses a number.
+    /// The counter that numbers the batches that are forwarded with a binding (see [`in_flight`]).
+    /// All groups share the counter, so a group that is removed and added again never reuses a
+    /// number.
     forwards: u64,
     /// The number of fetches since the node started. Each fetch gets its id from this counter,
     /// which all groups share.
@@ -351,8 +352,9 @@ impl Host {
         }
     }
 
-    /// Sets how much room the disks of this node have. The initial value is [`Room::Enough`]. While
-    /// the disks are almost full, another node should lead the groups that this node leads now.
+    /// Tells the host how much free space this node's disks have. The initial value is
+    /// [`Room::Enough`]. While the disks are almost full, this node tries to leave the leadership
+    /// of its groups to other nodes.
     pub fn set_room(&mut self, room: Room) {
         self.room = room;
         for (_, g) in self.groups.iter_mut() {
@@ -371,7 +373,8 @@ impl Host {
 
     /// Appends the pending effects to `out`, in the order in which they must be carried out.
     pub fn drain(&mut self, out: &mut Vec<HostEffect>) {
-        // `collect` can add groups to this list, so check the length in each step.
+        // `collect` can add groups to `touched` during the loop, so check the length in each
+        // iteration.
         let mut collected = 0;
         while let Some(group) = self.touched.0.get(collected) {
             self.collect(*group);
@@ -471,8 +474,8 @@ impl Host {
                 });
             }
             Packet::Response { id: NOTE, body } => self.noted(from, body),
-            // These packets are requests between services, and their answers. The module
-            // `shell::calls` handles them before they reach the host.
+            // Requests and responses between services never get here: the module `shell::calls`
+            // handles them first.
             Packet::Request { .. } | Packet::Response { .. } => {}
         }
     }
@@ -483,8 +486,8 @@ impl Host {
         let Some(g) = self.groups.get(group) else {
             return self.early.keep(self.now, group, from, message);
         };
-        // An unknown replica can be valid, because the entry that adds it might not have arrived
-        // yet. But if the replica is known to be on a node other than `from`, drop the message.
+        // Drop the message if its sender is known to be on another node than `from`. Accept an
+        // unknown sender, because the entry that adds it might not have arrived yet.
         let replica = message.from;
         if g.addresses.of(replica).is_some_and(|node| node != from) {
             self.counters.bad_messages += 1;
@@ -556,8 +559,8 @@ impl Host {
                 }
                 Effect::FetchSnapshot { at_least, from } => self.fetch(group, at_least, &from),
                 Effect::InstallSnapshot { mark, meta } => {
-                    // A generation is the number of a directory with a state. If a later fetch
-                    // already uses a higher number, keep the higher number.
+                    // `generation` numbers the state directories. Never lower it, because a later
+                    // fetch may already use a higher number.
                     g.generation = g.generation.max(meta.generation);
                     // The snapshot does not show which forwarded commands it contains. So their
                     // outcome is unknown.

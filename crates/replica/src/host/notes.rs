@@ -1,18 +1,19 @@
 //! Messages between hosts about forwarded commands.
 //!
-//! A [`Note`] is sent as the response to a request that does not exist. Earlier releases do not
-//! know notes, and ignore such a response. A [`Binding`] says in which ballot and in which slots
-//! the leader can propose a forwarded batch. The binding is the first element of this batch, and
-//! has the empty proposal id. A host sends bindings only to a leader whose node has confirmed that
-//! it supports them.
+//! A [`Note`] travels as a response without a request. Earlier releases do not know notes, and
+//! ignore such a response.
+//!
+//! A [`Binding`] limits the ballot and the slots in which the leader can propose a forwarded batch.
+//! It travels as the first element of the batch, with the empty proposal id. A host sends bindings
+//! only to a leader that has announced support for them.
 
 use bytes::Bytes;
 use conclave_consensus::{Ballot, GroupId, LossRule, Proposal, ProposalId, ReplicaId, Slot};
 use conclave_transport::Packet;
 use prost::{DecodeError, Message as _};
 
-/// The request id of every [`Note`], which is a message between hosts. A note is sent as a
-/// response, and no real request has this id.
+/// The request id in every [`Note`]. Hosts send each other notes as `Packet::Response`, so they
+/// need an id that no real request has.
 pub(crate) const NOTE: u64 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -117,8 +118,8 @@ impl Leads {
 pub(super) struct Declined {
     #[prost(uint64, tag = "1")]
     pub(super) number: u64,
-    /// Whether the leader declined the batch because of its load. If this is false and `last` is
-    /// `None`, the node no longer leads.
+    /// Whether the leader declined the batch because it is overloaded. If `busy` is false and
+    /// `last` is `None`, the reason is that the node no longer leads.
     #[prost(bool, tag = "2")]
     pub(super) busy: bool,
     /// The last slot of the leader's log. Set only if the leader declined the batch because the
@@ -136,8 +137,7 @@ pub(super) struct Note {
     pub(super) leads: Option<Leads>,
     #[prost(message, optional, tag = "3")]
     pub(super) declined: Option<Declined>,
-    /// The number of a slot. If the leader's log ends before this slot, the sender asks the leader
-    /// to extend the log to this slot with no-ops.
+    /// Asks the leader to append no-ops until its log reaches this slot.
     #[prost(uint64, optional, tag = "4")]
     pub(super) fill: Option<u64>,
     /// Whether the sender runs no replica of the group.

@@ -1,6 +1,10 @@
-//! Brings proposals to the leader: the host proposes them on this node, forwards them, or *parks*
-//! them, which means that they wait until a leader is known. Reads, transfers and membership
-//! changes go only to this node's core.
+//! Brings proposals to the leader. The host handles a proposal in one of three ways:
+//!
+//! - It proposes it on this node.
+//! - It forwards it to the leader's node.
+//! - It *parks* it: the proposal waits until a leader is known.
+//!
+//! Reads, transfers and membership changes go only to this node's core.
 
 use std::time::Duration;
 
@@ -57,8 +61,8 @@ impl Host {
         self.fail(id, why);
     }
 
-    /// Proposes a batch to this node's core. Copies of proposals share the payloads, so copying the
-    /// batch is cheap.
+    /// Proposes a batch to this node's core. Cloning the batch is cheap, because the clones share
+    /// the payloads.
     pub(super) fn propose_here(
         &mut self,
         group: GroupId,
@@ -99,9 +103,9 @@ impl Host {
         }
     }
 
-    /// Proposes *parked* batches, which wait for a leader, again after a pause. A leader can refuse
-    /// proposals for a while, for example during a transfer that fails. If there is no leader, the
-    /// batches wait for the next leader.
+    /// Proposes the waiting (*parked*) batches again when their pause has ended. The retry is
+    /// needed because a leader can refuse proposals for a while, for example during a failing
+    /// transfer. If there is no leader, the batches keep waiting.
     pub(super) fn unpark_if_due(&mut self, group: GroupId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -203,8 +207,8 @@ impl Host {
             return;
         };
         let why = match result {
-            // The core reports the outcome of an accepted change later. After a violated invariant,
-            // the node stops, which ends the wait of all callers.
+            // No answer is needed here. The core reports the outcome of an accepted change later.
+            // After `Broken`, the node stops, which releases all waiting callers.
             Ok(()) | Err(StepError::Broken(_)) => return,
             Err(StepError::NotLeader { leader }) => {
                 let node = |leader| self.groups.get(group).and_then(|g| g.addresses.of(leader));
@@ -229,10 +233,9 @@ impl Host {
             };
             self.fail(id, why);
         } else if !id.is_none() {
-            // The other node may have forwarded the command again, so this report can be about an
-            // earlier copy. The empty id at the start marks such a report. Hosts that forward
-            // commands with a binding, which limits the ballot and the slots (see `in_flight`),
-            // ignore the report.
+            // The other node may already have forwarded the command again, so this report can be
+            // about an earlier copy. `ProposalId::NONE` as the first id warns of this. A host that
+            // forwards with bindings (see `in_flight`) then ignores the report.
             let ids = vec![ProposalId::NONE, id];
             let packet = Packet::Refused { group, ids, outcome, busy: false };
             self.effects.push(HostEffect::Send { to: id.node, packet });

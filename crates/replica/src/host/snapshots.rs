@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{ArrivedPiece, HostEffect, PieceRequest, Room};
 
-/// Time without a request from an [`UnknownNode`] after which the host can serve another unknown
-/// node. The host serves only one such node of a group at a time.
+/// Minimum silence of an [`UnknownNode`] before the host serves another unknown node. The host
+/// serves only one unknown node per group at a time.
 const UNKNOWN_NODE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Pause after a failed fetch while the disks of this node are almost full, as a multiple of
 /// [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout). The next fetch would probably
-/// fail too. More free space does not end the pause early, because the host itself frees space when
-/// it deletes the data of the failed fetch.
+/// fail too. The pause does not end early when space becomes free, because that space may only come
+/// from deleting the data of the failed fetch.
 const FULL_PAUSE: u32 = 40;
 
 /// A node that fetches a snapshot, but is not a known member of the group.
@@ -69,8 +69,8 @@ impl Host {
         let (now, timeout) = (self.now, self.config.piece_timeout);
         let Some(g) = self.groups.get_mut(group) else { return };
         self.fetches += 1;
-        // Each fetch stores its data as a separate *generation* of the state. So data that an
-        // abandoned fetch still writes is never used.
+        // Each fetch stores its data in a new state directory (a *generation*). So late writes of
+        // an abandoned fetch cannot affect a later fetch.
         g.generation += 1;
         let id = self.config.epoch.0 << 32 | self.fetches;
         g.fetch = Some(Fetch::new(id, g.generation, at_least, sources, now, timeout));
@@ -164,10 +164,12 @@ impl Host {
         }
     }
 
-    /// Decides whether to serve a snapshot. The host serves current and former members, and nodes
-    /// whose replicas have sent messages. Even an unknown node can be a member: the entry that
-    /// added it might not have arrived here yet. So the host also serves one unknown node at a
-    /// time. That node can restart its fetch only after a pause.
+    /// Decides whether to serve a snapshot to node `to`.
+    ///
+    /// - The host always serves current and former members, and nodes whose replicas have sent
+    ///   messages.
+    /// - It also serves one unknown node at a time, because the entry that adds this node might not
+    ///   have arrived here yet. An unknown node can restart its fetch only after a pause.
     pub(super) fn serve(&mut self, to: NodeId, group: GroupId, request: PieceRequest) {
         let fetch = request.fetch;
         let (now, pause) = (self.now, self.config.piece_timeout);

@@ -61,22 +61,22 @@ pub(super) enum ApplyJob {
 /// idle groups would get no checkpoints.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 
-/// Maximum time for which a group applies entries without a break, if the node has several groups.
-/// So a group with many or slow entries does not delay the other groups for long.
+/// Maximum time for which one group applies entries before the next group gets a turn. This keeps a
+/// group with many or slow entries from delaying the other groups for long.
 const TURN_MAX: Duration = Duration::from_micros(500);
 /// Number of entries after which the thread checks whether it must continue with another group.
 const ENTRIES_PER_PART: usize = 32;
 
-/// Number of applied entries after which the thread reports the results of all groups. A report
-/// wakes the receivers, which costs the same for one result as for many.
+/// Number of applied entries after which the thread reports the results of all groups. Batching is
+/// cheaper, because a report wakes each receiver once for any number of results.
 const ENTRIES_PER_REPORT: usize = 128;
 
 /// Results that the thread will report together: replies for clients, and inputs for the host.
 #[derive(Default)]
 struct ApplyResults {
     replies: Replies,
-    /// The number of replies at the start of `replies` that belong to completely applied entries.
-    /// If a state machine panics, the thread drops all later replies.
+    /// The first `valid_replies` elements of `replies` belong to completely applied entries. If a
+    /// state machine panics, the thread drops the remaining elements.
     valid_replies: usize,
     inputs: Vec<ShellInput>,
     entries: usize,
@@ -91,9 +91,9 @@ impl ApplyResults {
         let is_applied =
             |input: &ShellInput| matches!(input, ShellInput::Host(HostInput::Applied { .. }));
         let all_applied = self.inputs.iter().all(is_applied);
-        // Read `applies_awaited` only after the inputs are in the mailbox. The host's task stores
-        // the value before it checks the mailbox. So either the task finds the inputs, or `urgent`
-        // reads the new value.
+        // The order prevents a lost wake-up. This thread first adds the inputs to the mailbox, and
+        // then reads `applies_awaited`. The host's task first stores `applies_awaited`, and then
+        // checks the mailbox. So either the task finds the inputs, or `urgent` sees the new value.
         let urgent = || !all_applied || shared.applies_awaited.load(Ordering::Relaxed);
         shared.inbox.push_all_ringing_if(&mut self.inputs, urgent);
     }
@@ -125,9 +125,9 @@ struct Applying {
     is_loading: bool,
     /// Whether the thread looks for due checkpoints of this group.
     is_watched: bool,
-    /// Whether the other replicas no longer need this replica after its removal. Under Multi-Paxos,
-    /// they can need it for some time, because it is possible that no other replica knows yet that
-    /// the removal is chosen.
+    /// Whether this replica was removed and the other replicas no longer need it. Under
+    /// Multi-Paxos, they can need a removed replica for some time, because it may be the only
+    /// replica that knows that its removal is chosen.
     is_released: bool,
     /// Set if the group must end. The end waits until no checkpoint is running.
     ending: Option<Ending>,
@@ -138,7 +138,7 @@ struct Applying {
 struct Unloading {
     period: Duration,
     began: Time,
-    /// The number of groups whose turn to unload unused data has already passed in this period.
+    /// The number of groups that have already had their turn in this period.
     done: usize,
 }
 
@@ -289,8 +289,8 @@ impl Applying {
     /// other replicas no longer need it.
     fn end_if_removed(&self, results: &mut ApplyResults) {
         let membership = self.applier.membership();
-        // Raft does not number memberships. Under Raft, the other replicas no longer need a removed
-        // replica after it has applied its removal.
+        // `number == 0` identifies Raft, which does not number memberships. Under Raft, a removed
+        // replica can end as soon as it has applied its removal.
         let is_released = self.is_released || membership.number == 0;
         if self.group.publish_membership(membership) && is_released {
             results.end(&self.group, GroupEnd::Removed);
@@ -381,8 +381,8 @@ impl Applying {
         }
     }
 
-    /// Whether the group must wait until the catch-up thread has loaded its data. If necessary,
-    /// this method first tells that thread to load the data.
+    /// Whether the group must wait until the catch-up thread has loaded the group's data. Also
+    /// starts the loading if necessary.
     fn awaits_data(&mut self, shared: &Shared) -> bool {
         if !self.is_loading
             && self.group.is_isolated

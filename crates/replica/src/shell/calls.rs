@@ -34,8 +34,8 @@ pub struct Responder {
     to: NodeId,
     id: u64,
     transport: Arc<dyn Transport>,
-    /// Each unanswered request has a clone of this value. So the number of clones shows the number
-    /// of these requests.
+    /// Each `Responder` holds a clone of this `Arc`, so its reference count shows the number of
+    /// unanswered requests.
     _open: Arc<()>,
 }
 
@@ -94,9 +94,9 @@ impl Calls {
         Some(receiver)
     }
 
-    /// Removes the requests of services and their responses from the packets, and handles them. The
-    /// remaining packets are for the host. Some of them are responses with the id [`NOTE`]: the
-    /// hosts use these as messages between each other.
+    /// Handles the requests and responses of services, and removes them from the packets. The
+    /// remaining packets are for the host. They include responses with the id [`NOTE`], which are
+    /// messages between hosts.
     pub(crate) fn receive(
         &self,
         from: NodeId,

@@ -47,7 +47,7 @@ pub(super) fn run(shared: &Arc<Shared>, log: &dyn LogStore, serve_bytes_per_seco
                     let mut open = |generation| {
                         let (answer, sink) = mpsc::sync_channel(1);
                         shared.applies.push(ApplyJob::Receive { group, generation, answer });
-                        // There is no answer if the shell, which runs the threads, is stopping.
+                        // `recv` fails if the shell is stopping.
                         sink.recv().unwrap_or(Err(StateError::Closed))
                     };
                     shared.send_to_host(transfers.store(group, piece, &mut open));

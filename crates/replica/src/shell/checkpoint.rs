@@ -24,8 +24,8 @@ pub(super) enum CheckpointEnd {
     Failed(GroupEnd),
 }
 
-/// Minimum time between two calls that return the allocator's unused memory to the operating
-/// system. Without this limit, many small checkpoints would cause many expensive calls.
+/// Minimum interval at which the thread returns the allocator's unused memory to the operating
+/// system. The call is expensive, so it must not follow each of many small checkpoints.
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes checkpoints, one at a time.
@@ -81,9 +81,9 @@ pub(super) fn run(shared: &Arc<Shared>, observer: Option<&dyn ShellObserver>) {
     }
 }
 
-/// Removes and returns the next job. The groups with which the shell started come first. If they
-/// had to wait for their turn, they could not apply entries while thousands of added groups write
-/// their checkpoints.
+/// Removes and returns the next job. The shell's initial groups have priority over groups that were
+/// added later. Without this priority, thousands of added groups could delay an initial group's
+/// checkpoint so long that it stops applying entries.
 fn next(waiting: &mut VecDeque<CheckpointJob>) -> Option<CheckpointJob> {
     let place = waiting.iter().position(|job| !job.group.is_isolated);
     waiting.remove(place.unwrap_or(0))

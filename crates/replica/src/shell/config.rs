@@ -13,9 +13,9 @@ pub struct ShellConfig {
     pub host: HostConfig,
     /// Determines when checkpoints are taken.
     pub checkpoint: CheckpointPolicy,
-    /// Maximum number of unanswered proposals of this node's clients. Further proposals are refused
-    /// as busy. A group that was added to the running shell can have at most half of these
-    /// proposals, so that other groups can still propose. Default 8,192.
+    /// Maximum number of unanswered proposals from this node's clients. Further proposals are
+    /// refused as busy. A group that was added to the running shell can use at most half of this
+    /// limit, so that other groups can still propose. Default 8,192.
     pub proposals_max: usize,
     /// Maximum number of linearizable reads that can wait in a group. Further reads are refused as
     /// busy. Default 16,384.
@@ -30,10 +30,10 @@ pub struct ShellConfig {
     /// each fetching node. With much less, a piece of about 1 MiB takes longer than 60 times
     /// [`HostConfig::piece_timeout`], and the fetch ends.
     pub serve_bytes_per_second: Option<u64>,
-    /// Time without use after which a group can [unload](conclave_storage::StateMachine::unload)
-    /// its data. The group unloads data at the earliest after this time without use, and at the
-    /// latest after twice this time. This option affects only groups that were added to the running
-    /// shell. `None`, the default, means that no group unloads its data.
+    /// Idle time after which a group can [unload](conclave_storage::StateMachine::unload) its data.
+    /// The unloading happens after one to two times this duration. This option affects only groups
+    /// that were added to the running shell. `None`, the default, means that no group unloads its
+    /// data.
     pub unload_after: Option<Duration>,
     /// Receives the durations of checkpoints, for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,

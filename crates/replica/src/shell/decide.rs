@@ -55,8 +55,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
             for ending in ends.drain(..) {
                 end(shared, &mut host, &mut groups, ending);
             }
-            // The host has messages that tell the other members about the end of these groups.
-            // Collect these messages, so that `dispatch` sends them.
+            // Ending a group produces messages that inform its other members. Collect these
+            // messages, so that `dispatch` sends them.
             host.drain(&mut effects);
             continue;
         }
@@ -68,8 +68,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         if !shared.inbox.take(&mut alarm, wait, &mut inputs).await {
             return;
         }
-        // Read the clock after the inputs have arrived, so that leases and timeouts are never
-        // checked with an older time.
+        // Read the clock only after the inputs have arrived. An earlier reading could make an
+        // expired lease or timeout look valid.
         let now = clock::now();
         for input in inputs.drain(..) {
             match input {
@@ -104,9 +104,9 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     groups.insert(group.id, group);
                     let _ = answer.send(());
                 }
-                // This node's replica was removed from a group with which the shell started. The
-                // shell can stop now: the core's last messages are already sent, because the core
-                // returned them together with the entries that removed this replica.
+                // This node's replica was removed from one of the shell's initial groups, so the
+                // shell stops. No message is lost by this: the core returned its last messages
+                // together with the entries of the removal, so they are already sent.
                 ShellInput::End { group, why: GroupEnd::Removed } if !group.is_isolated => {
                     shared.waiters.fail_all(ProposeError::Unknown);
                     shared.halt(Fatal::Removed { group: group.id });
@@ -147,8 +147,8 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
     shared.logs.push(LogJob::Depart(Departure::End(ending)));
 }
 
-/// Total size of joined proposals, in bytes, at which the task passes them to the host. The limit
-/// is necessary, because a follower's host forwards them as one packet.
+/// Size limit of a joined batch of proposals, in bytes. At this size, the task passes the batch to
+/// the host. The limit is necessary, because a follower forwards the batch as one packet.
 const JOINED_BYTES: usize = 1 << 20;
 
 /// Proposals that the task took from the mailbox at the same time, joined into one batch per group.

@@ -32,7 +32,8 @@ pub(super) struct Group {
     /// The reads that wait for a barrier, and the last applied slot.
     pub(super) gate: Arc<ReadGate>,
     role: watch::Sender<Role>,
-    /// The time at which this node last learned of a new leader. Zero if it knew no leader yet.
+    /// The time at which this node last learned of a new leader. Zero if it has never known a
+    /// leader.
     led_since: AtomicU64,
     /// The last slot that was passed to the apply thread.
     committed: AtomicU64,
@@ -41,8 +42,8 @@ pub(super) struct Group {
     /// The committed membership at the last applied slot.
     membership: watch::Sender<Membership>,
     end: watch::Sender<Option<GroupEnd>>,
-    /// If the group is isolated, each of its unanswered proposals has a clone of this value. So the
-    /// number of clones shows the number of these proposals.
+    /// Each unanswered proposal of an isolated group holds a clone of this `Arc`, so its reference
+    /// count shows the number of these proposals.
     pub(super) proposals: Arc<()>,
 }
 

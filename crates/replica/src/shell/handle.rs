@@ -44,8 +44,8 @@ impl Handle {
 
     /// Like [`propose`](Self::propose), but only this node can propose the command, and only as the
     /// leader of `ballot`. After the error [`LeaderChanged`](ProposeError::LeaderChanged), the
-    /// command will never be chosen. If this method is called several times, the commands reach the
-    /// log in the order in which the futures are first polled.
+    /// command will never be chosen. Concurrent calls put their commands into the log in the order
+    /// in which their futures are first polled.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -77,18 +77,19 @@ impl Handle {
         }
     }
 
-    /// Counts a proposal of a group that was added to the running shell. The proposal counts until
-    /// the caller drops the returned value. Also returns how many other proposals of the group have
-    /// no answer yet. The shell accepts the proposal only if the node still has room for as many
-    /// further proposals as the group has open. So a group without a quorum can use at most half of
-    /// the node's limit.
+    /// Counts a proposal of an isolated group, which is a group that was added to the running
+    /// shell. Returns a guard and the number `n` of the group's other unanswered proposals. The
+    /// proposal counts until the guard is dropped.
+    ///
+    /// The shell accepts the proposal only if the node has room for `n` more. So a group without a
+    /// quorum can use at most half of the node's limit.
     fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, usize) {
         if self.shared.has_one_group() {
             return (None, 0);
         }
         let count = |of: &Arc<Group>| of.is_isolated.then(|| Arc::clone(&of.proposals));
         let counted = self.shared.groups.read(group, count).flatten();
-        // The group and this proposal have a clone each. Do not count these two.
+        // Subtract the two references that the group itself and this proposal hold.
         let others = counted.as_ref().map_or(0, |all| Arc::strong_count(all).saturating_sub(2));
         (counted, others)
     }
@@ -100,12 +101,16 @@ impl Handle {
         *self.shared.room.borrow()
     }
 
-    /// Changes the membership of a group. Either all changes are made or none. The call returns
-    /// after this node has applied the log entry with the changes. If the voters change, a *joint*
-    /// configuration, in which the old and the new voters decide together, can still be in force
-    /// when the call returns. The engine leaves the joint configuration by itself, and
-    /// [`membership`](Self::membership) shows when. Only the leader accepts changes. There is no
-    /// time limit. If the caller drops the future after a timeout, the outcome is unknown.
+    /// Changes the membership of a group. Either all changes are made or none. Only the leader
+    /// accepts changes.
+    ///
+    /// The call returns after this node has applied the log entry with the changes. If the voters
+    /// change, the group can then still be in a *joint* configuration, in which the old and the new
+    /// voters decide together. The engine leaves the joint configuration by itself. Watch
+    /// [`membership`](Self::membership) to see when.
+    ///
+    /// There is no time limit. If the caller drops the future after a timeout, the outcome is
+    /// unknown.
     ///
     /// # Errors
     /// See [`ReconfigureError`].
@@ -158,15 +163,16 @@ impl Handle {
     /// Waits for a leader without a time limit.
     ///
     /// # Errors
-    /// See [`BarrierError`]. A missing leader is no error, so the caller should set a timeout.
+    /// See [`BarrierError`]. The call does not fail if there is no leader, so the caller should set
+    /// a timeout.
     pub async fn read_barrier(&self, group: GroupId) -> Result<(), BarrierError> {
         self.read_barrier_within(group, Duration::ZERO).await
     }
 
     /// Returns after this node's state contains every write that was acknowledged at least `age`
     /// before the call. If the state is known to be recent enough, the call returns immediately. If
-    /// a barrier is running that started recently enough, the call waits for this barrier and does
-    /// not start another one.
+    /// a running read barrier started recently enough, the call waits for it and starts no new
+    /// barrier.
     ///
     /// # Errors
     /// The errors of [`read_barrier`](Self::read_barrier).
@@ -228,7 +234,8 @@ impl Handle {
         self.shared.groups.read(group, |of| of.role())
     }
 
-    /// The time at which this node last learned of a new leader. `None` if it knew no leader yet.
+    /// The time at which this node last learned of a new leader. `None` if it has never known a
+    /// leader.
     #[must_use]
     pub fn led_since(&self, group: GroupId) -> Option<Time> {
         self.shared.groups.read(group, |of| of.led_since())?
@@ -297,8 +304,8 @@ impl Handle {
     }
 }
 
-/// Starts the next barrier after the runtime has run its other ready tasks. So reads that have
-/// already arrived on a connection can share the barrier.
+/// Yields to the runtime's other ready tasks, and then starts the next read barrier by dropping the
+/// baton. The delay lets reads that have already arrived on a connection share the barrier.
 fn pass_on(baton: Option<Baton>) {
     if let Some(baton) = baton {
         tokio::spawn(async move {

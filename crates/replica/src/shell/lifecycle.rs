@@ -50,9 +50,9 @@ pub enum DestroyError {
 }
 
 impl Handle {
-    /// Adds a group to the running shell. Unlike a group of
-    /// [`Prepared::new`](super::Prepared::new), this group can fail without consequences for the
-    /// other groups: [`ended`](Self::ended) reports the failure.
+    /// Adds a group to the running shell. If this group fails, the other groups continue, and
+    /// [`ended`](Self::ended) reports the failure. In contrast, the failure of a group passed to
+    /// [`Prepared::new`](super::Prepared::new) stops the whole shell.
     ///
     /// If the group ran before in this process, boot its core with another seed. With the same
     /// seed, the core could accept a late answer to a message from its earlier run.
@@ -66,7 +66,7 @@ impl Handle {
         if group.id == HOST_GROUP || !shared.groups.add(&group) {
             return Err(AddError::Exists(group.id));
         }
-        // No thread can destroy the log from here on, because the id is in use.
+        // This check cannot race with `destroy_log`, which fails now that the group's id is in use.
         if is_destroyed(&shared.log().state(group.id)) {
             shared.groups.remove(&group);
             return Err(AddError::Destroyed(group.id));
@@ -86,9 +86,10 @@ impl Handle {
 
     /// Stops a group on this node. When the call returns, no thread of the shell uses the group's
     /// state machine or its state. Callers that wait for the group get the error `Stopped`. Does
-    /// nothing if the shell does not have the group. If the whole shell is stopping, the call
-    /// returns before the threads have ended. In this case, [`Shell::stop`](super::Shell::stop)
-    /// waits for them.
+    /// nothing if the shell does not have the group.
+    ///
+    /// If the whole shell is stopping, the call returns without waiting for the threads.
+    /// [`Shell::stop`](super::Shell::stop) waits for them instead.
     pub async fn stop_group(&self, group: GroupId) {
         let shared = &self.shared;
         let Some(group) = shared.groups.read(group, Arc::clone) else { return };
@@ -97,9 +98,9 @@ impl Handle {
         shared.groups.remove(&group);
     }
 
-    /// Waits until the group has ended on this node, and returns the reason. A group that ended by
-    /// itself keeps its reason until [`stop_group`](Self::stop_group) is called. When the call
-    /// returns, no thread of the shell uses the state of the group any more.
+    /// Waits until the group has ended on this node, and returns the reason. When the call returns,
+    /// no thread of the shell uses the group's state any more. If a group ends by itself, the
+    /// reason stays available until [`stop_group`](Self::stop_group) is called.
     pub async fn ended(&self, group: GroupId) -> GroupEnd {
         match self.shared.groups.read(group, Arc::clone) {
             Some(group) => group.ended().await,
@@ -117,9 +118,9 @@ impl Handle {
         self.change_log(group, |answer| Departure::Destroy { group, answer }).await
     }
 
-    /// Removes the record that says that a group's log was destroyed. This record prevents a new
-    /// start of the replica, so call this only when nothing can start the replica again. The
-    /// removal is not durable immediately: if the node restarts soon after the call, repeat the
+    /// Removes the tombstone that `destroy_log` left for a group. The tombstone prevents the
+    /// replica from starting again, so call this only when nothing can start the replica any more.
+    /// The removal is not durable immediately: if the node restarts soon after the call, repeat the
     /// call.
     ///
     /// # Errors

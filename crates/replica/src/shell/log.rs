@@ -40,8 +40,7 @@ pub(super) enum Departure {
         group: GroupId,
         answer: oneshot::Sender<()>,
     },
-    /// Removes the record that the log was destroyed. The answer is false if the log is not
-    /// destroyed.
+    /// Removes the tombstone of a destroyed log. The answer is false if the log is not destroyed.
     Forget {
         group: GroupId,
         answer: oneshot::Sender<bool>,
@@ -138,8 +137,8 @@ impl<'a> Writer<'a> {
             }
         }
         let Logged { packets, marks, installs } = self.appended.finish();
-        // Let the host's task send the packets. This task must be woken anyway, and it usually runs
-        // on the runtime that writes to peers.
+        // Let the host's task send the packets, which is cheaper than sending them here. The task
+        // must be woken anyway, and it usually runs on the runtime that writes to peers.
         if !packets.is_empty() {
             self.inputs.push(ShellInput::Durable { then: packets });
         }
@@ -157,9 +156,9 @@ impl<'a> Writer<'a> {
         let mut ready = Vec::new();
         for departure in std::mem::take(&mut self.departures) {
             let is_ready = match &departure {
-                // The group has ended, so drop its operations that did not fit on the full disk.
-                // This is safe, because none of them was acknowledged. A wait for free space would
-                // block the removal of the group, which may be the only way to free space.
+                // Drop the ended group's operations that still wait for disk space. This is safe,
+                // because none of them was acknowledged. Waiting for space would block the removal
+                // of the group, and the removal may be the only way to free space.
                 Departure::End(ending) => {
                     self.waiting.remove_group(ending.group.id);
                     true
@@ -173,8 +172,8 @@ impl<'a> Writer<'a> {
         if ready.is_empty() {
             return Ok(());
         }
-        // If the group is added again, its core treats everything in the log as durable. So sync
-        // the log even if no result depends on the last operations.
+        // Sync even if nothing waits for the last operations. The group may be added again, and its
+        // new core treats everything in the log as durable.
         let is_synced = self.sync()?
             && match self.log.sync() {
                 Err(LogError::Full) => false,

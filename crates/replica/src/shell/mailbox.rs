@@ -60,7 +60,8 @@ impl<T, B: Bell> Mailbox<T, B> {
     }
 
     /// Adds an item even if the queue is full. Use this only for items that must not be lost. The
-    /// number of these items is limited, because they belong to a limited number of requests.
+    /// queue stays bounded, because each such item belongs to a request, and the number of requests
+    /// is limited.
     pub(crate) fn push(&self, item: T) {
         // If the mailbox is closed, there is no receiver that needs the item.
         let _ = self.put(item, usize::MAX);
@@ -90,7 +91,8 @@ impl<T, B: Bell> Mailbox<T, B> {
         } else {
             state.items.append(items)
         }
-        // If the queue is full, wake the receiver now. Later offers are refused without waking it.
+        // A full queue must wake the receiver now, because `offer` refuses further items without
+        // waking it.
         if state.items.len() >= self.items_max || urgent() {
             self.wake(state);
         }
@@ -117,8 +119,8 @@ impl<T, B: Bell> Mailbox<T, B> {
         }
     }
 
-    /// Drops all waiting items after the receiver has stopped. So callers that wait for an answer
-    /// see that their channel is closed.
+    /// Drops all queued items. Call this after the receiver has stopped. Dropping an item closes
+    /// its answer channel, so its caller stops waiting.
     pub(crate) fn clear(&self) {
         self.state.lock().items.clear();
     }
@@ -156,9 +158,9 @@ impl<T> Mailbox<T, Condvar> {
     }
 }
 
-/// A timer that wakes a task at the requested time or earlier. It is reset only if it would fire
-/// too late or has already fired, because resetting is expensive: it can cost a system call and an
-/// additional cycle of the runtime.
+/// A timer that wakes a task at the requested time or earlier. Resetting the timer can cost a
+/// system call and an additional cycle of the runtime. So it is reset only if it would fire too
+/// late or has already fired.
 #[derive(Debug)]
 pub(crate) struct Alarm(Pin<Box<Sleep>>);
 
@@ -179,8 +181,8 @@ impl Alarm {
 }
 
 impl<T> Mailbox<T, Notify> {
-    /// The asynchronous form of the method `take` for threads. It can return early without items.
-    /// Do not call this from several tasks.
+    /// The async version of the blocking `take` above. It can return early without items. Only one
+    /// task may call it.
     pub(crate) async fn take(
         &self,
         alarm: &mut Alarm,
@@ -196,8 +198,8 @@ impl<T> Mailbox<T, Notify> {
         // A notification can arrive between the check above and the wait below. `Notify` stores it,
         // so the wait ends immediately.
         match wait {
-            // Let other tasks of the runtime run first, even if items arrive without a pause. The
-            // task then also takes the items that have arrived meanwhile.
+            // Yield even if items are waiting, so that a constant stream of items cannot starve
+            // other tasks. Items that arrive meanwhile are taken too.
             _ if !idle => tokio::task::yield_now().await,
             Some(wait) => tokio::select! {
                 biased;

@@ -4,10 +4,9 @@
 //! serve the read. A read can use any barrier that *started after the read arrived*. So reads that
 //! arrive during a barrier are collected and share the next barrier.
 //!
-//! Some reads accept a state with a maximum age. Such a read can also use a barrier that started
-//! before the read arrived, if the start is not longer ago than this age. So if the last confirmed
-//! barrier is recent enough, the read needs no new barrier. If that barrier is too old, the read
-//! shares a running barrier that is recent enough, if there is one.
+//! Some reads accept a stale state, up to a maximum age. Such a read can also use an earlier
+//! barrier that started within this age. It first tries the last completed barrier, and then the
+//! running barriers. Only if all are too old does it need a new barrier.
 //!
 //! If a barrier fails because there is no leader, it is started again. The retries have no time
 //! limit, so callers must set their own timeout.
@@ -39,8 +38,8 @@ pub enum BarrierError {
     Stopped,
 }
 
-/// The answer to a waiting reader. `Ok` means that the reader can read now. Some readers also get a
-/// [`Baton`]. Such a reader must drop the baton, which starts the next barrier.
+/// The answer to a waiting reader. `Ok` means that the reader can read now. If the answer contains
+/// a [`Baton`], the reader must drop it to start the next barrier.
 type Turn = Result<Option<Baton>, BarrierError>;
 type Reader = oneshot::Sender<Turn>;
 
@@ -97,8 +96,9 @@ struct State {
     closed: bool,
 }
 
-/// The right to start the next barrier. All waiting reads share this barrier. Dropping the baton
-/// starts the barrier. The holder first lets other tasks run, so that they can add their reads.
+/// The duty to start the next read barrier, which all waiting reads will share. Dropping the baton
+/// starts the barrier. Before the drop, the holder lets other tasks run, so that they can add their
+/// reads.
 #[derive(Debug)]
 pub(crate) struct Baton(Arc<ReadGate>);
 
@@ -186,13 +186,12 @@ impl ReadGate {
             }
         }
         drop(state);
-        // The baton is the right to start the next barrier. If no reader took the baton, this drop
-        // starts the barrier.
+        // If no reader took the baton, dropping it here starts the next barrier.
         drop(baton);
     }
 
-    /// Returns the baton, the right to start the next barrier, if another barrier can start and no
-    /// reader has the baton.
+    /// Returns a `Baton`, whose drop starts the next barrier. Returns `None` if a reader already
+    /// has the baton, or if no barrier can start now.
     fn baton(self: &Arc<Self>, state: &mut State) -> Option<Baton> {
         if state.baton || !self.may_begin(state) {
             return None;
@@ -289,14 +288,14 @@ impl ReadGate {
 
 impl State {
     /// Releases the readers of a barrier whose entries are applied. The first reader that still
-    /// waits gets the baton, which is the right to start the next barrier. Do not drop the baton in
-    /// this method: this would lock the state again and cause a deadlock.
+    /// waits gets the baton, and so starts the next barrier.
+    ///
+    /// Do not drop the baton in this method. The drop locks the state again, which would deadlock.
     fn release(&mut self, round: Round, baton: &mut Option<Baton>) {
         self.freshness.passed(round.began);
         self.readers -= round.readers.len();
         for reader in round.readers {
-            // If this reader gave up, keep the baton (the right to start the next barrier) for the
-            // next reader.
+            // If this reader has given up, take the baton back and offer it to the next reader.
             if let Err(Ok(kept)) = reader.send(Ok(baton.take())) {
                 *baton = kept;
             }
@@ -378,8 +377,8 @@ mod tests {
         assert_eq!(*begun.lock(), [ReadId(1), ReadId(2)]);
         let (third, _) = enter(&gate).unwrap();
         gate.confirmed(ReadId(2), Slot(0));
-        // The second reader gets the baton, which is the right to start the next barrier. The
-        // reader drops the baton without reading, and this starts the barrier.
+        // The second reader gets the baton and drops it without reading. The drop starts the next
+        // barrier.
         drop(second.try_recv().unwrap().unwrap().unwrap());
         assert_eq!(*begun.lock(), [ReadId(1), ReadId(2), ReadId(3)]);
         drop(third);

@@ -1,5 +1,5 @@
-//! The data that a program provides for each group, and a check of this data. Without the check at
-//! startup, inconsistent data would make a background thread panic later.
+//! The data that a program provides for each group, and its validation at startup. Without the
+//! validation, inconsistent data would make a background thread panic later.
 
 use std::{collections::BTreeSet, io};
 

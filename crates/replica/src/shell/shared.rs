@@ -29,12 +29,13 @@ use super::{
 };
 use crate::{Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room};
 
-/// Maximum number of jobs that can wait for the catch-up thread before it refuses requests for
-/// snapshot pieces. Other nodes repeat refused requests. The thread always accepts all other jobs.
+/// Maximum queue length of the catch-up thread. At this length, the thread refuses requests for
+/// snapshot pieces, which the other nodes then repeat. It always accepts all other jobs.
 const CATCHUPS_MAX: usize = 1_024;
 
-/// Number of low bits in the id of a read barrier. These bits count the barriers of a group. The
-/// higher bits contain the value that [`Shared::created`] had when the group was added.
+/// Number of low bits of a read barrier's id that count the barriers of one group. The higher bits
+/// identify the group: they hold the value of [`Shared::created`] at the time when the group was
+/// added.
 const BARRIER_BITS: u32 = 40;
 
 /// The data that the shell's threads and handles share.
@@ -48,9 +49,8 @@ pub(super) struct Shared {
     pub(super) inbox: Arc<Mailbox<ShellInput, Notify>>,
     pub(super) logs: Mailbox<LogJob>,
     pub(super) applies: Mailbox<ApplyJob>,
-    /// The last result of [`Host::awaits_applied`](crate::Host::awaits_applied). If this is false,
-    /// the host can learn later which entries are applied, so the apply thread does not wake the
-    /// host.
+    /// The last result of [`Host::awaits_applied`](crate::Host::awaits_applied). While it is false,
+    /// `Applied` inputs are not urgent, so the apply thread queues them without waking the host.
     pub(super) applies_awaited: AtomicBool,
     pub(super) checkpoints: Mailbox<CheckpointJob>,
     /// The number of groups whose checkpoint waits for free space.
@@ -79,7 +79,7 @@ impl fmt::Debug for Shared {
 #[derive(Debug)]
 pub(super) enum ShellInput {
     Host(HostInput),
-    /// The free space on this node's disks has reached another level of [`Room`].
+    /// The [`Room`] of this node has changed: its disks have more or less free space.
     Room(Room),
     /// The group must cut its log below a slot, because old entries take too much of the disk.
     CutLog {
@@ -116,7 +116,7 @@ pub(super) struct Added {
     pub(super) core: Box<dyn Consensus>,
     pub(super) generation: u64,
     pub(super) applier: Box<Applier>,
-    /// The host's task answers as soon as it runs the group.
+    /// The host's task answers on this channel as soon as the group is running.
     pub(super) answer: oneshot::Sender<()>,
 }
 
@@ -189,9 +189,9 @@ impl Shared {
         self.inbox.push(ShellInput::End { group: Arc::clone(group), why });
     }
 
-    /// Publishes how much room the disks of this node have. `of_log` is the room for the log. While
-    /// a checkpoint waits for free space, the published room is at most [`Room::Reserve`]. Only the
-    /// log thread calls this.
+    /// Publishes how much free space this node's disks have. `of_log` is the free space for the
+    /// log. While a checkpoint waits for free space, the published value is at best
+    /// [`Room::Reserve`]. Only the log thread calls this.
     pub(super) fn publish_room(&self, of_log: Room) {
         let is_postponed = self.checkpoints_postponed.load(Ordering::Relaxed) > 0;
         let room = of_log.with_checkpoint(is_postponed);

@@ -29,7 +29,7 @@ const FIRST: GroupId = GroupId(1);
 /// Groups that are added later.
 const ADDED: [GroupId; 3] = [GroupId(16), GroupId(17), GroupId(18)];
 
-/// The group of each piece of work that a thread has done, in order.
+/// A trace of a thread's work: one group id for each piece of work, in order.
 type Work = Arc<Mutex<Vec<GroupId>>>;
 
 #[derive(Debug)]

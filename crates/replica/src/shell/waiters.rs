@@ -85,8 +85,8 @@ impl Waiters {
         ProposalId::new(self.node, self.epoch, self.counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Adds a client that waits for a group. Returns `None` if there is no room for this client and
-    /// `others` further clients.
+    /// Registers a client that waits for an answer from a group. Returns `None` unless there is
+    /// room for `1 + others` more clients.
     pub(crate) fn wait<T: Outcome>(
         self: &Arc<Self>,
         group: GroupId,
@@ -103,8 +103,8 @@ impl Waiters {
         Some(PendingAnswer { waiters: Arc::clone(self), id, answer })
     }
 
-    /// Whether this node has created the id since its last start. If not, no client of this node
-    /// waits for the result.
+    /// Whether this node created `id` after its last start. No client of this node waits for any
+    /// other id.
     pub(crate) fn is_ours(&self, id: ProposalId) -> bool {
         id.node == self.node && id.epoch() == self.epoch
     }

@@ -9,11 +9,11 @@
 //! the pieces that it has stored. So pieces of two snapshots are never mixed, even if a piece is
 //! late or comes from another source.
 //!
-//! With each request, a receiver sends the prefix that it has stored. A source continues the
-//! transfer only if its own snapshot starts with the same bytes. This source can be the previous
-//! source, even after a restart, or another source with an equal checkpoint. The stored pieces may
-//! come from other sources. In that case, a source reads the same pieces from its own disk, and
-//! verifies the prefix before it continues.
+//! With each request, a receiver sends the prefix that it has stored. A *source* (a sending node)
+//! continues the transfer only if its own snapshot starts with the same bytes. So the previous
+//! source can continue, even after a restart, and so can another source with an equal checkpoint.
+//! If a source does not remember sending the stored pieces, it first reads them from its own disk
+//! to verify the prefix.
 //!
 //! Replicas take their checkpoints at different slots, so another source rarely has an equal
 //! checkpoint. If no source has an equal checkpoint, the transfer starts again. A source can always
@@ -47,8 +47,8 @@ pub(crate) const PIECES_INFLIGHT_MAX: u64 = 8;
 /// Maximum number of bytes that a fetch has requested, but not stored yet. If a single piece is
 /// longer than this limit, the fetch requests one piece at a time.
 pub(crate) const BYTES_INFLIGHT_MAX: usize = 4 << 20;
-/// If a receiver already has some pieces, the server checks that they belong to its own snapshot.
-/// This is the maximum number of bytes that the server reads in one step of this check.
+/// Maximum number of bytes that the server reads in one step while it verifies a prefix. Verifying
+/// means checking that the receiver's stored pieces belong to the server's own snapshot.
 pub(crate) const REPLAY_BYTES: usize = 8 << 20;
 
 /// Computes the [`SnapshotPrefix`] of successive pieces.

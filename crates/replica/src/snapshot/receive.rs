@@ -70,8 +70,7 @@ impl SnapshotReceiver {
         let mut building = match self.building.take() {
             Some(building) if building.fetch == fetch => building,
             older if after.pieces == 0 => {
-                // Drop the older fetch before the next fetch starts. The drop removes the data of
-                // the older fetch.
+                // Dropping the older fetch deletes its data. Do this before the new fetch starts.
                 drop(older);
                 let sink = open(generation)?;
                 tracing::info!(%group, fetch, slot = after.slot, generation, "fetching a snapshot");

@@ -13,8 +13,7 @@ use super::{
 };
 use crate::HostInput;
 
-/// Interval at which this node drops what it keeps for other nodes' fetches that have ended or
-/// stopped.
+/// Interval at which this node drops its state for other nodes' fetches that have become idle.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// The snapshots that a node sends and receives, for all of its groups.
@@ -97,9 +96,9 @@ impl SnapshotTransfers {
         self.receivers.remove(&group);
     }
 
-    /// Queues the request of another node. If the node is already waiting for this piece, returns
-    /// an empty packet to send. The packet tells the node that this source still works, so the node
-    /// does not change to another source.
+    /// Queues another node's request for a piece. If the request is a repetition, returns an empty
+    /// packet to send back. The packet tells the node that this source is still alive, so that the
+    /// node does not change to another source.
     pub fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> Option<Packet> {
         let PieceRequest { fetch, have, .. } = request;
         self.turns.ask(to, group, request).then(|| Packet::SnapshotPiece {

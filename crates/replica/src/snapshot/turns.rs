@@ -78,7 +78,8 @@ impl Turns {
         Some((to, group, request))
     }
 
-    /// Puts a request back into the queue, if the node needs another turn to get its answer.
+    /// Puts a request back into the queue. Call this if one turn was not enough to answer the
+    /// request.
     pub(super) fn wait_on(&mut self, to: NodeId, group: GroupId, request: PieceRequest) {
         match self.place(to, group) {
             Some(place) => place.requests.push_front(request),

@@ -59,9 +59,10 @@ impl StateMachine for Compacted {
     }
 }
 
-/// Simulates a compaction on a replica. Returns the milliseconds until the first checkpoint begins,
-/// and the number of entries that the replica applies between the first checkpoint and the second
-/// one.
+/// Simulates a compaction on a replica, and returns two numbers:
+///
+/// - The milliseconds until the first checkpoint begins.
+/// - The number of entries applied between the first and the second checkpoint.
 fn after_a_compaction(first_percent: u8) -> Option<(u64, u64)> {
     let is_compacted = Arc::<AtomicBool>::default();
     let policy = CheckpointPolicy { entries: 100, first_percent, ..CheckpointPolicy::default() };

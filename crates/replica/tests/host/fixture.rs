@@ -120,8 +120,8 @@ impl Fixture {
 
     pub(crate) fn emit(&mut self, effect: Effect) {
         self.script.lock().effects.push(effect);
-        // The host collects a group's effects only after an input for the group. Any input is
-        // enough.
+        // The host collects a group's effects only after an input for the group. So pass an
+        // arbitrary input.
         self.host.step(Time(0), HostInput::Applied { group: GROUP, slot: Slot(0) });
     }
 

@@ -93,10 +93,9 @@ fn a_sleeping_group_accepts_proposals() {
     assert_eq!(cluster.take_tally().other, 0);
 }
 
-/// A group that sleeps sends no messages. After a long sleep, the host must tell the group's
-/// consensus core about all living nodes before the core's next step. If the host told the core
-/// about one node at a time, the leader of a group of five would first know only one other living
-/// node. Two nodes are no quorum, so the leader would give up its leadership.
+/// After a long sleep, the host must report all live nodes to the core before the core's next step.
+/// If it reported one node at a time, the leader of five replicas would at first know only two live
+/// nodes, including its own. Two are not a quorum, so the leader would step down.
 #[test]
 fn a_group_of_five_keeps_its_leader_when_it_is_woken_after_a_long_sleep() {
     const FEW: u64 = 10;

@@ -46,8 +46,8 @@ fn a_removed_group_gets_no_more_steps() {
     assert_eq!(fixture.host.counters().bad_messages, 0, "the sender does not know yet");
 }
 
-/// The leader's replica is removed, but its node still runs. A follower that watches only the node
-/// would sleep forever.
+/// The leader's replica is removed, but its node still sends heartbeats. If the followers relied
+/// only on these heartbeats, they would sleep forever.
 #[test]
 fn sleeping_followers_notice_that_their_leader_was_removed() {
     const GROUPS: u64 = 20;

@@ -137,7 +137,8 @@ fn offer(fixture: &mut Fixture, at_least: u64, replicas: &[u64]) -> Vec<HostEffe
 #[test]
 fn a_snapshot_is_fetched_piece_by_piece_into_a_new_generation() {
     let mut it = Fetching::from(&[2, 3]);
-    // Pieces from another node, of another fetch, or without a request are ignored.
+    // The host ignores a piece that comes from another node, belongs to another fetch, or was not
+    // requested.
     assert!(it.small(90, 0).is_empty());
     assert!(it.small(20, 1).is_empty());
     it.fetch += 1;
@@ -297,8 +298,9 @@ fn a_fetch_starts_again_if_no_source_can_continue() {
     assert_eq!(it.failures(), 0, "the core is not informed");
 }
 
-/// The receiver has eight pieces of 16 MiB. At 16 MiB a second, it would take eight seconds to
-/// fetch them again. So silent sources get eight more seconds.
+/// The receiver has eight pieces of 16 MiB each. Fetching them again at 16 MiB per second would
+/// take eight seconds. So the fetch retries the silent sources for eight seconds before it drops
+/// the pieces.
 #[test]
 fn silent_sources_are_tried_again_before_much_data_is_dropped() {
     let mut it = Fetching::from(&[2, 3]);
@@ -367,8 +369,8 @@ fn a_late_offer_gets_the_usual_patience() {
 #[test]
 fn a_resumed_fetch_has_no_old_deadline_for_silent_sources() {
     let mut it = hoping();
-    // Node 20 promises the next piece again and again, but never sends it. So the fetch ends. The
-    // consensus core names node 30 as a source twice: before the fetch ends, and afterwards.
+    // Node 20 keeps answering but never sends the next piece, so the fetch ends. The core names
+    // node 30 as a source twice: once before the fetch ends, and once afterwards.
     for _ in 0..15 {
         it.pass(SECOND / 2);
         it.arrives(20, 8, Bytes::new(), false);
@@ -459,8 +461,8 @@ fn a_mismatched_piece_is_requested_again_and_an_invalid_one_ends_the_fetch() {
     assert_eq!(it.fixture.host.next_deadline(), None, "no data of the fetch is kept");
 }
 
-/// When a snapshot has filled the disk, the host deletes the received data. This frees space on the
-/// disk, but not enough for the whole snapshot.
+/// A snapshot fills the disk, so the host deletes the received data. The disk then has free space
+/// again, but still not enough for the whole snapshot. So an immediate retry would fail too.
 #[test]
 fn a_snapshot_that_filled_the_disk_is_fetched_again_only_after_a_pause() {
     let mut it = Fetching::from(&[2]);

@@ -37,8 +37,8 @@ fn matches(answer: &Value, recorded: &Value) -> bool {
         return true;
     }
     let Some(text) = recorded["message"].as_str() else { return false };
-    // The recorded errors come from etcd 3.7 and have no field `error`. Conclave's errors have this
-    // field, as in etcd 3.5. It contains the same text as `message`.
+    // Conclave's errors have a field `error`, as in etcd 3.5, with the same text as `message`. The
+    // recorded errors lack this field, because they come from etcd 3.7.
     let own = answer["message"].as_str().unwrap_or_default();
     let is_of_parser = ["proto: ", "invalid character ", "unexpected EOF"]
         .iter()

@@ -1,5 +1,5 @@
-//! Sends the requests of Patroni, which keeps the leader of a PostgreSQL cluster in etcd. The tests
-//! read from each answer what Patroni reads.
+//! Sends the same requests as Patroni, a tool that uses etcd to store which PostgreSQL server is
+//! the leader. The tests check the fields of each answer that Patroni uses.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::backend::{Running, start};
 const HEADERS: &str = "accept-encoding: identity\r\ncontent-type: application/json\r\n\
     user-agent: Patroni/4.0.4 Python/3.11.2 Linux\r\n";
 
-/// The keys of the cluster `pg` are from `/service/pg/` to `/service/pg0`.
+/// The keys of the Patroni cluster `pg` lie in the range `DIRECTORY..DIRECTORY_END`.
 const DIRECTORY: &str = "/service/pg/";
 const DIRECTORY_END: &str = "/service/pg0";
 const LEADER: &str = "/service/pg/leader";
@@ -22,7 +22,8 @@ impl Patroni {
         Self(Http::connect(running.front.client_addr()).await)
     }
 
-    /// Sends a request. An error consists of the text and the code by which Patroni recognizes it.
+    /// Sends a request. On failure, returns the error text and the error code, which Patroni uses
+    /// to identify the error.
     async fn call(&mut self, path: &str, fields: &Value) -> Result<Value, (String, i64)> {
         self.0.request("POST", &format!("/v3{path}"), HEADERS, &fields.to_string()).await;
         let head = self.0.head().await;

@@ -1,5 +1,5 @@
-//! Tests watches, lease renewals and observers of elections. For these methods, the body of one
-//! HTTP request can contain several JSON requests, and the body of the response several answers.
+//! Tests the streaming methods: watches, lease renewals and election observers. One HTTP request
+//! can contain several JSON requests, and one HTTP response can contain several answers.
 
 use serde_json::{Value, json};
 

@@ -107,8 +107,8 @@ async fn a_client_uses_only_the_stores_that_list_its_certificate() {
     running.front.shutdown().await;
 }
 
-/// Right after its start, the member has an old catalog, which may not contain the newest lists of
-/// clients.
+/// A member that has just started has an outdated catalog. The catalog may lack the newest lists of
+/// allowed clients.
 #[tokio::test]
 async fn a_client_with_a_certificate_waits_until_the_catalog_is_current() {
     let office = Office::open();

@@ -39,9 +39,11 @@ pub(crate) struct Cluster {
     node: Mutex<Node>,
     moves_are_stopped: AtomicBool,
     domain: Mutex<Option<Arc<str>>>,
-    /// Whether this node does not know the domain for host names of stores yet.
+    /// Whether this node is starting, and does not yet know the DNS domain in the host names of
+    /// stores.
     is_starting: AtomicBool,
-    /// Number of times that the server has asked whether this node knows the domain.
+    /// Number of times that the server has asked whether this node knows the DNS domain of the
+    /// stores.
     asked: AtomicUsize,
     /// The clients that are allowed to use each store, by the names in their certificates.
     clients: Mutex<BTreeMap<String, Vec<String>>>,

@@ -1,5 +1,5 @@
-//! Tests that each store has its own users, and that only `root` of `default` administers the
-//! cluster.
+//! Tests that each store has its own users, and that only the user `root` of the store `default`
+//! can administer the cluster.
 
 use conclave_api::conclave::v1::ListRequest;
 use conclave_api::conclave::v1::stores_client::StoresClient;
@@ -39,7 +39,8 @@ fn signed<T>(token: &str, mut request: Request<T>) -> Request<T> {
     request
 }
 
-/// All stores sign tokens with the same keys, so a JSON web token must name its store.
+/// A JSON web token must name its store. The signature does not identify the store, because all
+/// stores use the same signing keys.
 #[tokio::test]
 async fn a_token_is_valid_in_one_store() {
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt/hmac.key");

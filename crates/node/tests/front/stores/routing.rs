@@ -155,8 +155,8 @@ async fn the_first_endpoint_of_an_old_client_chooses_the_store() {
     name_stores(&running).await;
     let mut wire = Wire::connect(&running).await;
     let authority = b"#initially=[http://t1.stores.example:2379;http://t2.stores.example:2379]";
-    // Instead of the authority, the second request contains only an index into the connection's
-    // HPACK table.
+    // The second request does not repeat the text of `:authority`. It refers to the text by an
+    // index into the connection's HPACK table.
     for stream in [1, 3] {
         wire.headers(stream, &request("/etcdserverpb.KV/Range", authority));
         let read = RangeRequest { key: "k".into(), ..RangeRequest::default() };
@@ -203,8 +203,8 @@ async fn the_gateway_uses_the_same_rules() {
     running.front.shutdown().await;
 }
 
-/// Some clients continue with the URLs from the list of members. So these URLs must contain the
-/// host name by which the client chose the store.
+/// Some clients switch to the URLs that `MemberList` returns. These URLs must keep the host name
+/// that selects the client's store.
 #[tokio::test]
 async fn the_members_have_the_host_by_which_the_client_chose_the_store() {
     let (running, _) = Cluster::start(|_| {});

@@ -34,8 +34,8 @@ async fn a_client_uses_one_store_for_all_requests() {
     running.front.shutdown().await;
 }
 
-/// The watches of the store end with `Unavailable`. After this code, etcd's clients open their
-/// watches again.
+/// The store's watches end with the code `Unavailable`, which makes etcd's clients reopen their
+/// watches.
 #[tokio::test]
 async fn a_store_that_stops_ends_its_streams_and_releases_its_data() {
     let (running, cluster) = Cluster::start(|_| {});

@@ -207,7 +207,8 @@ async fn each_store_checks_the_user_of_its_part() {
         told_of.push(told(client.txn(request).await));
         assert_untouched(&running, &cluster).await;
     }
-    // The token in the metadata applies to the parts without a token.
+    // If a part of the transaction has no token of its own, the server uses the token from the
+    // request's metadata.
     let mut request = Request::new(txn([part("t1", ""), part("t2", &t2)]));
     request.metadata_mut().insert("token", t1.parse().unwrap());
     told_of.push(told(client.txn(request).await));
@@ -255,7 +256,7 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
         let answer = told(TransactionsClient::new(connect(name)).txn(request).await);
         told_of.push(format!("{name} {stores:?}: {answer}"));
     }
-    // A member with an old catalog must first get the current lists of clients.
+    // A member with an outdated catalog must first get the current lists of allowed clients.
     cluster.is_starting.store(true, Ordering::Release);
     let mut plain = TransactionsClient::new(running.channel());
     let (asked, request) = (cluster.asked.load(Ordering::Relaxed), txn([part("t1", "")]));
