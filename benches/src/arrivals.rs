@@ -1,8 +1,8 @@
 //! Measures whether new TLS connections delay the messages between the nodes.
 //!
-//! A put needs a round trip between the leader and another node, as a heartbeat does. So the
-//! latency of a few puts also shows the delay of heartbeats. The puts use one connection to each
-//! node. Meanwhile, other clients connect from their own threads.
+//! The benchmark sends puts at a low rate, over one connection to each node. Meanwhile, other
+//! threads open new connections. Both a put and a heartbeat need a round trip between the leader
+//! and another node. So the latency of the puts also shows how much heartbeats are delayed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -22,8 +22,8 @@ use crate::workload::{Random, put};
 
 /// Time between two puts.
 const PUT_EVERY: Duration = Duration::from_millis(10);
-/// Maximum number of connections per thread that still wait for their first answer. At this limit,
-/// the thread opens connections more slowly than requested.
+/// Maximum number of unanswered connections per thread. At this limit, the thread opens connections
+/// more slowly than requested.
 const VISITS_MAX: usize = 100;
 const KEYS: u64 = 1_000;
 /// Number of threads that open connections.
@@ -132,7 +132,8 @@ fn open(running: &Arc<Running>, rate: u32) -> Openers {
 async fn visit_all(running: &Arc<Running>, every: Duration, are_done: &AtomicBool) -> Result<u64> {
     let (mut visits, mut opened) = (JoinSet::new(), 0);
     let mut ticks = interval(every);
-    // After a delay, the missed ticks follow immediately, so that the average rate stays the same.
+    // After a delay, the timer fires all missed ticks at once. This keeps the average rate
+    // constant.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
     for node in 0.. {
         if are_done.load(Relaxed) {

@@ -1,9 +1,9 @@
-//! Opens many gRPC streams and counts their messages without reading them.
+//! Opens many gRPC streams and counts their messages without decoding them.
 //!
-//! Ten thousand watchers run on the measured machine, so they must use almost no CPU time. This
-//! module therefore implements only the part of HTTP/2 (RFC 9113) that such a client needs. The
-//! module reads the header of each frame and the length of each message. The flow-control windows
-//! are so large that they need an update only once per gigabyte.
+//! Ten thousand watchers run on the same machine as the measured servers, so the watchers must use
+//! almost no CPU time. This module therefore implements only a small part of HTTP/2 (RFC 9113). It
+//! reads the header of each frame and the length of each message. The flow-control windows are so
+//! large that they need an update only once per gigabyte.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
@@ -29,9 +29,11 @@ const WINDOW_FIRST: u32 = 65_535;
 /// Number of received bytes after which the client enlarges the connection's window again.
 const RENEWAL_BYTES: u32 = 1 << 30;
 const READ_BYTES: usize = 64 << 10;
-/// Maximum total size of the unanswered requests on one connection. These requests must fit into
-/// the server's flow-control window. This window has at least 64 KiB, but some servers renew the
-/// window only after clients have used a quarter of it.
+/// Maximum total size of the unanswered requests on one connection.
+///
+/// The requests must fit into the server's flow-control window, which has at least 64 KiB. The
+/// limit is lower than that, because some servers delay the window update until a quarter of the
+/// window is used.
 const UNANSWERED_BYTES_MAX: usize = 32 << 10;
 /// Maximum time to wait for the expected messages.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -61,8 +63,8 @@ struct Heard {
     ended: OnceLock<String>,
 }
 
-/// Streams of one method, distributed evenly over connections. Dropping this value ends the
-/// streams.
+/// Streams that all call the same gRPC method, distributed evenly over several connections.
+/// Dropping this value ends the streams.
 #[derive(Debug)]
 pub struct Audience {
     connections: Vec<Arc<Mutex<OwnedWriteHalf>>>,
@@ -308,8 +310,8 @@ async fn count(mut from: OwnedReadHalf, to: &Mutex<OwnedWriteHalf>, heard: &Hear
 /// Finds the end of each message in the data of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 struct Messages {
-    /// Number of received bytes of the current message's prefix. When the prefix is complete, `len`
-    /// counts the bytes of the message that have not arrived yet.
+    /// How many bytes of the current message's prefix have arrived. When the prefix is complete,
+    /// `len` is the number of message bytes that are still missing.
     prefix_len: u8,
     len: u32,
 }
@@ -320,9 +322,9 @@ impl Messages {
         let mut ended = 0;
         while !bytes.is_empty() {
             if self.prefix_len < 5 {
-                // The prefix of a message has five bytes: a compression flag, and then the length
-                // in four bytes. `len` has room for only four bytes. So the fifth byte pushes the
-                // flag out, and `len` is the length.
+                // The prefix has five bytes: a compression flag, then the length in four bytes. All
+                // five are shifted into `len`, which is a `u32`. The fifth byte shifts the flag
+                // out, so only the length remains.
                 self.len = self.len << 8 | u32::from(bytes[0]);
                 self.prefix_len += 1;
                 bytes = &bytes[1..];

@@ -15,13 +15,14 @@ use crate::side_by_side::{CLIENTS_A_CONNECTION, Course, Point};
 use crate::subject::{Running, Subject};
 use crate::workload::Workload;
 
-/// The metric that counts the messages of a node to each other node.
+/// The metric that counts the messages that a node sends, per receiving node.
 const SENT: &str = "conclave_network_peer_sent_messages_total";
 
-/// Reads single keys with each consistency level, in turn on the same nodes.
+/// Measures reads of single keys at each consistency level. The levels run one after the other on
+/// the same nodes.
 ///
 /// # Errors
-/// A server fails, or none of the subjects has these levels.
+/// A server fails, or no subject supports consistency levels.
 pub async fn run(subjects: &[Subject], course: &Course) -> Result<Vec<Point>> {
     // Leave out nodes with TLS, because this benchmark reads the metrics over plain HTTP.
     let has_levels = |subject: &&Subject| subject.name.starts_with("conclave") && !subject.tls;

@@ -1,7 +1,8 @@
-//! Measures what an open console costs the nodes. For each view, this module sends the calls that
-//! the page sends, as often as the page does, to three nodes with much data.
+//! Measures how much CPU time the nodes need while the web console is open.
 //!
-//! Each call opens a new connection, and a browser does not. So the results are slightly too high.
+//! The benchmark uses three nodes with a lot of data. For each view, it sends the same calls as the
+//! console's page, at the same rate. Unlike a browser, it opens a new connection for each call, so
+//! the results are slightly too high.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use crate::workload::key;
 const TTL_SECONDS: i64 = 24 * 3600;
 /// Number of clients in the queue of each lock.
 const QUEUE: usize = 3;
-/// Maximum time that the nodes get to finish the work that the new data has caused.
+/// Maximum wait for the nodes to finish their background work after the data is written.
 const SETTLING_MAX: Duration = Duration::from_secs(30);
 
 /// A view of the console. `crates/node/console/views` defines its calls and their interval.
@@ -101,10 +102,10 @@ async fn fill(running: &Running, keys: u64) -> Result<Audience> {
     Ok(audience)
 }
 
-/// Sends the calls of a view for this time. Blocks the thread.
+/// Sends the calls of `view` for `duration`. Blocks the thread.
 fn show(node: &Gateway, view: &View, duration: Duration) -> Result<()> {
     let began = Instant::now();
-    // The page asks only for the points of the charts that it does not have yet.
+    // The page requests only new chart points, which it has not received yet.
     let mut newest_point = "0".to_owned();
     let mut opening = &view.opening[..];
     while began.elapsed() < duration {
@@ -166,7 +167,8 @@ pub async fn run(subjects: &[Subject], keys: u64, duration: Duration) -> Result<
     let result = format!("{:.2} % of a core before the views, {:.2} % after", before[0], after[0]);
     row("CPU time of a node without an open page", result, "");
     for (name, used) in results {
-        // The lower of the two values without a page gives the higher cost.
+        // The baseline was measured twice: before and after the views. Subtract the lower baseline,
+        // so that the cost is not underestimated.
         let more = |node: usize| used[node] - before[node].min(after[node]);
         let others = (1..used.len()).map(more).fold(f64::MIN, f64::max);
         let result = format!("{:.2} % of a core, other nodes at most {others:.2} %", more(0));

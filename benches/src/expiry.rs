@@ -15,8 +15,8 @@ const END_AFTER: Duration = Duration::from_secs(35);
 /// Minimum pause between the first measurement and the end of the leases.
 const CALM: Duration = Duration::from_secs(2);
 
-/// Measures writes twice: before the leases end, and while all leases end together. There is one
-/// lease for each key.
+/// Measures writes twice: before any lease expires, and while all leases expire together. There is
+/// one lease for each key.
 ///
 /// # Errors
 /// The leases are not granted in time, or no request is answered.

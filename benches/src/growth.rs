@@ -26,12 +26,12 @@ const SPAN: Duration = Duration::from_millis(500);
 const ERRORS_IN_A_ROW_MAX: u32 = 100;
 /// Pause of a client after an error.
 const PATIENCE: Duration = Duration::from_millis(10);
-/// Maximum pause before the written bytes are counted a second time. During this pause, the servers
-/// can finish background work, such as merges of their data files.
+/// Maximum pause before the second count of the bytes written to disk. The pause lets the servers
+/// finish background work, such as merging their data files.
 const MERGE_PAUSE: Duration = Duration::from_secs(10);
-/// Distance from one written key to the next written key, modulo the number of keys. The distance
-/// is a prime that is larger than any possible number of keys. So the writers reach every key
-/// exactly once, in an order without a pattern.
+/// Step from one written key's index to the next, modulo the number of keys. The step is a prime
+/// that is larger than the number of keys. So the writers visit every key exactly once, in a
+/// scattered order.
 const STRIDE: u64 = 999_999_999_989;
 
 /// The load of a growth run.

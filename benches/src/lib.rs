@@ -4,15 +4,15 @@
 //! - [`load`] sends a [`workload`] over [`connection`]s. [`process`] measures the resources that
 //!   the servers use.
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.
-//! - [`watching`] and [`expiry`] contain workloads for which the closed loop of [`load`] is not
-//!   enough. An [`audience`] provides ten thousand streams at almost no cost for the client.
-//! - [`memory`] compares the memory and the restart time of a large store. [`growth`] measures
-//!   writes while a store grows, and can draw a [`chart`]. [`arrivals`] measures writes while many
-//!   clients connect.
+//! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
+//!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
+//! - [`memory`] compares the memory and the restart time of a large store.
+//! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
+//! - [`arrivals`] measures writes while many clients connect.
 //! - [`consistency`] compares the consistency levels of reads.
 //! - [`transactions`] compares transactions over two stores with transactions in one store.
-//! - [`stores`] measures what many stores in one cluster cost.
-//! - [`console`] measures what an open console costs.
+//! - [`stores`] measures the cost of many stores in one cluster.
+//! - [`console`] measures the cost of an open web console.
 //! - [`demo`] shows that no data is lost when nodes fail.
 
 #![forbid(unsafe_code)]

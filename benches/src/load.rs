@@ -50,8 +50,8 @@ pub struct Measured {
     pub latencies_us: Histogram<u32>,
     /// CPU time of all servers together, in microseconds per operation.
     pub server_cpu_us: f64,
-    /// The name of each kind of thread. The first number is the thread's CPU time in microseconds
-    /// per operation, and the second number is how often the thread waits per operation.
+    /// For each kind of thread: its name, its CPU time in microseconds per operation, and its
+    /// number of waits per operation.
     pub threads: Vec<(String, f64, f64)>,
     /// CPU time of the load generator, in microseconds per operation.
     pub client_cpu_us: f64,
@@ -206,7 +206,8 @@ impl Seen {
     }
 }
 
-/// One client. It uses all connections in turn, so that all clients reach the leader equally often.
+/// One client. It uses all connections in turn, so that all clients send the same share of their
+/// requests to the leader.
 struct Client {
     plan: Plan,
     index: usize,
@@ -285,8 +286,8 @@ async fn drive(mut client: Client, phase: Arc<AtomicU8>) -> Result<Seen> {
         let error = match answer {
             Ok(answer) if workload.accepts(&answer, keys) => {
                 errors_in_a_row = 0;
-                // An answer counts only if it arrives during the measurement, because the duration
-                // and the CPU usage cover exactly this period.
+                // Count only the answers that arrive in the `Measure` phase, because the duration
+                // and the CPU usage are measured only for that phase.
                 if phase.load(Ordering::Relaxed) == Phase::Measure as u8 {
                     seen.answered(latency);
                 }

@@ -119,9 +119,9 @@ impl ValueEnum for Only {
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    // With a single thread, the tasks of all clients that have received an answer run before the
-    // task of their connection. So the connection sends the next requests of these clients in one
-    // write. With several threads, the connection writes each request immediately.
+    // A single-threaded runtime lets a connection batch its requests. All client tasks that have an
+    // answer run before the connection's task, which then sends their next requests in one write.
+    // With several threads, the connection writes each request separately.
     let mut runtime = match cli.threads {
         0 | 1 => Builder::new_current_thread(),
         threads => {

@@ -9,8 +9,8 @@ use anyhow::Result;
 use crate::process;
 use crate::subject::{Running, Subject};
 
-/// Time for background work, such as checkpoints and garbage collection, before the memory is
-/// measured again.
+/// Pause before the second measurement of the memory. The pause lets background work finish, such
+/// as checkpoints and garbage collection.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Writes `keys` keys to one [`Subject`] after the other, and prints the memory usage of each of

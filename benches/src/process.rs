@@ -1,5 +1,5 @@
-//! Reads the resource usage of processes from the kernel: CPU time, task switches and resident
-//! memory. CPU time and switches are also available by thread name.
+//! Reads the resource usage of processes from the kernel: CPU time, context switches and resident
+//! memory. CPU time and context switches are also available by thread name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// CPU time and task switches since the start of a process or thread.
+/// CPU time and context switches since the start of a process or thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// User and system time in microseconds, in steps of the kernel's clock tick (10 ms).
@@ -90,11 +90,11 @@ pub fn resident_bytes(pids: &[u32]) -> Result<Vec<u64>> {
         .collect()
 }
 
-/// Bytes that all processes of this machine have written to the device that contains `path`, since
-/// the machine started. `None` if the system does not provide the number.
+/// Total bytes written to the device that contains `path`, by all processes since the machine
+/// started. `None` if the system does not provide the number.
 ///
-/// The counters in `/proc/PID/io` can be much too high: if the page cache uses large pages, a
-/// single changed byte counts as a complete page.
+/// This function does not use the per-process counters in `/proc/PID/io`, because they can be much
+/// too high. If the page cache uses large pages, they count one changed byte as a whole page.
 pub fn written_bytes(path: &Path) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
     let device = fs::metadata(path).ok()?.dev();

@@ -1,6 +1,8 @@
-//! Formats the results of several *subjects*, which are the measured kinds of servers, for
-//! comparison. The report shows each subject's medians of all rounds. It also shows the ratio of
-//! the first subject's medians to the medians of every other subject.
+//! Formats the results as a comparison of the *subjects*, which are the kinds of servers under
+//! test.
+//!
+//! For each subject, the report shows the medians over all rounds. It also shows the ratios between
+//! the first subject and each other subject.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};

@@ -1,7 +1,8 @@
-//! Measures the *subjects*, which are the kinds of servers to compare, in turn. Each round starts a
-//! subject, runs all measurements, stops the subject, and continues with the next subject. Only one
-//! subject runs at a time, so that its background work does not affect the other subjects. Several
-//! rounds reduce the effect of changes in the machine's load.
+//! Measures the *subjects* in turn. A subject is a kind of server under test.
+//!
+//! In each round, every subject starts, runs all measurements, and stops. Only one subject runs at
+//! a time, so that its background work does not affect the other subjects. Several rounds reduce
+//! the noise from changes in the machine's load.
 
 use std::sync::Arc;
 use std::time::Duration;

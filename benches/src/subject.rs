@@ -20,7 +20,7 @@ use crate::workload::{Random, put_op};
 
 const NODES: usize = 3;
 const READY_LIMIT: Duration = Duration::from_secs(30);
-/// Maximum time until restarted nodes with much data are ready.
+/// Maximum wait for restarted nodes to become ready. The nodes can have a lot of data.
 const RESTART_LIMIT: Duration = Duration::from_secs(300);
 /// Number of puts in each transaction that fills the store before a measurement. etcd allows at
 /// most 128.
@@ -73,7 +73,7 @@ impl Subject {
         self.start_nodes(NODES)
     }
 
-    /// Like [`start`](Self::start), with this number of nodes.
+    /// Like [`start`](Self::start), but starts `nodes` nodes.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -94,8 +94,8 @@ impl Subject {
         Ok(Running { cluster, tls, dir })
     }
 
-    /// Starts another node, which joins running nodes of this subject. Returns the new member's id.
-    /// The subject must not use TLS.
+    /// Starts one more node and adds it to the cluster `running`. Returns the new member's id. The
+    /// subject must not use TLS.
     ///
     /// # Errors
     /// The cluster refuses the node, or the node does not start.
@@ -169,8 +169,8 @@ impl Running {
         fill(&self.connect(1).await?, keys, leases).await
     }
 
-    /// Grants this number of leases. `ttl` is called for each grant and returns the lease's time to
-    /// live in seconds.
+    /// Grants the given number of leases. `ttl` is called for each grant and returns the lease's
+    /// time to live in seconds.
     ///
     /// # Errors
     /// A grant fails.
@@ -218,9 +218,11 @@ impl Running {
         Ok(started.elapsed())
     }
 
-    /// Stops the nodes with SIGTERM, as an operator does. Some servers end only after all their
-    /// connections are closed. So a separate thread waits for the nodes, and the runtime closes the
-    /// connections at the same time.
+    /// Stops the nodes with SIGTERM, as an operator does.
+    ///
+    /// Some servers exit only after all their connections are closed. So this function waits for
+    /// the nodes on a separate thread, which leaves the async runtime free to close the
+    /// connections.
     ///
     /// # Errors
     /// A node had already ended, or does not stop.

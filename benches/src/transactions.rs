@@ -1,5 +1,7 @@
-//! Compares transactions over two stores with transactions in one store. Also measures how much
-//! slower puts in a store become if transactions over two stores use other keys of this store.
+//! Compares transactions over two stores with transactions in one store.
+//!
+//! Also measures how much transactions over two stores slow down plain puts in one of the two
+//! stores. The puts and the transactions use different keys.
 
 use std::sync::Arc;
 
@@ -14,10 +16,11 @@ use crate::stores::{heading, row};
 use crate::subject::{Running, Subject, fill};
 use crate::workload::{SECOND_STORE, Workload};
 
-/// Number of clients that run transactions while other clients write. One client is enough to keep
-/// a transaction always in progress. All nodes share one machine, so more clients would take more
-/// CPU time from the puts. The measurement would then show this effect, and not only the cost of
-/// the locks.
+/// Number of clients that run transactions while other clients send puts.
+///
+/// The measurement should show only how much the transactions' locks slow down the puts. One client
+/// is enough to keep a transaction in progress at all times. More clients would also take CPU time
+/// from the puts, because all nodes share one machine.
 const CLIENTS_BESIDE: usize = 1;
 
 const ACROSS: &str = "txn, two stores";
@@ -72,8 +75,8 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
 
 /// Creates the second store, and writes the keys of all workloads to both stores.
 async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
-    // Write twice as many keys, because the transactions over two stores use other keys than the
-    // other workloads.
+    // Write `2 * keys` keys. The transactions over two stores use the second half, and all other
+    // workloads use the first half.
     let keys = keys * 2;
     running.fill(keys, &Arc::default()).await?;
     let mut connections = running.connect(1).await?;

@@ -22,8 +22,8 @@ const STREAMS_A_CONNECTION: usize = 100;
 const SHARED_STREAMS: usize = 60;
 /// Number of watches that read the history at the same time in [`Workload::WatchHistory`].
 const HISTORIANS: usize = 9;
-/// Time to wait before the memory is measured. In this time, servers release the memory that they
-/// needed only to open streams and watches.
+/// Pause before the memory is measured. The pause lets the servers free the temporary memory that
+/// they used to open streams and watches.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Interval between checks whether the history was read completely.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -51,10 +51,13 @@ async fn open(running: &Running, streams: usize) -> Result<Audience> {
     Audience::open(&endpoints, connections, Call::Watch, streams).await
 }
 
-/// Describes how much memory the servers need for each watch or stream. `before` is the servers'
-/// memory before the watches or streams were opened, and `parts` is the number of watches or
-/// streams. If other workloads ran before, the result is too small, because the servers first reuse
-/// the memory that these workloads have released.
+/// Describes the servers' memory usage per watch or per stream.
+///
+/// - `parts` is the number of opened watches or streams.
+/// - `before` is the servers' memory usage before they were opened.
+///
+/// After other workloads, the result is too low, because the servers first reuse the memory that
+/// those workloads have freed.
 fn growth(pids: &[u32], before: u64, parts: usize, what: &str) -> Result<String> {
     let now: u64 = process::resident_bytes(pids)?.iter().sum();
     Ok(format!("{} bytes {what}", now.saturating_sub(before) / parts as u64))
@@ -121,8 +124,8 @@ pub async fn each(
     Ok((load::run(plan, connections, &pids).await?, memory))
 }
 
-/// Measures writes twice: before other clients read the history, and while these clients repeatedly
-/// read the whole history.
+/// Measures writes twice: first alone, and then while other clients repeatedly read the whole
+/// history.
 ///
 /// # Errors
 /// A stream ends, or no request is answered.
@@ -141,8 +144,8 @@ pub async fn history(
                 .ask((0..HISTORIANS).map(|_| watch_all()))
                 .await
                 .context("beginning to watch")?;
-            // `all` is the minimum number of bytes that the clients receive when each of them reads
-            // the whole history once. The history has at least one value for each key.
+            // `all` is a lower bound on the bytes received when every client reads the whole
+            // history once. The history has at least one value for each key.
             let all = HISTORIANS as u64 * plan.keys * VALUE_BYTES as u64;
             let before = read.load(SeqCst);
             while audience.bytes() < all {

@@ -67,8 +67,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// All workloads that every subject supports. `Put` and `Txn` come first, because earlier reads
-    /// would increase the memory that is measured for these two.
+    /// The workloads that all subjects support. `Put` and `Txn` run first, because read workloads
+    /// before them would inflate their memory figures.
     pub const ALL: [Workload; 13] = [
         Workload::Put,
         Workload::Txn,
@@ -102,8 +102,8 @@ impl Workload {
         }
     }
 
-    /// Whether this workload runs only with the first number of clients from the command line. The
-    /// other numbers are ignored.
+    /// Whether this workload runs only with the first value of `--clients`, and ignores the other
+    /// values.
     pub fn has_own_clients(self) -> bool {
         matches!(
             self,

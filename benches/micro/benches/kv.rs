@@ -52,9 +52,10 @@ impl Store {
         .collect()
     }
 
-    /// Applies a batch and returns how long this took. For a third of the commands, a local client
-    /// waits for the reply. The time does not include checkpoints, because a node writes them on
-    /// another thread.
+    /// Applies a batch and returns the elapsed time. A third of the commands have a local client
+    /// that waits for the reply.
+    ///
+    /// The time does not include checkpoints, because a node writes checkpoints on another thread.
     fn apply(&mut self, batch: &[Entry]) -> Duration {
         let mut replies = Vec::new();
         let started = Instant::now();

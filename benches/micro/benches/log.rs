@@ -1,6 +1,8 @@
-//! Benchmarks of the write-ahead log. The benchmarks compare durable batches with plain writes of
-//! the same size. One thread makes the plain writes to a preallocated file in the same file system,
-//! and calls `fdatasync` after each write.
+//! Benchmarks of the write-ahead log. They compare durable batches with plain file writes of the
+//! same size.
+//!
+//! For the plain writes, one thread writes to a preallocated file in the same file system. The
+//! thread calls `fdatasync` after each write.
 
 #![forbid(unsafe_code)]
 
@@ -19,9 +21,11 @@ const ENTRY_BYTES: usize = 256;
 const FILE_BYTES: u64 = 64 << 20;
 /// Number of batches that the log keeps. Older entries are removed, as on a node.
 const KEPT_BATCHES: u64 = 4;
-/// Number of entries in a batch during the warm-up. The warm-up lasts until the log reuses its
-/// segments. From then on, the log only overwrites existing blocks. The plain writes do the same,
-/// because their file is preallocated.
+/// Number of entries in a batch during the warm-up.
+///
+/// The warm-up ends when the log starts to reuse its segment files. After that, the log only
+/// overwrites existing disk blocks. This makes the comparison fair, because the plain writes also
+/// overwrite existing blocks.
 const WARM_UP_ENTRIES: u64 = 8192;
 
 struct Raw {

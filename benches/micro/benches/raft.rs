@@ -29,7 +29,8 @@ const CHECKPOINT_ENTRIES: u64 = 65_536;
 struct Replica {
     core: Box<dyn Consensus>,
     applied: Slot,
-    /// Number of applied commands. The next command must contain this number.
+    /// Number of applied commands. Commands are numbered from 0, so this is also the number that
+    /// the next command must contain.
     commands: u64,
     checkpoint: Slot,
 }

@@ -1,5 +1,6 @@
-//! The example `replicated_kv` of `conclave-embed`, with `openraft` 0.9. All three nodes run in one
-//! process, and call each other directly. Log and state are in memory, and there are no snapshots.
+//! The example `replicated_kv` of `conclave-embed`, implemented with `openraft` 0.9. All three
+//! nodes run in one process, and call each other directly. The log and the state are in memory, and
+//! there are no snapshots.
 
 use std::{
     collections::BTreeMap,
@@ -110,7 +111,8 @@ struct Store {
     content: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
-/// The error for every snapshot request. The log is never cut, so no node needs a snapshot.
+/// The error for every snapshot request. The log keeps all its entries, so no node needs a
+/// snapshot.
 fn no_snapshots() -> Failure {
     StorageIOError::read_snapshot(None, &std::io::Error::other("no snapshots")).into()
 }

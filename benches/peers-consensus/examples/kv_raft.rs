@@ -1,6 +1,6 @@
-//! The example `replicated_kv` of `conclave-embed`, with `raft` 0.7. All three nodes run in one
-//! thread, with the library's in-memory storage. There are no disks, connections, timers or
-//! snapshots.
+//! The example `replicated_kv` of `conclave-embed`, implemented with `raft` 0.7. All three nodes
+//! run in one thread, with the library's in-memory storage. There are no disks, connections, timers
+//! or snapshots.
 
 use std::{collections::BTreeMap, error::Error, io::stdin};
 
@@ -46,7 +46,7 @@ impl Node {
         Ok(())
     }
 
-    /// Carries out the work of the library, and returns the messages to send.
+    /// Processes the node's pending `Ready`, and returns the messages to send.
     fn work(&mut self) -> Result<Vec<Message>> {
         let mut messages = Vec::new();
         while self.raw.has_ready() {

@@ -22,8 +22,8 @@ use load::Load;
 struct System {
     name: &'static str,
     run: fn(&Load) -> Result<Duration>,
-    /// Number of commands per round if many commands are in progress at the same time. If only one
-    /// command is in progress at a time, a round has a tenth of this number.
+    /// Number of commands per round. A load that sends only one command at a time uses a tenth of
+    /// this number.
     commands: u64,
 }
 

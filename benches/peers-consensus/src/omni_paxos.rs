@@ -1,10 +1,11 @@
-//! `omnipaxos` 0.2: three servers with the library's in-memory storage. The servers run in the same
-//! loop as the other libraries, and are used as the documentation of `omnipaxos` recommends.
+//! Runs three `omnipaxos` 0.2 servers with the library's in-memory storage. The benchmark follows
+//! the documentation of `omnipaxos`, and uses the same loop as for the other libraries.
 //!
-//! The type of the entries affects the speed, because the library clones an entry for each follower
-//! and for each read or write of its log. So the benchmark runs twice: with arrays, whose size is
-//! known at compile time, and with commands of any length. All other systems here use commands of
-//! any length.
+//! The entry type affects the speed, because the library clones an entry for each follower and for
+//! each log access. So the benchmark runs with two types:
+//!
+//! - Arrays of a fixed size.
+//! - Commands of any length, as in all other measured systems.
 
 use std::{
     collections::VecDeque,
@@ -68,9 +69,11 @@ struct Cluster<C: Command> {
     outgoing: Vec<Message<C>>,
 }
 
-/// Creates a server. The batch size keeps its default of one. With a larger size, an incomplete
-/// batch would wait for a timer, and this benchmark has no running clock. One message still
-/// contains all entries that were appended since the caller last collected the messages.
+/// Creates a server with the default batch size of 1.
+///
+/// With a larger size, an incomplete batch would wait for a timer, but time does not advance in
+/// this benchmark. Even with size 1, the library combines entries: all entries appended between two
+/// collections of messages go into one message.
 fn node<C: Command>(pid: u64) -> Result<Node<C>> {
     let cluster =
         ClusterConfig { configuration_id: 1, nodes: vec![1, 2, 3], flexible_quorum: None };
@@ -158,12 +161,12 @@ impl<C: Command> Cluster<C> {
     }
 }
 
-/// Returns how long the load takes with commands that are arrays.
+/// Runs the load with commands that are fixed-size arrays. Returns the elapsed time.
 pub(crate) fn run_one_size(load: &Load) -> Result<Duration> {
     run::<OneSize>(load)
 }
 
-/// Returns how long the load takes with commands of any length.
+/// Runs the load with commands of any length. Returns the elapsed time.
 pub(crate) fn run_any_size(load: &Load) -> Result<Duration> {
     run::<AnySize>(load)
 }

@@ -54,8 +54,8 @@ struct LogContent {
     entries: VecDeque<Entry<Types>>,
 }
 
-/// A log that removes old entries by itself, because `openraft` asks the log to remove entries only
-/// after a snapshot.
+/// A log that removes old entries by itself. `openraft` would remove entries only after a snapshot,
+/// and this benchmark takes no snapshots.
 #[derive(Clone, Debug, Default)]
 struct Log(Arc<Mutex<LogContent>>);
 

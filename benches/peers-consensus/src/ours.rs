@@ -111,8 +111,9 @@ impl<Core: Consensus> Cluster<Core> {
         Ok(())
     }
 
-    /// If a node has received inputs since the last call, collects the effects of its core and
-    /// executes them. This can produce new effects, which the next call collects.
+    /// Collects and executes the effects of a node's core. Does nothing if the core has had no
+    /// input since the last call. Executing the effects can produce new effects, which the next
+    /// call collects.
     fn run_until_idle(&mut self, at: usize) -> Result<()> {
         if !std::mem::take(&mut self.nodes[at].stepped) {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Compares Conclave's lookups with published crates for the same algorithms, over the same keys.
 //!
-//! Each crate is used as its documentation recommends. Keys are hashed in advance. Some crates
-//! always hash the keys themselves. These crates get a hasher that returns the already hashed key
-//! unchanged. So the benchmark never measures the hashing of keys. Conclave's hash ring and the
-//! ring of the crate `hashring` have the same number of points. Each lookup runs once per round.
-//! The results are the median and the minimum of the rounds.
+//! - Each crate is used as its documentation recommends.
+//! - Keys are hashed in advance, so the time for hashing is not measured. If a crate always hashes
+//!   its keys, it gets a hasher that changes nothing.
+//! - Conclave's ring and the ring of the crate `hashring` have the same number of points.
+//! - Each lookup runs once per round. The results are the median and the minimum of the rounds.
 
 #![forbid(unsafe_code)]
 
@@ -71,8 +71,8 @@ struct Subject<'a> {
     rounds_ns: Vec<f64>,
 }
 
-/// Creates a subject that looks up all keys in one loop. This function is generic, so the compiler
-/// creates a separate loop for each type of lookup. Such a loop contains no indirect call.
+/// Creates a `Subject` that looks up all keys in one loop. This function is generic so that the
+/// loop calls `node` directly, without dynamic dispatch.
 fn subject<'a>(name: &str, node: impl Fn(KeyHash) -> u64 + 'a) -> Subject<'a> {
     let all =
         move |keys: &[KeyHash]| keys.iter().fold(0, |sum: u64, key| sum.wrapping_add(node(*key)));

@@ -1,7 +1,7 @@
 //! Writes to a store, and records the acknowledged writes.
 //!
-//! Each write puts a new key. If a write gets no answer, its result is unknown. So the writers
-//! record only acknowledged writes. At the end, the store must have all acknowledged writes.
+//! Each write puts a new key. At the end, the store must contain all acknowledged writes. A write
+//! without an answer is not recorded, because its outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,8 +37,8 @@ pub(super) struct Ledger {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The map stays valid even if a writer panics while it holds the lock, because each insert is
-    // one step.
+    // Ignore poisoning. Each change is a single insert, so a panic cannot leave the map half
+    // updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

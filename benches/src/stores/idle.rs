@@ -35,8 +35,7 @@ impl Footprint {
     }
 }
 
-/// The disk space that the files below a directory use. Files that are deleted during this call do
-/// not count.
+/// The disk space of all files below a directory. Ignores files that are deleted during this call.
 fn disk_bytes(directory: &Path) -> u64 {
     const BLOCK_BYTES: u64 = 512;
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();

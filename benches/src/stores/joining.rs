@@ -28,14 +28,14 @@ const NODES: usize = 5;
 const STORES_MAX: usize = 1_000;
 /// Maximum number of stores to which clients write.
 const WRITTEN_MAX: usize = 50;
-/// Pause of a writer between two writes, and before it repeats a write.
+/// Pause between two writes of a writer. The same pause precedes each retry.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Maximum time for a write. After that, the measurement fails.
 const WRITE_LIMIT: Duration = Duration::from_secs(60);
 /// Interval at which the measurement reads the list of replicas.
 const POLL: Duration = Duration::from_millis(200);
-/// Maximum time without a move while the new node has fewer replicas than its share. After this
-/// time, the measurement fails.
+/// Maximum time in which no replica moves although the new node is still below its share. After
+/// this time, the measurement fails.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {

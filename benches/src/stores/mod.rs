@@ -1,4 +1,4 @@
-//! Measures what many stores in one cluster cost. The output is a table in Markdown, as in
+//! Measures the cost of many stores in one cluster. The output is a Markdown table, as in
 //! `docs/performance.md`.
 
 mod idle;

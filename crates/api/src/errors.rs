@@ -1,11 +1,12 @@
-//! The errors of etcd's servers. Clients distinguish the errors by code and exact text, so both are
-//! the same as in etcd.
+//! The errors of etcd's servers. Clients identify an error by its code and its exact text, so both
+//! are the same as in etcd.
 //!
 //! The table is copied from the package `rpctypes` of etcd 3.7. Errors that etcd does not have are
-//! at the end of the table. For two errors, etcd's servers send the code `Unknown` instead of the
-//! code in the table, because they return an error type that has no gRPC status. Conclave also
-//! sends `Unknown` for these two errors. Some clients choose an exception by the code, and so they
-//! throw the same exception as with etcd.
+//! at the end of the table.
+//!
+//! For `TooManyRequests` and `MemberNotEnoughStarted`, etcd's servers send the code `Unknown`, not
+//! the code in the table. The reason is that etcd returns these two errors without a gRPC status.
+//! Conclave sends `Unknown` too, because some clients choose their exception type by the code.
 
 use std::{error, fmt};
 
@@ -39,8 +40,8 @@ pub enum Code {
 
 macro_rules! errors {
     ($($name:ident = $number:literal, $code:ident, $text:literal;)*) => {
-        /// An error of etcd's API. Nodes send the error's number to each other, so the number never
-        /// changes.
+        /// An error of etcd's API. The number of an error must never change, because nodes send
+        /// these numbers to each other.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u16)]
         pub enum EtcdError {

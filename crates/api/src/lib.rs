@@ -89,8 +89,7 @@ pub mod grpc {
 
 /// Conclave's own services and messages.
 pub mod conclave {
-    /// The services `Stores` and `Nodes`. They administer the stores of a cluster, and the nodes
-    /// that have the replicas of these stores.
+    /// The services `Stores` and `Nodes`, which administer the stores and the nodes of a cluster.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
         include!("generated/conclave.v1.rs");

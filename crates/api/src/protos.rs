@@ -1,6 +1,8 @@
-//! Reads and hashes the `.proto` files. The generator stores the hash with the generated code. If a
-//! file changes later, a test fails until the code is generated again. This test compares only
-//! hashes, because a test that generates the code would need many dependencies.
+//! Reads and hashes the `.proto` files, to detect outdated generated code.
+//!
+//! The generator stores the hash with the generated code. A test fails if the files no longer match
+//! the stored hash. The test does not generate the code itself, because that would need many
+//! dependencies.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -11,7 +11,8 @@ use crate::{
     reader::{Database, Root},
 };
 
-/// Maximum depth of a tree. Each branch has at least two children, so no valid tree is that deep.
+/// Maximum depth of a tree. A valid tree is never this deep: each branch has at least two children,
+/// so the tree would need about 2^40 pages.
 const DEPTH_MAX: usize = 40;
 
 /// A key and its value.
@@ -25,8 +26,8 @@ pub struct Entries<'a, R> {
     database: &'a mut Database<R>,
     /// The pages from the root to the current leaf, each with the index of its next element.
     path: Vec<(Page, usize)>,
-    /// Number of further pages that can be visited. This limit ends the iteration even in a damaged
-    /// file.
+    /// Number of pages that the iterator may still visit. This limit ends the iteration even in a
+    /// damaged file.
     pages_left: u64,
     /// The key of the entry that was read last.
     last: Vec<u8>,
@@ -57,7 +58,8 @@ impl Page {
     /// The entry at index `at`. The caller ensures that `at` is below `count`. Returns `None` if
     /// the page does not contain the whole entry.
     fn entry(&self, at: usize) -> Option<Element<'_>> {
-        // An element stores the distance from itself to its key. The value follows the key.
+        // An element stores the offset of its key, relative to the start of the element. The value
+        // follows the key.
         let element = self.bytes.get(HEADER_BYTES + at * ELEMENT_BYTES..)?;
         let number = |at| u32_at(element, at).map(|number| number as usize);
         let data = element.get(number(4)?..)?;
@@ -70,8 +72,8 @@ impl Page {
 impl<'a, R: Read + Seek> Entries<'a, R> {
     pub(crate) fn new(database: &'a mut Database<R>, root: &Root) -> Result<Self, Error> {
         let page = match root {
-            // The second argument is the number of the page that refers to page `id`, for error
-            // messages. This number is unknown here, so pass 0.
+            // The second argument is the parent page, which only error messages use. The parent of
+            // a root page is unknown here, so pass 0.
             Root::Page(id) => database.page(*id, 0)?,
             Root::Inline { page, of } => database.check(*of, page.clone())?,
         };
@@ -98,7 +100,7 @@ impl<'a, R: Read + Seek> Entries<'a, R> {
         self.database.damaged(page, why)
     }
 
-    /// The entry to which the last call of [`step`](Self::step) moved.
+    /// The current entry, as set by the last call of [`step`](Self::step).
     pub(crate) fn current(&self) -> Option<Element<'_>> {
         let (page, next) = self.path.last()?;
         page.entry(next.checked_sub(1)?)

@@ -55,7 +55,7 @@ impl Node {
         let kind = if self.is_leaf { LEAF } else { BRANCH };
         let count = u16::try_from(self.elements.len()).expect("a page has room for fewer elements");
         let mut out = Header { id, kind, count, overflow }.encode().to_vec();
-        // Each element stores the distance from itself to its key.
+        // Each element stores the offset of its key, relative to the start of the element.
         let mut distance = self.elements.len() * ELEMENT_BYTES;
         for Element { key_bytes, value_bytes, number } in &self.elements {
             let (place, key) = (distance as u32, *key_bytes as u32);

@@ -40,8 +40,8 @@ pub struct Bucket {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Root {
     Page(u64),
-    /// A small bucket has only one page, which is stored in the bucket's entry. Page `of` contains
-    /// this entry.
+    /// A small bucket, whose only page is stored inside the bucket's entry in the root tree. `of`
+    /// is the number of the page that contains this entry.
     Inline {
         page: Vec<u8>,
         of: u64,
@@ -57,8 +57,8 @@ impl<R: Read + Seek> Database<R> {
     pub fn open(mut file: R) -> Result<Self, Error> {
         let found = file.seek(SeekFrom::End(0))?;
         let first = read_meta(&mut file, 0)?;
-        // The position of the second meta page equals the page size. If the first meta page is
-        // damaged, the page size is unknown, so try all sizes.
+        // The second meta page starts at the offset that equals the page size. If the first meta
+        // page is damaged, the page size is unknown, so try all sizes.
         let others = match first {
             Some(first) => vec![u64::from(first.page_bytes)],
             None => PAGE_SIZES.map(|bits| 1 << bits).collect(),
@@ -66,9 +66,8 @@ impl<R: Read + Seek> Database<R> {
         let mut second = None;
         for at in others {
             second = second.or(read_meta(&mut file, at)?.filter(|meta| {
-                // A value in the database can contain a copy of a meta page. To exclude such a
-                // copy, require that the position equals the page size, as for the real second meta
-                // page.
+                // Accept the page only if its offset equals the page size that it states. This
+                // rejects a copy of a meta page inside a stored value.
                 u64::from(meta.page_bytes) == at
             }));
         }
@@ -134,8 +133,8 @@ impl<R: Read + Seek> Database<R> {
         Error::Damaged { page, offset: page.saturating_mul(u64::from(self.meta.page_bytes)), why }
     }
 
-    /// Reads page `id` of a tree. If `id` is invalid, the error names page `parent`, which refers
-    /// to page `id`.
+    /// Reads page `id` of a tree. `parent` is the page that refers to it. If `id` is invalid, the
+    /// error reports `parent` as damaged.
     pub(crate) fn page(&mut self, id: u64, parent: u64) -> Result<Page, Error> {
         if !(2..self.meta.pages).contains(&id) {
             return Err(self.damaged(parent, "it refers to a page outside the database"));
@@ -154,8 +153,8 @@ impl<R: Read + Seek> Database<R> {
         self.check(id, bytes)
     }
 
-    /// Checks the header of a page in a tree. `id` is the page number for error messages. For the
-    /// only page of a small bucket, `id` is the page that contains the bucket's entry.
+    /// Checks the header of a page in a tree. `id` is the page number for error messages. An inline
+    /// bucket has no page number, so the caller passes the page that contains the bucket's entry.
     pub(crate) fn check(&self, id: u64, bytes: Vec<u8>) -> Result<Page, Error> {
         let header = Header::decode(&bytes).ok_or_else(|| self.damaged(id, "it is too short"))?;
         if header.kind != BRANCH && header.kind != LEAF {

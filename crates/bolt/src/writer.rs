@@ -15,12 +15,13 @@ use crate::{
 pub const PAGE_BYTES: usize = 4096;
 /// Maximum length of a key in bytes, the same as in bbolt.
 pub const KEY_BYTES_MAX: usize = 32_768;
-/// Maximum length of a value in bytes. A page with a value of this length and its key has at most
-/// [`PAGE_BYTES_MAX`](crate::PAGE_BYTES_MAX) bytes, so a [`Database`](crate::Database) can read it.
+/// Maximum length of a value in bytes. With this limit, a key and its value fit into
+/// [`PAGE_BYTES_MAX`](crate::PAGE_BYTES_MAX) bytes, so a [`Database`](crate::Database) can read
+/// their page.
 pub const VALUE_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 
-/// Maximum length, in bytes, of a bucket that is stored in its entry of the root tree. bbolt has
-/// the same limit.
+/// Maximum size of an inline bucket in bytes, the same as in bbolt. An inline bucket is stored
+/// inside its entry in the root tree.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
 /// The number of the page with the list of free pages. In a new file this list is empty.
@@ -127,8 +128,8 @@ impl<W: Write> Writer<W> {
 
     fn end_bucket(&mut self) -> Result<(), Error> {
         if let Some((name, tree)) = self.current.take() {
-            // Root page 0 means that the bucket has only one page, and that this page is stored in
-            // the entry, after the record.
+            // A record with root page 0 marks an inline bucket. The bucket's only page follows the
+            // record in the same entry.
             let mut record = vec![0; BUCKET_BYTES];
             if let Some(leaf) = tree.small() {
                 record.extend(leaf.head(0, 0));
@@ -190,9 +191,10 @@ struct Tree {
 /// The nodes of one level of a tree that are still in memory.
 #[derive(Debug)]
 struct Level {
-    /// The last full node. The writer keeps this node in memory until `filling` is also full. If
-    /// `filling` has only one child at the end, the writer moves this child to `full`, because
-    /// bbolt needs at least two children for each branch.
+    /// The last full node. It stays in memory until `filling` is full too.
+    ///
+    /// bbolt needs at least two children in each branch. So if `filling` has only one child when
+    /// the tree is finished, the writer moves that child into `full`.
     full: Option<Node>,
     filling: Node,
 }

@@ -1,4 +1,5 @@
-//! Decides when a silent node counts as lost, so that other nodes must replace its replicas.
+//! Decides when a node that does not answer counts as lost. The replicas of a lost node are rebuilt
+//! on other nodes.
 
 use std::time::Duration;
 
@@ -14,11 +15,13 @@ pub struct Contact {
     pub silent_for: Duration,
 }
 
-/// Finds a node whose [`lost`](Node::lost) must change, and returns its new entry.
+/// Finds a node whose [`lost`](Node::lost) flag must change, and returns the node's updated entry.
 ///
-/// A node becomes lost after it has been silent for `repair_after`, but only while a majority of
-/// the nodes answers. If most nodes are silent, the network has probably failed, and not the nodes.
-/// If `repair_after` is `None`, no node becomes lost.
+/// A node becomes lost when it has not answered for `repair_after`. No node becomes lost in these
+/// cases:
+///
+/// - `repair_after` is `None`.
+/// - At most half of the nodes answer. The cause is then probably the network, not the nodes.
 #[must_use]
 pub fn next_lost(
     nodes: &[Node],

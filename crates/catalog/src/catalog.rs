@@ -32,7 +32,8 @@ pub const NODES_MAX: usize = conclave_consensus::MEMBERS_MAX;
 /// The nodes, the stores and the settings in the catalog.
 #[derive(Debug)]
 pub(crate) struct Catalog {
-    /// The number of changes so far. Each entry stores the version that its last change created.
+    /// The number of changes to the catalog so far. Each entry records the catalog version at which
+    /// it last changed.
     pub(crate) version: u64,
     /// The version of the catalog after the last removal of a store's entry.
     pub(crate) purged: u64,
@@ -47,14 +48,15 @@ pub(crate) struct Catalog {
     pub(crate) loads: Loads,
     /// The [client names](Store::client_names) that the stores list.
     pub(crate) listed: Listed,
-    /// Whether nodes may still have traces of destroyed replicas. A trace is a mark in the node's
-    /// log that prevents a new start of the replica. The nodes remove these traces after the next
-    /// checkpoint. Until then, a node cannot get a new replica of a store whose earlier replica it
-    /// has destroyed.
+    /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
+    ///
+    /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
+    /// trace also blocks a new replica of the same store on that node. Nodes remove their traces
+    /// after the next checkpoint.
     pub(crate) has_traces: bool,
     /// The entries that have changed since the last checkpoint.
     pub(crate) changed: BTreeSet<Key>,
-    /// The stores whose changes the observer has not received yet.
+    /// The stores with changes that are not yet reported to the `CatalogObserver`.
     pub(crate) untold: Vec<GroupId>,
 }
 
@@ -224,8 +226,8 @@ impl Catalog {
     ) -> Result<Changed, Refusal> {
         let mut store = self.store(group)?;
         self.check_places(places)?;
-        // If a place had an earlier replica of this store, the place is free only after the node
-        // has destroyed that replica.
+        // A place is not free while it still holds a removed replica of this store. The node must
+        // destroy that replica first.
         let is_free = |place: &Place| store.removed.iter().all(|removed| removed.place() != *place);
         if store.version != version || !places.iter().all(is_free) {
             return Err(Refusal::Outdated);
@@ -266,8 +268,8 @@ impl Catalog {
         let Store { replicas: wanted, leaving, removed, .. } = &mut store;
         removed.extend(wanted.extract_if(.., is_removed));
         removed.extend(leaving.extract_if(.., is_removed));
-        // No node can report that a replica in a lost data directory was destroyed. So forget such
-        // replicas now.
+        // Drop removed replicas whose data directory is lost, because no node will ever send
+        // `ReportDestroyed` for them.
         removed.retain(|replica| self.has(replica.place()));
         self.replace(store)
     }
@@ -309,9 +311,9 @@ impl Catalog {
             }
         }
         store.version = self.touch(Key::Store(group));
-        // A node with a new replica may still have the trace of an earlier replica of this store.
-        // The node can remove this trace only after a checkpoint with the current version of the
-        // entry.
+        // An arriving replica may be blocked by the trace of an earlier replica on the same node.
+        // The node can remove the trace only after this entry is in a checkpoint, so request a
+        // checkpoint.
         self.has_traces |= !store.arriving.is_empty();
         self.loads.add(&store);
         self.listed.add(&store);
@@ -328,8 +330,8 @@ impl Catalog {
         if self.names.contains(name) { Err(Refusal::Exists) } else { Ok(()) }
     }
 
-    /// Checks that a store has at least one place, and that its places are on different nodes that
-    /// exist.
+    /// Checks the places of a store: there is at least one, each node exists, and no node occurs
+    /// twice.
     fn check_places(&self, places: &[Place]) -> Result<(), Refusal> {
         if places.len() > REPLICAS_MAX {
             return Err(TOO_MANY_REPLICAS);

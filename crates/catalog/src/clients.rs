@@ -1,9 +1,12 @@
 //! Decides which stores a client can use, by the names in its certificate.
 //!
-//! 1. A store that lists names serves only clients whose certificate has one of these names.
-//! 2. A client with a listed name can use only the stores that list this name. So the client of one
-//!    tenant can use neither the store `default` nor the stores of other tenants. The list of a
-//!    deleted store stays valid until the data of the store is removed.
+//! A store can list client names in its settings. Two rules apply:
+//!
+//! 1. A store with such a list serves only clients that have a listed name.
+//! 2. If any store lists a client's name, the client can use only the stores that list it. So a
+//!    tenant's client cannot use the store `default` or the stores of other tenants.
+//!
+//! The list of a deleted store still applies until the store's data is removed.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +20,7 @@ pub(crate) const NAMES_MAX: usize = 64;
 /// Maximum length of a client name in a store's list, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 
-/// For each name in the certificates of clients, the number of stores whose settings list the name.
+/// Maps each client name to the number of stores that list it in `client_names`.
 #[derive(Debug, Default)]
 pub(crate) struct Listed(BTreeMap<String, u32>);
 
@@ -49,7 +52,7 @@ pub(crate) fn admits(catalog: &Catalog, store: &str, client: &[String]) -> bool 
     }
 }
 
-/// Checks the certificate names to which a store is restricted. Sorts them, and removes duplicates.
+/// Validates the client names of a store, sorts them, and removes duplicates.
 pub(crate) fn sort_names(mut names: Vec<String>) -> Result<Vec<String>, Refusal> {
     names.sort();
     names.dedup();

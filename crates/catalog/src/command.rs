@@ -1,8 +1,9 @@
 //! The commands that change the catalog, and their encoding in the log.
 //!
-//! A replica skips commands that it does not know, and answers [`Refusal::Invalid`]. If only some
-//! replicas knew a command, their catalogs would differ. So a node is allowed to propose a newer
-//! command only if the feature level of the store `default` guarantees that every member knows it.
+//! A replica skips an unknown command, and answers [`Refusal::Invalid`]. If some replicas applied a
+//! command and others skipped it, their catalogs would differ. So a node may propose a newer
+//! command only when all members support it. The feature level of the store `default` shows whether
+//! they do.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,8 +19,8 @@ pub enum Command {
     /// Adds a node or replaces its entry. [`Node::version`] must be the version of the entry that
     /// the command replaces.
     SetNode(Node),
-    /// Removes a node. First move the node's replicas to other nodes, because this command does not
-    /// move them, and the cluster would lose them.
+    /// Removes a node. This command does not move the node's replicas. Move them to other nodes
+    /// first, or the cluster loses them.
     RemoveNode {
         /// The node's id.
         id: u64,
@@ -38,11 +39,11 @@ pub enum Command {
         client_names: Vec<String>,
         /// See [`Store::replica_count`].
         replica_count: u32,
-        /// The deadline for the transfer of the store's snapshot, or 0 if the store begins without
-        /// a snapshot. Until the store's node has the whole snapshot, the store [counts as
-        /// deleted](Store::awaits_snapshot). If the node fails before that, the store can be
-        /// removed after the deadline, which the store's entry keeps in
-        /// [`purge_at`](Store::purge_at).
+        /// The deadline for uploading the store's initial snapshot, or 0 if the store starts empty.
+        ///
+        /// Until the upload is complete, the store [counts as deleted](Store::awaits_snapshot), and
+        /// [`purge_at`](Store::purge_at) holds this deadline. So if the store's node fails during
+        /// the upload, the store can be removed after the deadline.
         snapshot_until: u64,
     },
     /// Changes the quota of a store.
@@ -85,9 +86,8 @@ pub enum Command {
     Purge {
         /// The store's group.
         group: u64,
-        /// The version of the entry to remove. If the entry has changed since the command was
-        /// created, the command has no effect. This protects a store that was restored and deleted
-        /// again.
+        /// The expected version of the entry. If the entry has another version, the command has no
+        /// effect. So a late command cannot purge a store that was restored and then deleted again.
         version: u64,
     },
     /// Changes the replicas that a store should have. Replicas that stay in their places keep their
@@ -95,7 +95,7 @@ pub enum Command {
     Move {
         /// The store's group.
         group: u64,
-        /// The version of the store's entry from which the new places were computed.
+        /// The version of the store's entry that was used to compute `places`.
         version: u64,
         /// The new places.
         places: Vec<Place>,
@@ -118,10 +118,11 @@ pub enum Command {
         /// The id of the replica.
         replica: u64,
     },
-    /// Sets the domain of the stores. A client can then choose a store with the host name
-    /// `STORE.DOMAIN`. If the domain is empty, clients cannot choose a store by host name. While
-    /// there are stores that are not deleted, the catalog refuses to change or remove an existing
-    /// domain.
+    /// Sets the DNS domain of the stores, so that a client can choose a store with the host name
+    /// `STORE.DOMAIN`. An empty domain turns this feature off.
+    ///
+    /// Once a domain is set, the catalog refuses to change or remove it until all stores are
+    /// deleted.
     SetDomain {
         /// The new domain.
         domain: String,
@@ -133,8 +134,8 @@ pub enum Command {
     },
 }
 
-/// The new entry of the store that a command changed. `None` if the command removed the entry, or
-/// did not concern a store.
+/// The result of a command: the updated entry of the store. `None` if the command removed the
+/// entry, or was not about a store.
 pub type Changed = Option<Store>;
 
 /// Why the catalog refused a command. A refused command has no effect.
@@ -146,8 +147,8 @@ pub enum Refusal {
     /// Another store has the name.
     #[error("a store with this name exists already")]
     Exists,
-    /// The domain cannot change, because clients may use host names below the current domain. After
-    /// a change, their requests would go to the store `default`.
+    /// The domain cannot change, because clients may be using host names in the current domain.
+    /// After a change, requests to the old host names would go to the store `default`.
     #[error("clients may use the current domain: keep it, or delete the stores first")]
     DomainInUse,
     /// The names of client certificates are not valid.
@@ -169,7 +170,7 @@ pub enum Refusal {
     /// The command would create too many stores, nodes or replicas.
     #[error("the cluster has too many {0}")]
     TooMany(&'static str),
-    /// The command is malformed, or only later versions know it.
+    /// The command is malformed, or it comes from a later version of Conclave.
     #[error("the catalog does not know this command")]
     Invalid,
 }
@@ -260,7 +261,8 @@ impl Command {
     /// Decodes the payload of a log entry.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if the bytes are malformed, or if only later versions know the command.
+    /// [`Refusal::Invalid`] if the bytes are malformed, or if the command comes from a later
+    /// version of Conclave.
     pub fn decode(payload: &[u8]) -> Result<Self, Refusal> {
         let record = Record::decode(payload).map_err(|_| Refusal::Invalid)?;
         let Record { node, id, group, version, name, places, quota_bytes, purge_at, .. } = record;

@@ -1,5 +1,5 @@
-//! The layout of the catalog in the state engine: one key-value pair for each entry, and a record
-//! with the data that belongs to no single entry.
+//! The layout of the catalog in the state engine: one key-value pair for each entry, and one
+//! `Record` with catalog-wide data.
 
 use std::{ops::Bound, sync::Arc};
 

@@ -49,13 +49,16 @@ pub const REPLICAS_MAX: usize = 7;
 /// replica.
 pub const REPLICAS_DEFAULT: usize = 3;
 
-/// The id of a node's replica in the catalog's own group, derived from the id of its replica in the
-/// store `default`. A node that has lost its disk gets a new replica of `default` with a new id. So
-/// the node's replica of the catalog gets a new id too. Neither id is ever used twice.
+/// Derives a node's replica id in the catalog's group from its replica id in the store `default`.
 ///
-/// A group accepts new replicas only in the order of their ids. So the first membership of the
-/// catalog must contain all current members of the store `default`, including learners. The leader
-/// must add later members in the order of their ids.
+/// Neither id is ever reused. A node that loses its disk gets a new id in `default`, and therefore
+/// a new id in the catalog's group.
+///
+/// A group accepts new replicas only in ascending order of their ids. This has two consequences for
+/// the catalog's group:
+///
+/// - Its first membership must contain all current members of `default`, including learners.
+/// - Its leader must add later members in ascending order of their ids.
 #[must_use]
 pub fn catalog_replica(of_default: ReplicaId) -> ReplicaId {
     ReplicaId(ReplicaId::ASSIGNED_MIN.0 | of_default.0)

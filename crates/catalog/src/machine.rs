@@ -18,9 +18,11 @@ use crate::{
     reply,
 };
 
-/// Maximum number of entries that the apply thread applies before it lets readers take the lock.
+/// Maximum number of entries that the apply thread applies without releasing the lock. Readers can
+/// take the lock between two slices.
 const SLICE_ENTRIES: usize = 64;
-/// Estimated memory of a changed entry and of the key-value pair that a checkpoint writes for it.
+/// Estimated memory per changed entry, in bytes. Includes the key-value pair that a checkpoint
+/// writes for the entry.
 const CHANGE_COST_BYTES: usize = 400;
 
 /// The catalog as a replicated state machine.
@@ -116,8 +118,8 @@ impl StateMachine for Machine {
         let changed = mem::take(&mut shared.catalog.changed);
         shared.catalog.has_traces = false;
         drop(shared);
-        // The write lock of `shared` is released, and the next line takes the read lock. The
-        // catalog does not change in between, because only this thread changes it.
+        // It is safe to release the write lock before taking the read lock: only this thread
+        // changes the catalog.
         let catalog = &self.shared.read().catalog;
         self.frozen = Some(catalog.version);
         Some(Box::new(CheckpointJob {

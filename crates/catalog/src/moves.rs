@@ -24,8 +24,8 @@ use conclave_hashring::{Cluster, Member, NodeId, Plan, PlanError, Table, Throttl
 
 use crate::{Command, Node, Place, Replica, Store};
 
-/// Maximum number of attempts in which one plan spreads the leaders over the nodes. In each
-/// attempt, a node with too many leaders gives one of them away. The next plan continues this work.
+/// Maximum number of leader rebalancing steps in one plan. Each step takes the leadership of one
+/// store from a node that leads too many stores. The next plan does any remaining steps.
 const LEADERS_MAX: usize = 16;
 
 /// New places for the replicas of a store.
@@ -58,9 +58,11 @@ impl Move {
     }
 }
 
-/// The moves that give every node its share. The most urgent moves come first. Each store should
-/// have the [number of replicas](Store::wanted_replicas) that was chosen for it, or fewer if there
-/// are fewer nodes.
+/// Computes the moves that give every node its share of the replicas. The most urgent moves come
+/// first.
+///
+/// The plan gives each store its [wanted number of replicas](Store::wanted_replicas), or fewer if
+/// there are not enough nodes.
 ///
 /// # Errors
 /// See [`PlanError`].
@@ -71,11 +73,11 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     if usable.is_empty() {
         return Ok(Vec::new());
     }
-    // In a table of the planner, each store has a row with the nodes of its replicas. All rows of a
-    // table must have the same length, so make one table for each length.
+    // The planner works on a table with one row per store and one column per replica. All rows of a
+    // table must have the same length, so make one table for each number of replicas.
     let mut tables: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-    // Leave out stores whose data is incomplete, or is only on lost nodes, because new replicas
-    // could not get the data.
+    // Skip a store if its data is incomplete or exists only on lost nodes. A new replica would have
+    // no source to copy the data from.
     let has_data = |store: &&Arc<Store>| {
         let exists = |of: &Replica| known.get(&of.place()).is_some_and(|node| !node.lost);
         !store.awaits_snapshot && store.voting().any(exists)
@@ -85,8 +87,8 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
         let (kept, drained): (Vec<&Node>, Vec<&Node>) =
             here.filter(|node| !node.lost).partition(|node| !node.draining);
         let length = store.wanted_replicas().min(usable.len());
-        // For each missing replica, the row has the id of a node that does not exist. The planner
-        // replaces this id if another node can get the replica.
+        // Represent each missing replica by a placeholder: the id of a node that does not exist.
+        // The planner replaces the placeholder if a real node can take the replica.
         let missing = (0..).map(|nth| NodeId(u64::MAX - nth));
         let present = kept.iter().chain(&drained).map(|node| NodeId(node.id));
         let row: Vec<NodeId> = present.chain(missing).take(length).collect();
@@ -107,8 +109,8 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
         for ((urgency, store, _), row) in stores.into_iter().zip(wanted) {
             let mut places: Vec<Place> =
                 row.iter().filter_map(|node| usable.get(node)).map(|node| node.place()).collect();
-            // If there is no other node for a replica on a lost node, the replica stays. The
-            // replica still has its data when the node returns.
+            // Keep a replica on its lost node if no other node can take it. If the node returns,
+            // the replica still has its data.
             let is_lost = |node: &&&Node| node.lost && !node.draining;
             let lost = store.replicas.iter().filter_map(|of| known.get(&of.place()));
             let lost = lost.filter(is_lost).map(|node| node.place());
@@ -120,9 +122,9 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     moves.sort_by_key(|(urgency, of)| (*urgency, of.store.group));
     let mut moves: Vec<Move> = moves.into_iter().map(|(_, of)| of).collect();
     spread_leaders(&mut moves, &usable);
-    // If no node can get a missing replica, keep the move even if it moves nothing. The move lowers
-    // the number of replicas that the store should have. Without this move, the store would wait
-    // for the missing replica, and its other replicas could not leave their nodes.
+    // Drop the moves that change nothing. A move that only lowers `place_count` is a change, and
+    // must stay. It occurs when no node can take a missing replica. Without it, the store would
+    // keep waiting for that replica, and its other replicas could not move.
     let stays = |of: &Move| {
         of.places.len() == of.store.place_count as usize
             && of.places.iter().copied().eq(of.store.replicas.iter().map(Replica::place))
@@ -144,15 +146,13 @@ fn cluster(nodes: &[Node]) -> Cluster {
     Cluster { members, may_share_zones: true, ..Cluster::default() }
 }
 
-/// Changes the planned leaders until each node leads almost its share of the stores. A small
-/// difference remains, because each change of a leader interrupts the writes to the store for a
-/// moment.
+/// Changes the planned leaders until each node leads roughly its share of the stores. A small
+/// imbalance is accepted, because each change of leader briefly interrupts the writes to the store.
 fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
     for _ in 0..LEADERS_MAX {
         let mut leads: BTreeMap<u64, u64> = usable.keys().map(|node| (node.0, 0)).collect();
-        // For each pair of nodes, one store that the first node leads, and that the second node
-        // could lead instead. The value contains the index of this store in `moves`, and the index
-        // of the second node in the store's `places`.
+        // Maps `(from, to)` to one store whose leadership can move from node `from` to node `to`.
+        // The value is `(index in moves, index of to in places)`.
         let mut handovers: BTreeMap<(u64, u64), (usize, usize)> = BTreeMap::new();
         for (store, Move { places, .. }) in moves.iter().enumerate() {
             let Some(leader) = places.first() else { continue };
@@ -168,9 +168,9 @@ fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
         };
         let mut busiest: Vec<u64> = leads.keys().copied().collect();
         busiest.sort_by_key(|node| Reverse(load(*node, 0)));
-        // The busiest node may have no store that the target node could lead. In that case, the
-        // search finds a chain of nodes, and each node of the chain hands over the leadership of
-        // one store to the next node.
+        // The busiest node may share no store with a less busy node. So search for a chain of
+        // nodes. For example, A gives the leadership of one store to B, and B gives the leadership
+        // of another store to C.
         let way = busiest
             .into_iter()
             .find_map(|from| find_way(&handovers, from, |to| load(to, 1) < load(from, 0) / 10 * 9));
@@ -183,8 +183,8 @@ fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
     }
 }
 
-/// The shortest chain of nodes from `from` to any target, in which each node can hand over the
-/// leadership of a store to the next node.
+/// Finds the shortest chain of nodes from `from` to any target node. Each step of the chain is a
+/// key of `handovers`.
 fn find_way(
     handovers: &BTreeMap<(u64, u64), (usize, usize)>,
     from: u64,
@@ -205,11 +205,11 @@ fn find_way(
     None
 }
 
-/// The planned moves that begin now. `room` contains the number of replicas that each node can
-/// receive now. Nodes that do not answer are not in `room`.
+/// Selects the planned moves that can begin now. `room` maps each node to the number of replicas
+/// that it can receive now. `room` omits nodes that do not answer.
 ///
-/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, only the replicas on
-/// members that leave the cluster still move.
+/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, there is one
+/// exception: replicas still move away from members that are leaving the cluster.
 #[must_use]
 pub fn due<'a>(
     plan: &'a [Move],
@@ -219,7 +219,7 @@ pub fn due<'a>(
 ) -> Vec<&'a Move> {
     let node = |of: &Replica| nodes.iter().find(|node| node.place() == of.place());
     let is_lost = |of: &&Replica| node(of).is_some_and(|node| node.lost);
-    // If several nodes are lost, rebuild the replicas of one node after the other.
+    // If several nodes are lost, handle one lost node at a time.
     let lost = |of: &Move| of.leaving().filter(is_lost).map(|of| of.node).min();
     let rebuilt = plan.iter().filter_map(lost).min();
     let begins = |of: &&Move| {
@@ -258,8 +258,7 @@ pub struct Share {
     pub leaving: u32,
 }
 
-/// For each node, counts its replicas, and the replicas that the plan still moves to or from the
-/// node.
+/// Counts for each node: its current replicas, the planned arrivals, and the planned departures.
 #[must_use]
 pub fn shares(stores: &[Arc<Store>], nodes: &[Node], plan: &[Move]) -> BTreeMap<u64, Share> {
     let planned: BTreeMap<u64, &[Place]> =

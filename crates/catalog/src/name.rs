@@ -5,8 +5,8 @@ use crate::DEFAULT_NAME;
 /// Maximum length of a store's name, in bytes. A name must fit into a label of a DNS name, because
 /// a client can choose a store by host name.
 const BYTES_MAX: usize = 63;
-/// Maximum length of the DNS domain of the stores' host names, in bytes. A DNS name has at most 253
-/// characters, and the name of a store and a dot come before the domain.
+/// Maximum length of the stores' DNS domain, in bytes. The whole host name `STORE.DOMAIN` must fit
+/// into the 253 characters of a DNS name.
 const DOMAIN_BYTES_MAX: usize = 253 - BYTES_MAX - 1;
 
 /// Why a name is not valid.

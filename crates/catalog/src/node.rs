@@ -34,13 +34,16 @@ pub struct Node {
     /// catalog is removed too.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
-    /// Whether an operator has set `draining`. If this is true, only an operator can reset
-    /// `draining`. If it is false, Conclave sets `draining` when it begins to remove the node from
-    /// the cluster, and resets `draining` if the removal fails.
+    /// Whether an operator has set `draining`.
+    ///
+    /// - `true`: only an operator can clear `draining`.
+    /// - `false`: Conclave sets `draining` when it starts to remove the node from the cluster, and
+    ///   clears it if the removal fails.
     #[prost(bool, tag = "8")]
     pub drained: bool,
-    /// Whether the node has not answered for so long that other nodes replace its replicas. The
-    /// catalog's leader sets this, and resets it when the node answers again.
+    /// Whether the node counts as lost, because it has not answered for too long. The replicas of a
+    /// lost node are rebuilt on other nodes. The catalog's leader sets this flag, and clears it
+    /// when the node answers again.
     #[prost(bool, tag = "9")]
     pub lost: bool,
 }

@@ -29,8 +29,8 @@ pub fn check_replicas(count: u32) -> Result<(), Refusal> {
     if matches!(count, 0 | 1 | 3 | 5 | 7) { Ok(()) } else { Err(Refusal::ReplicaCount) }
 }
 
-/// A key in [`Loads`] consists of a number of replicas and a node. If `LED` is in the place of the
-/// number of replicas, the value is the number of stores that the node should lead.
+/// Marks the leader counts in [`Loads`]. A normal key is `(replicas per store, node)`. The key
+/// `(LED, node)` holds the number of stores that the node should lead.
 const LED: u32 = 0;
 
 /// The number of replicas on each node, counted separately for stores with three replicas, five
@@ -73,12 +73,12 @@ pub(crate) fn place(
         return Err(PlaceError::TooFewNodes { replicas, nodes: nodes.len() });
     }
     let rank = |counted: u32, node: &Node| {
-        // Compares nodes by `(load + 1/2) / weight`. With this rule (Webster's method), nodes with
-        // a high weight and nodes with a low weight come equally close to their shares.
+        // Compare nodes by `(load + 1/2) / weight` (Webster's method). This rule favours neither
+        // high nor low weights.
         let load = u64::from(catalog.loads.0.get(&(counted, node.id)).copied().unwrap_or(0));
         let relative = ((2 * load + 1) << 32) / u64::from(node.share());
-        // If the loads are equal, a hash decides. Without the hash, all stores that are created at
-        // the same time would get the same nodes.
+        // Break ties with a hash of the store's name and the node's id. Without the hash, stores
+        // that are created at the same time would all get the same nodes.
         (relative, KeyHash::of(&[name.as_bytes(), &node.id.to_le_bytes()].concat()).0)
     };
     nodes.sort_by_cached_key(|node| rank(replicas as u32, node));
@@ -94,8 +94,8 @@ pub(crate) fn place(
     Ok(nodes.into_iter().map(Node::place).collect())
 }
 
-/// Maximum number of replicas of a store in one zone. This is the lowest limit with which every
-/// replica still gets a node.
+/// Maximum number of replicas of a store in one zone. The function returns the lowest limit that
+/// still allows all replicas to be placed.
 fn zone_limit(nodes: &[&Node], replicas: usize) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {

@@ -10,9 +10,11 @@ use crate::{FIRST, Node, Place, PlaceError, Store, catalog::Catalog, clients, pl
 /// Receives notifications about changes. The apply thread calls the observer, so the observer must
 /// not block. The observer can read the changed catalog.
 pub trait CatalogObserver: Send + Sync + fmt::Debug {
-    /// Called after commands have changed the catalog. `stores` has the groups of all changed
-    /// stores. After a change of nodes or of the domain, `stores` can be empty. Changes by commands
-    /// that are replayed at startup are reported too.
+    /// Called after commands have changed the catalog, including commands that are replayed at
+    /// startup.
+    ///
+    /// `stores` has the group ids of all changed stores. It can be empty if only the nodes or the
+    /// domain changed.
     fn changed(&self, stores: &[GroupId]);
 
     /// Called after a snapshot has replaced the whole catalog.
@@ -23,8 +25,8 @@ pub trait CatalogObserver: Send + Sync + fmt::Debug {
     fn checkpointed(&self);
 }
 
-/// The catalog as this node has applied it. It can be older than the catalog of other nodes. Clones
-/// are cheap and share the data.
+/// This node's view of the catalog. The view can be older than the views of other nodes. Clones are
+/// cheap and share the data.
 #[derive(Clone, Debug)]
 pub struct Reader {
     pub(crate) shared: Arc<RwLock<Shared>>,
@@ -74,13 +76,14 @@ impl Reader {
         self.shared.read().catalog.names.get(name).map(|named| Arc::clone(&named.0))
     }
 
-    /// Whether a client can use a store. `client` contains the names in the client's certificate.
-    /// `client` is empty if the client has no certificate.
+    /// Whether a client can use a store. `client` contains the names in the client's certificate,
+    /// and is empty without a certificate.
     ///
-    /// A store that [lists names](Store::client_names) serves only clients with one of these names.
-    /// A client with a listed name can use only the stores that list this name. The result is also
-    /// true if this node does not know the store yet. So check again after the node knows the
-    /// store.
+    /// - A store that [lists names](Store::client_names) serves only clients with one of these
+    ///   names.
+    /// - If any store lists a client's name, the client can use only the stores that list it.
+    /// - If this node does not know the store yet, the result is `true`. The caller must check
+    ///   again when the store is known.
     #[must_use]
     pub fn admits(&self, store: &str, client: &[String]) -> bool {
         clients::admits(&self.shared.read().catalog, store, client)

@@ -19,7 +19,7 @@ pub struct Store {
     /// The store's group. Never used again for another store.
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// The name. At most one store that is not deleted has this name.
+    /// The name, which is unique among the stores that are not deleted.
     #[prost(string, tag = "2")]
     pub name: String,
     /// The consensus engine.
@@ -28,8 +28,8 @@ pub struct Store {
     /// The state of the store, which says whether the store serves requests.
     #[prost(enumeration = "State", tag = "4")]
     pub state: i32,
-    /// The first replicas. Empty as long as these are the same as `replicas`. Use
-    /// [`first_replicas`](Self::first_replicas) to read them.
+    /// The replicas with which the store was created. Empty until `replicas` changes for the first
+    /// time. Use [`first_replicas`](Self::first_replicas) to read them.
     #[prost(message, repeated, tag = "5")]
     pub founders: Vec<Replica>,
     /// The replicas that the store should have. The group's own membership says which replicas the
@@ -54,20 +54,19 @@ pub struct Store {
     /// Replicas that the group has removed, but whose nodes may still have the data.
     #[prost(message, repeated, tag = "12")]
     pub removed: Vec<Replica>,
-    /// The number of places for replicas that the store got when it was created or last moved. If
-    /// the group has lost some replicas, `replicas` has fewer entries than this number.
+    /// The number of replicas that the last creation or move assigned to the store. `replicas` is
+    /// shorter if the group has lost replicas since then.
     #[prost(uint32, tag = "13")]
     pub place_count: u32,
-    /// The ids of listed replicas that do not vote yet, because they still receive their first
-    /// data.
+    /// The ids of new replicas that do not vote yet, because they are still catching up.
     #[prost(fixed64, repeated, tag = "14")]
     pub arriving: Vec<u64>,
     /// If this list is not empty, only clients with one of these names in their certificate can use
     /// the store. See [`Reader::admits`](crate::Reader::admits).
     #[prost(string, repeated, tag = "15")]
     pub client_names: Vec<String>,
-    /// Whether the first replica still waits for a part of its snapshot. As long as this is true,
-    /// the store counts as deleted. [`Undelete`](crate::Command::Undelete) sets this to false.
+    /// Whether the upload of the store's initial snapshot is still incomplete. While this flag is
+    /// set, the store counts as deleted. [`Undelete`](crate::Command::Undelete) clears the flag.
     #[prost(bool, tag = "16")]
     pub awaits_snapshot: bool,
     /// The number of replicas that the operator has chosen, or 0 for the default number. Use
@@ -86,7 +85,8 @@ pub enum Engine {
     Paxos = 1,
 }
 
-/// The state of a store. A store whose data is removed has no entry.
+/// The state of a store. There is no state for a purged store, because the catalog removes its
+/// entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum State {
@@ -148,7 +148,8 @@ impl Store {
         if self.replica_count == 0 { REPLICAS_DEFAULT } else { self.replica_count as usize }
     }
 
-    /// The first replicas. Only these replicas are allowed to start as voters with an empty log.
+    /// The replicas with which the store was created. Only these replicas may start as voters with
+    /// an empty log.
     #[must_use]
     pub fn first_replicas(&self) -> &[Replica] {
         if self.founders.is_empty() { &self.replicas } else { &self.founders }

@@ -1,9 +1,9 @@
-//! A protected resource that refuses stale tokens.
+//! A protected resource that refuses stale fencing tokens.
 //!
 //! A lock alone cannot protect a resource outside the store. A holder can hang, lose the lock
-//! without noticing, and then continue to write. So each write carries the holder's token, and the
-//! resource refuses each token that is lower than the highest token so far. The resource needs no
-//! clock and no other information about the lock.
+//! without noticing, and then continue to write. So each write carries the holder's token. The
+//! resource remembers the highest token so far, and refuses lower ones. The resource needs no clock
+//! and no other information about the lock.
 //!
 //! `cargo run -p conclave-client --example fenced_resource [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

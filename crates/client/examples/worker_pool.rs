@@ -1,8 +1,8 @@
 //! Several workers share jobs. Each job has a lock, so that only one worker does it.
 //!
 //! One worker hangs, and another worker does its job. When the first worker continues, it still
-//! believes that it holds the lock. So each result carries the token of its lock, and the archive
-//! refuses each token that is lower than the token of the stored result.
+//! believes that it holds the lock. To stop that worker, each result carries the fencing token of
+//! its lock. The archive refuses a result if it already has one with a higher token.
 //!
 //! `cargo run -p conclave-client --example worker_pool [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

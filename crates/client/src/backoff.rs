@@ -21,9 +21,8 @@ impl Backoff {
         Self { min, max: max.max(min), failures: 0, random: seed | 1 }
     }
 
-    /// Records another failure, and returns the pause before the next attempt. The upper limit of
-    /// the pause is `min · 2^failures`, but at most `max`. The pause is random, between 50 % and
-    /// 100 % of this limit.
+    /// Records another failure, and returns the pause before the next attempt. The pause is random,
+    /// between 50 % and 100 % of `min · 2^failures`. That product is capped at `max`.
     pub(crate) fn pause(&mut self) -> Duration {
         let whole = self
             .min

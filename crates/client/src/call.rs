@@ -1,8 +1,10 @@
 //! Sends a request in one or more attempts: chooses the endpoint, waits, and retries.
 //!
-//! The decisions are in other modules: [`Endpoints`] chooses the endpoint, [`judge`] interprets
-//! errors, and [`Repeat`] states whether the client can repeat an attempt with an unknown outcome.
-//! This module does the waiting.
+//! This module does the waiting, and leaves the decisions to these items:
+//!
+//! - [`Endpoints`] chooses the endpoint.
+//! - [`judge`] interprets errors.
+//! - [`Repeat`] says whether an attempt with an unknown outcome can be repeated.
 
 use std::{
     fmt,
@@ -46,8 +48,7 @@ pub(crate) enum Repeat {
     Read,
     /// A write that the client can always repeat, because a second execution changes nothing.
     Same,
-    /// A write that the client can repeat only with its request id, and only if the servers apply
-    /// each id at most once.
+    /// A write that is safe to repeat only if the servers deduplicate requests by their request id.
     Named,
 }
 
@@ -58,12 +59,12 @@ pub(crate) struct Shared {
     ways: Vec<Channel>,
     endpoints: Mutex<Endpoints>,
     numbering: Numbering,
-    /// Whether the servers apply a repeated request only once, as found by
-    /// [`honours_ids`](Self::honours_ids). This applies to all users and stores.
+    /// Whether the servers deduplicate requests by their id, as detected by
+    /// [`honours_ids`](Self::honours_ids). All users and stores share this result.
     ids_are_honoured: Arc<OnceLock<bool>>,
-    /// Lets one request find out whether the servers apply a repeated request only once. The other
-    /// requests wait for the result. Each store has its own value, so that a store that does not
-    /// answer does not delay requests to other stores.
+    /// Ensures that only one request runs the detection in `honours_ids`, while other requests wait
+    /// for the result. Each store has its own cell, so that an unresponsive store does not delay
+    /// requests to other stores.
     asking: OnceCell<bool>,
     pub(crate) login: Login,
 }
@@ -98,8 +99,7 @@ impl Shared {
         self.with_login(self.login.in_store(store))
     }
 
-    /// Returns a state with this login. The new state begins with the endpoint that the old state
-    /// uses now.
+    /// Returns a new state with `login`. The new state starts with the current endpoint of `self`.
     fn with_login(&self, login: Login) -> Arc<Self> {
         let ids_are_honoured = Arc::clone(&self.ids_are_honoured);
         let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
@@ -127,8 +127,7 @@ impl Shared {
         })
     }
 
-    /// Whether both states belong to clients that one call of [`Client::new`](crate::Client::new)
-    /// created.
+    /// Whether `self` and `other` come from the same call of [`Client::new`](crate::Client::new).
     pub(crate) fn is_related(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.ids_are_honoured, &other.ids_are_honoured)
     }
@@ -177,9 +176,11 @@ impl Shared {
         self.endpoints.lock().failed(attempt.endpoint, attempt.asked, Moment::now());
     }
 
-    /// Sends a request, and repeats it if necessary. Stops when a server answers or refuses the
-    /// request, or after `timeout`. Also stops if the outcome is unknown and the request must not
-    /// be repeated.
+    /// Sends a request, and retries it until one of these things happens:
+    ///
+    /// - A server answers or refuses the request.
+    /// - `timeout` passes.
+    /// - The outcome is unknown, and the request is not safe to repeat.
     ///
     /// # Errors
     /// The reason why there is no answer.
@@ -236,9 +237,11 @@ impl Shared {
         self.attempts(&self.login, deadline, Repeat::Named, false, request, call).await
     }
 
-    /// Sends a request whose message already contains the names of the stores and the tokens. The
-    /// request has no id, so the servers cannot recognize a repeated request. For this reason, the
-    /// client never repeats a [`Repeat::Named`] request with an unknown outcome.
+    /// Sends a request without adding metadata, because its message already contains the store
+    /// names and the authentication tokens.
+    ///
+    /// Without a request id, the servers cannot detect a duplicate. So the client never repeats a
+    /// [`Repeat::Named`] request with an unknown outcome.
     ///
     /// # Errors
     /// The reason why there is no answer.
@@ -267,8 +270,8 @@ impl Shared {
         if let Some(token) = self.login.known_token().await {
             return Ok(token);
         }
-        // To get the token, make a request that is never sent: `attempts` adds the token to the
-        // request, and the closure returns it.
+        // Get the token with a dummy request that is never sent. `attempts` adds the token to the
+        // request, and the closure returns that token.
         let call = |_, request: Request<()>| async move {
             Ok(Response::new(request.metadata().get(TOKEN).cloned()))
         };
@@ -353,9 +356,11 @@ impl Shared {
         }
     }
 
-    /// Whether the servers apply a request only once if it arrives again with the same id. To find
-    /// out, the client sends an empty transaction with a malformed id. Only a server that supports
-    /// ids refuses this transaction. The client remembers the result, unless the test itself fails.
+    /// Whether the servers deduplicate requests by their id.
+    ///
+    /// The client finds out with a probe: an empty transaction with a malformed id. Only a server
+    /// that supports ids refuses the probe. The client caches the result, unless the probe fails
+    /// for another reason.
     async fn honours_ids(&self, deadline: Instant) -> Result<bool, Error> {
         if let Some(honoured) = self.ids_are_honoured.get() {
             return Ok(*honoured);
@@ -370,15 +375,13 @@ impl Shared {
             match self.attempts(&self.login, deadline, Repeat::Read, true, probe, call).await {
                 Ok(_) => Ok(false),
                 Err(Error::Answered { message, .. }) if message.starts_with(REQUEST_ID) => Ok(true),
-                // The login failed before the test transaction was sent, so it is still unknown
-                // whether the servers support ids.
+                // The login failed before the probe was sent, so it is still unknown whether the
+                // servers support ids.
                 Err(error) if error.is(EtcdError::AuthFailed) => Err(Some(error)),
-                // The server refused the test transaction, but not because of the malformed id in
-                // it. The reason can be temporary, so it is still unknown whether the servers
-                // support ids.
+                // The server refused the probe, but not because of its malformed id. The reason can
+                // be temporary, so it is still unknown whether the servers support ids.
                 Err(Error::Refused(_) | Error::Answered { .. }) => Err(None),
-                // Only the transaction that tests the support for request ids was sent. So the
-                // actual request had no effect.
+                // Only the probe was sent, so the caller's request had no effect.
                 Err(Error::NoAnswer { waited, last }) => {
                     Err(Some(Error::Unavailable { waited, last }))
                 }
@@ -387,8 +390,8 @@ impl Shared {
         };
         match self.asking.get_or_try_init(ask).await {
             Ok(honoured) => Ok(*self.ids_are_honoured.get_or_init(|| *honoured)),
-            // It is still unknown whether the servers support ids. So send the actual request, but
-            // do not repeat it.
+            // It is still unknown whether the servers support ids. So send the caller's request,
+            // but do not repeat it.
             Err(None) => Ok(false),
             Err(Some(error)) => Err(error),
         }
@@ -407,9 +410,9 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the final error of a request after a refusal that does not show whether an earlier
-    /// attempt was applied. Servers refuse a request in this way if they do not accept the user's
-    /// password or token, or if their disk is full.
+    /// Returns the final error after an inconclusive refusal, which does not show whether an
+    /// earlier attempt was applied. Such refusals have two causes: a rejected password or token, or
+    /// a full disk.
     fn refuse_unseen(mut self, error: Error, status: Status, waited: Duration) -> Error {
         if !self.unknown || self.repeat == Repeat::Read {
             return error;
@@ -438,8 +441,8 @@ fn with_name<Q>(mut request: Request<Q>, name: RequestId) -> Request<Q> {
     request
 }
 
-/// Marks a request that opens a stream. Because of this mark, the server ends the stream when it
-/// loses its leader, and the client can continue on another endpoint.
+/// Sets the metadata `hasleader` on a request that opens a stream. The server then ends the stream
+/// if the server has no leader, so that the client can continue on another endpoint.
 pub(crate) fn demanding_leader<Q>(mut request: Request<Q>) -> Request<Q> {
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
     request

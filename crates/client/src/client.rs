@@ -84,9 +84,9 @@ impl Client {
 
     /// Asks all endpoints at the same time, and continues with the one that answers first.
     ///
-    /// Without this call, a client begins with a random endpoint. If this endpoint accepts
-    /// connections but never answers, the first request takes longer. If the client must not repeat
-    /// the first request, this request even fails.
+    /// Without this call, a client begins with a random endpoint. That endpoint may accept
+    /// connections but never answer. The first request then takes longer, or fails if it is not
+    /// safe to repeat.
     pub async fn find_endpoint(&self) {
         self.shared.find_endpoint(self.timeout.min(self.config().attempt_timeout)).await;
     }
@@ -120,12 +120,15 @@ impl Client {
         Self { reads: self.reads.at(level), ..self.clone() }
     }
 
-    /// Returns a handle for a session. Its reads see at least everything that this handle has
-    /// written or read until now, and everything that the new handle itself writes or reads. Any
-    /// member can answer these reads. A read in a session is usually as fast as a stale read.
+    /// Returns a new handle with session consistency. Its reads see at least:
     ///
-    /// To continue a session in another program, pass on [`seen`](Self::seen), and create the
-    /// handle there with [`Consistency::Session`].
+    /// - Everything that `self` has written or read until now.
+    /// - Everything that the new handle writes or reads.
+    ///
+    /// Any member can answer these reads, so they are usually as fast as stale reads.
+    ///
+    /// To continue a session in another program, send it the result of [`seen`](Self::seen). That
+    /// program creates its handle with [`Consistency::Session`].
     ///
     /// ```no_run
     /// # async fn example(client: conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -140,8 +143,8 @@ impl Client {
         self.with_consistency(Consistency::Session(self.seen()))
     }
 
-    /// The newest revision that an answer to this handle or one of its clones had. 0 if there was
-    /// no answer yet.
+    /// The newest revision that this handle or its clones have seen in an answer. 0 before the
+    /// first answer.
     #[must_use]
     pub fn seen(&self) -> Revision {
         self.reads.seen()
@@ -288,8 +291,8 @@ impl Client {
         TxnAnswer::new(answer.succeeded, answer.responses, revision)
     }
 
-    /// Returns the revision in an answer. Later reads of the handle's session see at least this
-    /// revision.
+    /// Returns the revision in `header`, and records it as seen. Later session reads of this handle
+    /// see at least this revision.
     pub(crate) fn revision_of(&self, header: Option<ResponseHeader>) -> Result<Revision, Error> {
         let revision = revision_of(header)?;
         self.reads.note(revision);

@@ -13,8 +13,9 @@ use crate::{
 /// The prefix of each endpoint that uses TLS.
 const SECURE: &str = "https://";
 
-/// Interval of HTTP/2 pings while a request or stream is active. etcd closes connections that send
-/// pings more often than every five seconds, or without an active stream.
+/// Interval of HTTP/2 pings. The client sends pings only while a request or stream is active. etcd
+/// closes a connection if pings are less than five seconds apart, or if a ping arrives without an
+/// active stream.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 /// Maximum time for the answer to a ping. After this time, the client closes the connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
@@ -23,8 +24,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// after the program has read some.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum number of unread bytes on one connection. This is the highest value that HTTP/2 allows.
-/// With a lower value, unread watches could delay other answers, and many small unread frames could
-/// make the library `h2` close the connection.
+/// A lower value would have two risks:
+///
+/// - Unread watches could delay other answers.
+/// - Many small unread frames could make the library `h2` close the connection.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// Whether servers recognize a repeated modifying request by its id, and apply it only once.
@@ -129,10 +132,9 @@ impl Config {
 
     fn endpoint(&self, text: &str) -> Result<Endpoint, ConfigError> {
         let wrong = || ConfigError::Endpoint(text.to_owned());
-        // The client opens TLS connections itself, so tonic's support for TLS is off. Without this
-        // support, tonic refuses to connect to `https` addresses. So tonic gets an address that
-        // begins with `http`. `Endpoint::origin` sets the `https` address that the requests
-        // contain.
+        // Give tonic an `http` address. The client opens TLS connections itself, so tonic's TLS
+        // support is off, and tonic would refuse an `https` address. The requests still contain the
+        // `https` address, which is set with `Endpoint::origin`.
         let url = match text.strip_prefix(SECURE) {
             Some(address) => format!("http://{address}"),
             None if text.contains("://") => text.to_owned(),

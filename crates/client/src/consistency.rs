@@ -29,8 +29,8 @@ pub enum Consistency {
     /// The read sees at least this revision. The handle remembers the newest revision that it has
     /// seen, and each later read sees at least the remembered revision.
     Session(Revision),
-    /// The read sees every write that was acknowledged at least this long before the read began.
-    /// The time counts in whole milliseconds.
+    /// The data is at most this old: the read sees every write that was acknowledged at least this
+    /// long ago. The duration is rounded down to whole milliseconds.
     Bounded(Duration),
     /// The read sees some earlier state. A later read can see an older state.
     Stale,
@@ -45,9 +45,9 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Returns the settings of a handle with this level. The new handle and the old handle share
-    /// the newest revision that they have seen. But if the level is `Session`, the new handle
-    /// begins with the revision in the level.
+    /// Returns the settings for a new handle with `level`. The new handle shares `seen` with
+    /// `self`, except for the level `Session(revision)`. In that case, it gets its own `seen`,
+    /// which starts at `revision`.
     pub(crate) fn at(&self, level: Consistency) -> Self {
         let seen = match level {
             Consistency::Session(revision) => Arc::new(AtomicI64::new(revision.0)),
@@ -93,8 +93,9 @@ impl Reads {
         request
     }
 
-    /// Adds the level to a read. A stale read has no level, but the flag `serializable`, which etcd
-    /// understands too. If the read already has this flag, it stays stale.
+    /// Adds the consistency level to a read. For `Stale`, sets the flag `serializable` instead,
+    /// because etcd understands that flag too. A request that already has the flag stays a stale
+    /// read.
     pub(crate) fn mark_read(&self, mut request: Request<RangeRequest>) -> Request<RangeRequest> {
         if self.level == Consistency::Stale {
             request.get_mut().serializable = true;

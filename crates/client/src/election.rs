@@ -1,9 +1,10 @@
 //! Leader elections: one of the candidates leads, and observers follow the current leader.
 //!
-//! An election is a [`Mutex`](crate::Mutex) whose holder publishes a value. The holder is the
-//! leader, and the value of its key is its proclamation. The keys and values have the format of
-//! etcd's election service, so clients of that service and users of this crate can take part in the
-//! same election.
+//! An election is a [`Mutex`](crate::Mutex) whose holder is the leader. The leader publishes a
+//! value under its key. This value is called the *proclamation*.
+//!
+//! The keys and values have the same format as in etcd's election service. So clients of that
+//! service can take part in the same election.
 
 use std::time::Duration;
 
@@ -90,9 +91,9 @@ impl Election {
             else {
                 return Ok((None, revision));
             };
-            // Read the leader's value at the revision at which the queue was read, because the
-            // leader's key certainly existed at that revision. If the server has compacted this
-            // revision, read the queue again.
+            // Read the leader's value at the same revision as the queue, because the leader's key
+            // certainly existed then. If the server has compacted that revision, read the queue
+            // again.
             match client.read(Get::new(first).at(revision)).await {
                 Ok(found) => return Ok((found.kvs.into_iter().next().map(Leader::from), revision)),
                 Err(error) if error.is(conclave_api::errors::EtcdError::Compacted) => {}
@@ -145,8 +146,8 @@ impl Leadership {
         self.guard.lease()
     }
 
-    /// The time on the local clock until which this candidate certainly remains the leader, even if
-    /// no further renewal succeeds.
+    /// The local time until which this candidate is certain to stay the leader, even if all further
+    /// lease renewals fail.
     #[must_use]
     pub fn deadline(&self) -> Moment {
         self.guard.deadline()
@@ -222,8 +223,8 @@ struct Following {
 }
 
 impl Following {
-    /// Applies events to the known leader. Returns false if there might be a new leader, which the
-    /// caller must then read.
+    /// Updates the known leader with the events in `batch`. Returns `false` if there may be a new
+    /// leader. The caller must then read the leader from the server.
     fn take(&mut self, batch: Batch) -> bool {
         // There was no leader, so these events mean that a candidate has arrived.
         let Some(leader) = &mut self.leader else { return false };

@@ -10,12 +10,12 @@ use tonic::{Code, Status};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The server refused the request and will always refuse it. The request had no effect. Change
-    /// the request before you send it again.
+    /// The server refused the request permanently. The request had no effect. Change the request
+    /// before you send it again.
     #[error("refused: {0}")]
     Refused(EtcdError),
-    /// The server refused the request with a message that etcd does not use. The request had no
-    /// effect.
+    /// The server refused the request with an error that is not one of etcd's standard errors. The
+    /// request had no effect.
     #[error("refused: {message} ({code:?})")]
     Answered {
         /// The gRPC code.
@@ -46,8 +46,8 @@ pub enum Error {
         /// The last endpoint's error.
         last: Option<Box<Status>>,
     },
-    /// The server applied the request, but the client got no answer. The first answer was lost, and
-    /// it was too large for the server to keep. Do not send the request again.
+    /// The server applied the request, but the answer was lost. The server cannot resend the
+    /// answer, because it was too large to keep. Do not send the request again.
     #[error("the request was applied, but its answer was lost: {0}")]
     AnswerLost(String),
     /// The server's answer lacks a required field. The server or a proxy is faulty.
@@ -63,8 +63,8 @@ impl Error {
         matches!(self, Self::Unavailable { .. } | Self::NoAnswer { .. })
     }
 
-    /// Whether a repeated request can get another answer. The failed request may have had an
-    /// effect, so the request must be safe to repeat.
+    /// Whether a retry can have a different result. The failed request may have had an effect, so
+    /// retry only requests that are safe to repeat.
     pub(crate) fn is_open(&self) -> bool {
         self.is_transient() || matches!(self, Self::OutcomeUnknown { .. } | Self::AnswerLost(_))
     }
@@ -94,8 +94,8 @@ fn because(last: &Option<Box<Status>>) -> String {
     last.as_deref().map_or_else(String::new, |last| format!(": {}", reason_of(last)))
 }
 
-/// The message of the server. If there was no answer, the first cause of the failure, because the
-/// later causes contain only internal names.
+/// The server's message. If there was no answer, returns the root cause of the failure, because the
+/// errors that wrap it contain only internal names.
 fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {

@@ -3,9 +3,9 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
-// The types that make decisions use no clock, socket or task, so unit tests can cover them. They
-// choose the endpoint, interpret errors, track the position of a watch, compute the deadline of a
-// lease, and determine the holder of a lock. A thin layer connects them with tokio and tonic.
+// The decision logic uses no clocks, sockets or tasks, so unit tests can cover it. This logic
+// chooses the endpoint, interprets errors, tracks watch positions, computes lease deadlines, and
+// determines lock holders. A thin layer connects the logic to tokio and tonic.
 mod backoff;
 mod call;
 mod client;

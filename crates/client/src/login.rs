@@ -16,8 +16,8 @@ pub(crate) const TOKEN: &str = "token";
 /// The metadata key for the name of a store.
 pub(crate) const STORE: &str = "conclave-store";
 
-/// Maximum number of new tokens for one request. Each change of users or permissions can invalidate
-/// a token. A request needs more tokens than this only if users or permissions change all the time.
+/// Maximum number of token renewals for one request. Each change of users or permissions can
+/// invalidate a token. A request reaches this limit only if such changes happen all the time.
 pub(crate) const RENEWALS_MAX: usize = 4;
 
 /// The name and password of a user. The password is sent only to get a token.
@@ -136,8 +136,8 @@ impl Login {
             Ok(answer) => answer.into_inner().token,
             // Authentication is off, so the servers need no token.
             Err(status) if status.message() == EtcdError::AuthNotEnabled.text() => return Ok(None),
-            // etcd has no gRPC code for some refusals, for example if the user has no password.
-            // Another attempt would get the same answer.
+            // etcd sends some refusals without a gRPC code, for example if the user has no
+            // password. Mark them as `Unauthenticated`, because a retry would get the same answer.
             Err(status) if status.message().starts_with("auth: ") => {
                 return Err(Status::unauthenticated(status.message()));
             }

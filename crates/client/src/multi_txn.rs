@@ -14,10 +14,11 @@ use crate::{
     txn::{Txn, TxnAnswer},
 };
 
-/// A transaction over several stores of a cluster. If all conditions of all parts hold, each store
-/// runs the operations from [`Txn::then`]. If not, each store runs the operations from
-/// [`Txn::otherwise`]. Other requests see either all changes of a store or none, and the order of
-/// such transactions is the same in all stores.
+/// A transaction over several stores of a cluster. It has one *part* for each store.
+///
+/// If all conditions of all parts hold, each store runs the operations from [`Txn::then`]. If not,
+/// each store runs the operations from [`Txn::otherwise`]. Other requests see either all changes of
+/// a store or none. All stores apply multi-store transactions in the same order.
 ///
 /// A transaction with one store is an ordinary transaction, so it also works with etcd. By default,
 /// a server accepts at most 32 stores.
@@ -94,9 +95,9 @@ impl MultiTxn {
         Self::default()
     }
 
-    /// Adds conditions and operations for one store. `store` is a handle from
-    /// [`Client::in_store`], or the client itself for the store that it uses without a name. If the
-    /// transaction already has a part for this store and user, that part is extended.
+    /// Adds conditions and operations for one store. `store` is a handle from [`Client::in_store`],
+    /// or the plain client for its default store. A second call for the same store and user extends
+    /// the existing part.
     ///
     /// The first handle's timeout limits the whole transaction.
     pub fn part(mut self, store: &Client, txn: Txn) -> Self {
@@ -114,8 +115,8 @@ impl MultiTxn {
         guard.still_held().fold(self, add)
     }
 
-    /// Runs the transaction. The client does not repeat a transaction that a server may have
-    /// applied, unless there is only one store.
+    /// Runs the transaction. If the transaction writes, has several stores, and ends with an
+    /// unknown outcome, the client does not retry it.
     ///
     /// # Errors
     /// See [`MultiTxnError`]. If the conditions do not hold, the result is a normal answer, not an
@@ -163,8 +164,8 @@ async fn run_over_all(
         let mut service = TransactionsClient::new(way).max_decoding_message_size(limit);
         match service.txn(request).await {
             Ok(answer) => Ok(answer.map(Ok)),
-            // If a store refuses its part, this is the final answer. Return it as a result, so that
-            // the client does not repeat the transaction.
+            // A refusal by one store is final. Wrap it in `Ok`, so that the retry loop does not
+            // repeat the transaction.
             Err(status) => refusal_in(status).map(|refusal| Response::new(Err(refusal))),
         }
     };
@@ -211,8 +212,8 @@ fn answer_of(stores: &[Client], answer: pb::TxnResponse) -> Result<MultiTxnAnswe
     Ok(MultiTxnAnswer { succeeded, parts: parts.collect::<Result<_, _>>()? })
 }
 
-/// Splits the refusal of one store into the name of the store and the store's own message. Returns
-/// `status` as the error if it is not such a final refusal.
+/// If `status` is a final refusal by one store, returns the store's name and message. Returns any
+/// other `status` unchanged as the error.
 fn refusal_in(status: Status) -> Result<Refusal, Status> {
     let name = status.metadata().get(STORE).and_then(|name| name.to_str().ok());
     let Some(store) = name.map(ToOwned::to_owned) else { return Err(status) };

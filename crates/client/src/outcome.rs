@@ -7,15 +7,16 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::error::Error;
 
-/// A server's message starts with one of these texts if the request was applied, but its answer is
-/// lost. The second text is for a transaction over several stores.
+/// Prefixes of the server messages that mean "the request was applied, but its answer is lost". The
+/// second prefix is for transactions over several stores.
 const APPLIED: [&str; 2] =
     ["etcdserver: request was applied at revision", "etcdserver: the transaction was applied"];
 /// The message of a server that no longer knows the outcome of a request.
 const FORGOTTEN: &str = "etcdserver: request is older than the outcomes kept for this client";
 
-/// The messages of a member that refuses a request because its own disk or the disks of other
-/// members are full. The member does not check whether it has already applied the request.
+/// The error messages for a full disk, either on the answering member or on other members. These
+/// errors do not show whether an earlier attempt was applied, because the member does not check
+/// that.
 const DISK_FULL: [&str; 2] = [
     "etcdserver: no space left on the member's disk",
     "etcdserver: no space left on the disks of other members",
@@ -42,8 +43,8 @@ pub(crate) fn judge(status: &Status) -> Verdict {
     if was_never_sent(status) {
         return Verdict::NoEffect;
     }
-    // A status with a source was created locally from a connection error. A status from the server
-    // has no source.
+    // If `source()` is set, the status was created locally from a connection error. A status from
+    // the server has no `source()`.
     if status.source().is_some() {
         return Verdict::Unknown;
     }
@@ -52,8 +53,8 @@ pub(crate) fn judge(status: &Status) -> Verdict {
             EtcdError::NoLeader
             | EtcdError::TooManyRequests
             | EtcdError::NotSupportedForLearner => Verdict::NoEffect,
-            // etcd sends some of these errors with the code `Unknown` instead of their usual code.
-            // So the received code does not matter here.
+            // Use the code from the `EtcdError` table, not the received code. etcd sends some of
+            // these errors with the code `Unknown`.
             _ if is_open(Code::from_i32(error.code() as i32)) => Verdict::Unknown,
             _ => Verdict::Final(Error::Refused(error)),
         };

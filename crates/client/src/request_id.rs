@@ -1,11 +1,13 @@
 //! Ids for modifying requests. If the outcome of a request is unknown, the client repeats the
 //! request with the same id, and the servers apply it only once.
 //!
-//! For each client id, a server keeps the outcomes of the 64 highest sequence numbers, and refuses
-//! requests with lower numbers. So the client keeps the unfinished sequence numbers of each client
-//! id within a range of 64. With a wider range, the server could refuse a request that arrives
-//! late. For more concurrent requests, the client uses several client ids, each of which is a
-//! *lane*. The client id of a lane is the base id plus the lane's number.
+//! A request id consists of a client id and a sequence number. For each client id, a server keeps
+//! the outcomes of the 64 highest sequence numbers, and refuses lower numbers. So the unfinished
+//! requests of one client id must stay within a window of 64 numbers. Otherwise, the server could
+//! refuse a request that arrives late.
+//!
+//! To allow more concurrent requests, the client uses several client ids, called *lanes*. The
+//! client id of a lane is the base id plus the lane's number.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -16,8 +18,8 @@ use crate::backoff::random_bits;
 
 /// Number of outcomes that a server keeps per client id.
 const OUTCOMES_KEPT: u64 = 64;
-/// Maximum number of lanes, which are the client ids that one client uses. Each lane has at most
-/// [`OUTCOMES_KEPT`] concurrent requests. If all lanes are full, new requests wait.
+/// Maximum number of client ids (*lanes*) per client. Each lane has at most [`OUTCOMES_KEPT`]
+/// concurrent requests. If all lanes are full, new requests wait.
 const LANES_MAX: usize = 64;
 
 /// The id of one request, as written in the metadata.
@@ -45,7 +47,8 @@ impl Lane {
     }
 }
 
-/// The unfinished sequence numbers of each lane, which is one of this client's ids.
+/// The unfinished sequence numbers of each *lane*. A lane is one of the client ids that this client
+/// uses.
 #[derive(Debug)]
 struct Lanes {
     base: u128,
@@ -159,7 +162,7 @@ mod tests {
         let mut lanes = Lanes::new(u128::MAX);
         let issued: Vec<_> = std::iter::from_fn(|| lanes.issue()).collect();
         assert_eq!(issued.len(), LANES_MAX * OUTCOMES_KEPT as usize);
-        // Only the oldest unfinished request of a lane (a client id) blocks that lane.
+        // A full lane (client id) gets room again only when its oldest request finishes.
         lanes.close(issued[1]);
         assert_eq!(lanes.issue(), None);
         lanes.close(issued[0]);

@@ -19,7 +19,8 @@ use tokio::task::AbortHandle;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Code, Request, Response, Status, async_trait};
 
-/// A server that answers one transaction after the other with these errors, and then with success.
+/// A server that fails one transaction with each of the given errors, in order. Later transactions
+/// succeed.
 #[derive(Clone, Default)]
 struct Stores(Arc<Mutex<State>>);
 

@@ -27,7 +27,8 @@ const IN_FLIGHT: usize = 100_000;
 
 /// A participant that accepts every request.
 struct Agrees {
-    /// Whether the participant answers only at the second poll, as if it ran in another task.
+    /// Whether the participant's future is ready only at the second poll. This simulates a
+    /// participant in another task.
     elsewhere: bool,
     /// If there is a semaphore, the participant waits for one of its permits before it prepares.
     gate: Option<Arc<Semaphore>>,

@@ -43,8 +43,9 @@ const ACCOUNTS: u64 = 50;
 /// Number of concurrent transfers.
 const TELLERS: u64 = 4;
 
-/// Creates the tables. Only the first program inserts accounts. In a later program, the insert
-/// could wait for rows that a prepared transaction without an outcome has locked.
+/// Creates the tables. Only the first running instance of this program inserts the accounts. In a
+/// later instance, the insert could block on rows that are locked by an unresolved prepared
+/// transaction.
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
@@ -69,8 +70,8 @@ impl Bank {
     /// in the store `us`, and the other half to an account in the database.
     async fn transfer(&self, id: &str, [eu, us, db]: [u64; 3], half: i64) -> Result<(), Failure> {
         let branch = self.database.begin().await?;
-        // A prepared transaction that waits for its outcome can hold the lock on this account for a
-        // long time. So give up after one second.
+        // An unresolved prepared transaction can keep this account locked for a long time. So give
+        // up after one second.
         branch.batch_execute("SET LOCAL lock_timeout = '1s'").await?;
         let update = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
         branch.execute(update, &[&half, &i32::try_from(db)?]).await?;

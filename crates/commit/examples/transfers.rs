@@ -34,10 +34,11 @@ const ACCOUNTS: u64 = 100;
 /// Number of concurrent transfers.
 const TELLERS: u64 = 8;
 
-/// Creates a table of accounts and a table of transfers. Inserts accounts only if there are none,
-/// so only the first process does this. In a later process, the insert could wait for rows that a
-/// prepared transaction without an outcome has locked. That process would then wait for ever,
-/// because it finishes such transactions only after the insert.
+/// Creates a table of accounts and a table of transfers.
+///
+/// Inserts the accounts only if there are none, so only the first process inserts them. In a later
+/// process, the insert could block on rows that are locked by an unresolved prepared transaction.
+/// It would block for ever, because the process starts recovery only after the insert.
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
@@ -106,8 +107,8 @@ async fn book(
     account: i32,
     amount: i64,
 ) -> Result<(), Failure> {
-    // A prepared transaction that waits for its outcome can hold the lock on this account. Do not
-    // wait long, because other transfers wait for the locks of this transfer.
+    // An unresolved prepared transaction may hold the lock on this account. Wait only briefly,
+    // because this transfer holds locks that other transfers need.
     database.batch_execute("SET LOCAL lock_timeout = '1s'").await?;
     database
         .execute("UPDATE accounts SET balance = balance + $1 WHERE id = $2", &[&amount, &account])

@@ -1,5 +1,5 @@
-//! Runs the background tasks of a manager: the clock, the opening of epochs, and the clean-up of
-//! the decision log. An *epoch* is the log's permission to record the decisions of one manager.
+//! Runs the background tasks of a manager. They drive the clock, open epochs, and clean up the
+//! decision log. An *epoch* is a session in which the log accepts the decisions of one manager.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use tokio::{
 
 use crate::dispatch::{Dispatcher, Forgotten, Phase};
 
-/// Maximum number of waiting batches. A batch names finished transactions that the log can forget.
-/// If the queue is full, the next batch is dropped: its transactions stay in the log, and recovery
-/// finds them there later.
+/// Maximum number of queued batches of finished transactions, which the log can then forget. If the
+/// queue is full, a new batch is dropped. Its transactions stay in the log, and recovery finds them
+/// there later.
 pub(crate) const FORGOTTEN_MAX: usize = 256;
 
 /// Passes the current time to the coordinator at each of the coordinator's deadlines. Sleeps while
 /// there is no deadline.
 pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
     let config = &dispatcher.options.coordinator;
-    // The clock sleeps at most this long. So it wakes before the first deadline of a transaction
-    // that begins during the sleep.
+    // Limit each sleep to the shortest timeout. If a transaction begins during the sleep, the clock
+    // then still wakes before that transaction's first deadline.
     let longest = config.resend_after.min(config.vote_timeout);
     loop {
         match dispatcher.tick() {
@@ -33,14 +33,12 @@ pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
 
 /// Opens an epoch in the log whenever the coordinator needs one, until the manager is dropped.
 ///
-/// The manager opens its first epoch under its own name. If it loses this epoch, another manager
-/// with the same name may have started: the log then ends the previous epoch of this name. So the
-/// manager opens all further epochs under a unique name, which is derived from its own name. If
-/// both managers kept the same name, they would end each other's epochs for ever.
+/// The first epoch uses the manager's configured name. Later epochs use the unique name
+/// `<name>/<first epoch>`. The reason is that opening an epoch ends the previous epoch of the same
+/// name. Two running managers with one name would otherwise end each other's epochs for ever.
 ///
-/// No later manager uses the derived name. So this manager itself ends each epoch that it opened
-/// under the derived name. If the manager crashes, the log ends such an epoch when its lease
-/// expires or when the log is opened again.
+/// No later manager uses the unique name, so this manager must end those epochs itself. After a
+/// crash, the log ends them when their lease expires or when the log is reopened.
 pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
     let (log, options) = (&dispatcher.log, &dispatcher.options);
     let (mut owner, mut first, mut last) = (options.owner.clone(), None, None);
@@ -55,15 +53,15 @@ pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
             }
             return;
         }
-        // The coordinator may have asked for an epoch twice. If it already has an epoch, do not
-        // open another one: the new epoch would end the current epoch.
+        // The coordinator may have asked for an epoch twice. Ignore the second request, because a
+        // new epoch would end the current one.
         if dispatcher.has_epoch() {
             continue;
         }
         if let Some(lost) = last {
-            // Let the log end the epoch that this manager has lost, before the manager opens the
-            // next epoch. When the next epoch begins, the coordinator forgets the transactions of
-            // the lost epoch. From then on, no late request must be able to commit them.
+            // End the lost epoch in the log before opening the next one. With a new epoch, the
+            // coordinator forgets the transactions of the lost epoch. So the log must already
+            // refuse late requests to commit them.
             if !matches!(timeout(options.call_timeout, log.end(lost)).await, Ok(Ok(()))) {
                 tracing::warn!(epoch = %lost, "the decision log did not end a lost epoch");
                 continue;
@@ -89,8 +87,8 @@ pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
     }
 }
 
-/// Tells the log which transactions it can forget, until the channel closes. Each call of the log
-/// contains all queued transactions.
+/// Tells the log which transactions it can forget, until the channel closes. All queued
+/// transactions go to the log in one call.
 pub(crate) async fn forget(dispatcher: Arc<Dispatcher>, mut forgotten: mpsc::Receiver<Forgotten>) {
     let mut batches = Vec::new();
     while forgotten.recv_many(&mut batches, FORGOTTEN_MAX).await > 0 {

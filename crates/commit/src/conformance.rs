@@ -239,8 +239,8 @@ async fn a_floor_is_never_lowered(mut boot: Boot<'_>) {
         let (low, aborted, high) =
             (txn(epoch, 3 * round + 1), txn(epoch, 3 * round + 2), txn(epoch, 3 * round + 3));
         assert_eq!(resolved(&*log, aborted).await, Outcome::Abort);
-        // Both requests run at the same time. Each request sets the *floor*, below which the log
-        // accepts no new commit. The request with the lower floor arrives last.
+        // Two concurrent requests set the *floor*, below which the log accepts no new commit. The
+        // request with the lower floor arrives last.
         for forgotten in join_all([high, low].map(|floor| log.forget(Vec::new(), floor))).await {
             forgotten.expect("forgotten");
         }

@@ -18,9 +18,8 @@ use tokio::time::Instant;
 
 use crate::dispatch::Dispatcher;
 
-/// The task of one transaction. When the transaction is over, the task drops all calls that still
-/// run. A call that takes too long is dropped earlier. For the participant, a dropped call has the
-/// same effect as a lost answer.
+/// The task of one transaction. It drops a call if the call takes too long, or if the transaction
+/// is over. To the participant, a dropped call looks like a lost answer.
 pub(crate) struct Conversation {
     dispatcher: Arc<Dispatcher>,
     txn: TxnId,
@@ -35,7 +34,7 @@ struct Call {
     answer: BoxFuture<'static, Input>,
 }
 
-/// The subject of a call. Two calls with the same subject never run at the same time.
+/// The kind and target of a call. Two calls with the same `About` never run at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum About {
     Prepare(ParticipantId),
@@ -120,8 +119,9 @@ impl Future for Conversation {
 
 impl Drop for Conversation {
     fn drop(&mut self) {
-        // Drop the calls first, because a call can keep the dispatcher alive through its
-        // participant. `leave` can end the manager's shutdown, and no call may remain after that.
+        // Drop the calls before `leave`. `leave` can complete the manager's shutdown, and no call
+        // may outlive the shutdown. A remaining call could keep the dispatcher alive through its
+        // participant.
         mem::take(&mut self.calls);
         self.dispatcher.leave(self.txn);
     }

@@ -1,10 +1,12 @@
-//! Connects the state machine [`Coordinator`] with the tasks that carry out its effects. The state
-//! machine is called the *core*, and a lock protects it.
+//! Connects the state machine [`Coordinator`], called the *core*, with the tasks that carry out its
+//! effects. A lock protects the core.
 //!
 //! Each transaction has its own task ([`Conversation`](crate::conversation::Conversation)), which
-//! lives as long as the transaction. When such a task steps the core, the task immediately receives
-//! the effects of its own transaction. Effects of other transactions, and all effects of a clock
-//! step, are queued in the [`TxnLink`] of their transaction.
+//! lives as long as the transaction. An effect reaches its task in one of two ways:
+//!
+//! - If the task itself has stepped the core, it receives its own effects directly.
+//! - All other effects, including those of a clock tick, are queued in the transaction's
+//!   [`TxnLink`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -31,8 +33,8 @@ use crate::{
     options::Options,
 };
 
-/// A participant, and the task that finds out the outcomes of its prepared transactions, if there
-/// is such a task.
+/// A registered participant and its optional recovery task. The task resolves the participant's
+/// prepared transactions.
 pub(crate) struct Registered {
     pub(crate) participant: Arc<dyn Participant>,
     pub(crate) recovery: Option<AbortHandle>,
@@ -56,8 +58,8 @@ pub(crate) struct Dispatcher {
     pub(crate) participants: RwLock<BTreeMap<ParticipantId, Registered>>,
     pub(crate) options: Options,
     pub(crate) metrics: Metrics,
-    /// Number of batches of finished transactions that are still in the log, because the queue was
-    /// full or the log did not answer.
+    /// Number of batches of finished transactions that the log failed to forget, because the queue
+    /// was full or the log did not answer.
     pub(crate) unforgotten: Counter,
     origin: Instant,
     state: Mutex<State>,
@@ -75,7 +77,8 @@ struct State {
     core: Coordinator,
     /// The epoch that `Dispatcher.epoch` last sent to its receivers.
     epoch: Option<Epoch>,
-    /// Sends finished transactions to the task that informs the log. `None` after the last batch.
+    /// The channel to the task that removes finished transactions from the log. `None` after the
+    /// last batch.
     forget: Option<mpsc::Sender<Forgotten>>,
     effects: Vec<Effect>,
     links: HashMap<TxnId, TxnLink>,
@@ -181,8 +184,8 @@ impl Dispatcher {
         self.route(now, state, None);
     }
 
-    /// Steps the core with the answers that a transaction's task received, and appends the next
-    /// effects for this task to `effects`. Returns `Ready` when the transaction is over.
+    /// Steps the core with the answers that a transaction's task has received. Appends the task's
+    /// next effects to `effects`. Returns `Ready` when the transaction is over.
     pub(crate) fn exchange(
         self: &Arc<Self>,
         now: Instant,
@@ -303,8 +306,8 @@ impl Dispatcher {
         self.state.lock().core.is_running(txn)
     }
 
-    /// Returns the list without the transactions that this coordinator still has to decide.
-    /// Undecided transactions are not in doubt, because their coordinator is alive.
+    /// Removes the transactions that this coordinator has yet to decide from `txns`. They need no
+    /// recovery, because their coordinator is alive.
     pub(crate) fn without_undecided(&self, txns: Vec<TxnId>) -> Vec<TxnId> {
         let state = self.state.lock();
         txns.into_iter().filter(|txn| !state.core.is_undecided(*txn)).collect()
@@ -322,9 +325,10 @@ impl Dispatcher {
         }
     }
 
-    /// Sends each effect to the task that carries it out. If the caller is the task of a
-    /// transaction, `own` names this transaction. The effects of this transaction go directly into
-    /// the list in `own`, and not into a queue.
+    /// Sends each effect to the task that carries it out.
+    ///
+    /// If a transaction's task is the caller, `own` contains its transaction id and its list of
+    /// effects. The effects of that transaction go directly into the list, not into a queue.
     fn route(
         self: &Arc<Self>,
         now: Instant,

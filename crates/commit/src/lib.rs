@@ -2,13 +2,15 @@
 //!
 //! # Why two-phase commit blocks, and how the log prevents it
 //!
-//! Two databases take part in one transaction. The coordinator asks each of them to *prepare*: to
-//! write down its changes, keep its locks, and promise that it can either commit or abort. After
-//! this promise a database cannot decide alone, because the other database could have received the
-//! opposite outcome. So one record in one place decides: the *decision*. If the only process that
-//! knows the decision dies, all prepared participants wait for this process and keep their locks.
-//! Two-phase commit is known for this blocking. Whether participants block depends only on *where
-//! the decision is stored*.
+//! Suppose that two databases take part in one transaction. The coordinator asks each database to
+//! *prepare*: to store its changes, keep its locks, and promise that it can still commit or abort.
+//! After this promise, a database cannot decide alone, because the other database could have
+//! received the opposite outcome. So the outcome is a single record in a single place: the
+//! *decision*.
+//!
+//! If the only process that knows the decision dies, all prepared participants keep their locks and
+//! wait for it. This is the well-known blocking problem of two-phase commit. Whether participants
+//! block depends only on *where the decision is stored*.
 //!
 //! | record | stored by | without it |
 //! |---|---|---|
@@ -17,9 +19,9 @@
 //! | finished | each participant | a repeated request runs a transfer twice |
 //! | forgotten | the log | the log grows, and every commit is sent again for ever |
 //!
-//! An abort needs no record. A transaction without a recorded decision counts as aborted. If a
-//! blocked participant asks for the outcome of such a transaction, the log first makes sure that
-//! the transaction can never commit.
+//! An abort needs no record: a transaction without a recorded decision counts as aborted. Before
+//! the log reports such an abort to a participant, it makes sure that the transaction can never
+//! commit.
 //!
 //! The [`DecisionLog`](twopc::DecisionLog) determines what happens when a coordinator dies:
 //!
@@ -34,8 +36,8 @@
 //! # Participants
 //!
 //! Any type that keeps the contract of [`Participant`](twopc::Participant) can take part. The
-//! manager can drop the future of a call to a participant at any moment. For the participant, this
-//! has the same effect as a lost answer.
+//! manager can cancel a call to a participant at any moment, by dropping its future. To the
+//! participant, this looks like a lost answer.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

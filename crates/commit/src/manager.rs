@@ -49,8 +49,9 @@ pub enum CommitError {
     /// The transaction did not begin, because the manager was shut down.
     #[error("not begun: the transaction manager is shut down")]
     Closed,
-    /// All participants get the same outcome, but the manager cannot find out whether they commit
-    /// or abort. To learn the outcome, read the data that the transaction should change.
+    /// The manager cannot find out whether the transaction committed or aborted. The transaction is
+    /// still atomic: all participants get the same outcome. To learn the outcome, read the data
+    /// that the transaction should change.
     #[error(
         "it is not known whether the transaction committed: read the data that it should change"
     )]
@@ -64,8 +65,8 @@ pub enum CommitError {
 pub struct TransactionManager {
     dispatcher: Arc<Dispatcher>,
     forgetting: JoinHandle<()>,
-    /// The task that drives the manager's clock, and the task that takes over commits from dead
-    /// coordinators. Both tasks stop when the manager is dropped.
+    /// Two background tasks: one drives the manager's clock, and the other takes over commits from
+    /// dead coordinators. Both stop when the manager is dropped.
     _background: JoinSet<()>,
 }
 
@@ -92,9 +93,9 @@ impl TransactionManager {
     pub fn start_with(log: Arc<dyn DecisionLog>, options: Options, rule: Arc<dyn Rule>) -> Self {
         let (forget, forgotten) = mpsc::channel(background::FORGOTTEN_MAX);
         let mut config = options.coordinator.clone();
-        // While a call to the log still runs, the coordinator must not treat the request as lost,
-        // because the log may be waiting for locks. A call can begin a moment after the coordinator
-        // has asked for it, so add a short pause.
+        // The coordinator must not resend a decision while its call to the log is still running,
+        // because the log may just be waiting for locks. So wait for at least `call_timeout`. Add
+        // `resend_after` as a margin, because the call can start slightly late.
         let lost_after = options.call_timeout.saturating_add(config.resend_after);
         config.decide_resend_after = config.decide_resend_after.max(lost_after);
         let core = Coordinator::new(Duration::ZERO, config, Arc::clone(&rule));
@@ -109,9 +110,10 @@ impl TransactionManager {
         Self { dispatcher, forgetting, _background: background }
     }
 
-    /// Registers a participant. The new participant replaces an earlier participant with the same
-    /// id. From now on the manager also finishes the transactions that dead coordinators left
-    /// prepared at this participant. [`Options::recovers`] can switch this off.
+    /// Registers a participant, and replaces any earlier participant with the same id.
+    ///
+    /// The manager also starts recovery for this participant: it finishes the prepared transactions
+    /// of dead coordinators. [`Options::recovers`] can switch this off.
     pub fn register(&self, id: ParticipantId, participant: Arc<dyn Participant>) {
         let recovery = self.dispatcher.options.recovers.then(|| {
             let (dispatcher, participant) =
@@ -124,8 +126,8 @@ impl TransactionManager {
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At
     /// that time, some participants might not have received the decision yet.
     ///
-    /// Dropping the future aborts the transaction if it is still undecided. If the decision log
-    /// waits for the locks of its own part, this wait also ends.
+    /// Dropping the future aborts the transaction if it is still undecided. This also applies while
+    /// the decision log is waiting for locks for its own part.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -134,9 +136,10 @@ impl TransactionManager {
     }
 
     /// Like [`commit`](Self::commit), but cancels the transaction if it is still undecided after
-    /// `patience`. The future then waits until the outcome is known. So the caller usually learns
-    /// that the transaction was aborted. A caller that drops the future of `commit` does not learn
-    /// this.
+    /// `patience`.
+    ///
+    /// After cancelling, the future waits for the outcome, which is usually an abort. If you drop
+    /// the future of `commit` instead, you do not learn the outcome.
     ///
     /// # Errors
     /// See [`CommitError`]. A cancelled transaction was aborted with [`Cause::Cancelled`].
@@ -155,8 +158,8 @@ impl TransactionManager {
         self.dispatcher.is_running(txn)
     }
 
-    /// Whether this manager can still ask the log to commit a transaction. If not, the outcome is
-    /// final: the log knows it, or records an abort as soon as the outcome is requested.
+    /// Whether this manager can still ask the log to commit `txn`. If not, the outcome is final.
+    /// Either the log has the decision, or it records an abort when someone asks for the outcome.
     #[must_use]
     pub fn is_undecided(&self, txn: TxnId) -> bool {
         !self.dispatcher.without_undecided(vec![txn]).contains(&txn)
@@ -199,8 +202,8 @@ impl TransactionManager {
         }
     }
 
-    /// If the manager has no epoch, which is the log's permission to record decisions, waits for
-    /// one. The wait takes at most `epoch_timeout`.
+    /// Waits until the manager has an epoch, for at most `epoch_timeout`. The log accepts decisions
+    /// only within an epoch.
     async fn wait_for_epoch(&self) {
         if !self.dispatcher.has_epoch() {
             let mut epoch = self.dispatcher.epoch();
@@ -224,10 +227,14 @@ impl TransactionManager {
         self.dispatcher.metrics.snapshot(self.status())
     }
 
-    /// Refuses new transactions, waits up to `patience` until all participants have finished the
-    /// running transactions, and ends the manager's epoch (its permission to record decisions). If
-    /// some transactions are still unfinished after `patience`, other managers find them in the log
-    /// and finish them, as after a crash.
+    /// Shuts the manager down in three steps:
+    ///
+    /// 1. Refuses new transactions.
+    /// 2. Waits up to `patience` until all participants have finished the running transactions.
+    /// 3. Ends the manager's epoch, so that the log accepts no further decisions from it.
+    ///
+    /// If transactions are still unfinished, other managers find them in the log and finish them,
+    /// as after a crash.
     pub async fn shutdown(mut self, patience: Duration) {
         let dispatcher = Arc::clone(&self.dispatcher);
         dispatcher.close();

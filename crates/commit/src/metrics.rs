@@ -85,20 +85,17 @@ pub struct MetricsSnapshot {
     pub aborted: u64,
     /// Number of transactions whose outcome the manager could not learn.
     pub unknown: u64,
-    /// Total time that all transactions together took from the beginning to the answer.
+    /// Sum of the latencies of all transactions, each from its start to its answer.
     pub answered_within: Duration,
-    /// Number of commits that recovery delivered to prepared participants that waited for the
-    /// outcome.
+    /// Number of prepared transactions that recovery has committed at a participant.
     pub resolved_commits: u64,
-    /// Number of aborts that recovery delivered to prepared participants that waited for the
-    /// outcome.
+    /// Number of prepared transactions that recovery has aborted at a participant.
     pub resolved_aborts: u64,
     /// Number of commits that the manager took over from the decision log, because their
     /// coordinator died or a participant was unreachable.
     pub adopted: u64,
-    /// Number of commits that a participant could not carry out, although it had promised this with
-    /// its vote. After each such commit, an operator must repair the data by hand. So set an alert
-    /// on this counter.
+    /// Number of times that a participant voted to commit, but then could not commit. Set an alert
+    /// on this counter: after each case, an operator must repair the data by hand.
     pub breaches: u64,
     /// Number of answers that had no effect, because they came late or twice.
     pub late_answers: u64,

@@ -8,42 +8,50 @@ use conclave_twopc::CoordinatorConfig;
 /// Settings of a [`TransactionManager`](crate::TransactionManager).
 ///
 /// After a coordinator dies, its transactions stay prepared in a database for at most
-/// [`in_doubt_after`](Self::in_doubt_after) plus [`recover_every`](Self::recover_every) plus the
-/// time of three requests. This maximum needs two conditions: the database is registered with a
-/// manager that is alive, and the database and the decision log answer. Without these conditions,
-/// the transactions stay prepared for longer.
+/// [`in_doubt_after`](Self::in_doubt_after) + [`recover_every`](Self::recover_every) + the time of
+/// three requests. This bound holds only under two conditions:
+///
+/// - The database is registered with a running manager.
+/// - The database and the decision log answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The manager's name in the decision log. When a manager starts, the log accepts no further
-    /// decisions of the previous manager with the same name, and aborts the undecided transactions
-    /// of that manager. If the previous manager is still alive, it continues under a new name. So
-    /// give each manager a unique name, and keep that name when it restarts.
+    /// The manager's name in the decision log. Give each manager a unique name, and keep the name
+    /// across restarts.
+    ///
+    /// A starting manager replaces any earlier manager with the same name. The log refuses further
+    /// decisions of the earlier manager, and aborts its undecided transactions. If the earlier
+    /// manager is still running, it continues under a new name.
     pub owner: Bytes,
     /// Limits and retry times of the coordinator.
     pub coordinator: CoordinatorConfig,
     /// Maximum time of a call to a participant or to the log. After this time, the manager drops
-    /// the call and repeats it. If the log has its own part in a transaction, it can wait for locks
-    /// during the call. So choose a longer time than such a wait usually takes. Default 10 s.
+    /// the call and repeats it. Default 10 s.
+    ///
+    /// If the log has its own part in a transaction, a call to the log can wait for locks. Choose a
+    /// timeout that is longer than the usual wait.
     pub call_timeout: Duration,
     /// Maximum time that a new transaction waits if the manager has no *epoch*, which is the log's
     /// permission to record the manager's decisions. Default 5 s.
     pub epoch_timeout: Duration,
-    /// Time that a participant stays prepared before the manager asks the log for the outcome. If
-    /// the transaction is still undecided at that time, the log aborts it. So choose a longer time
-    /// than your transactions usually take. Default 2 s.
+    /// Time for which a transaction can stay prepared at a participant before the manager asks the
+    /// log for its outcome. If the transaction is still undecided, the log then aborts it. So
+    /// choose a longer time than your transactions usually take. Default 2 s.
     pub in_doubt_after: Duration,
     /// Interval at which the manager asks participants for transactions *in doubt*, which are
     /// prepared but have no outcome yet. At the same interval, the manager asks the log for commits
     /// of dead coordinators. Default 1 s.
     pub recover_every: Duration,
-    /// Whether the manager looks for transactions in doubt and for commits of dead coordinators.
+    /// Whether the manager runs recovery: it looks for transactions in doubt and for commits of
+    /// dead coordinators. Default `true`.
+    ///
     /// With `false`, an idle manager does no work, and a registered participant costs only a little
-    /// memory. This is useful for a process with many managers and participants. But then the
-    /// process must do the recovery itself. If a participant stays prepared for a long time, the
-    /// process must ask the log for the outcome
-    /// ([`DecisionLog::resolve`](conclave_twopc::DecisionLog::resolve)) and tell it to the
-    /// participant. The process must also deliver old commits that are still in the log. Default
-    /// `true`.
+    /// memory. This suits a process with many managers and participants. But the process must then
+    /// do the recovery itself:
+    ///
+    /// - If a participant stays prepared for a long time, ask the log for the outcome
+    ///   ([`DecisionLog::resolve`](conclave_twopc::DecisionLog::resolve)) and pass it to the
+    ///   participant.
+    /// - Deliver old commits that are still in the log.
     pub recovers: bool,
 }
 

@@ -1,10 +1,11 @@
-//! Finishes the transactions of dead coordinators, and tells participants the outcomes for which
-//! they wait.
+//! Finishes the transactions of dead coordinators, and delivers outcomes to waiting participants.
 //!
-//! Recovery uses two lists. The log lists commits that some participants have not confirmed, and
-//! the manager sends the outcome to these participants again. Each participant lists transactions
-//! that it has prepared and for which it has no outcome yet. The manager asks the log for these
-//! outcomes. If the log has no decision, it records an abort at that moment.
+//! Recovery uses two lists:
+//!
+//! - The log lists the commits that some participants have not confirmed. The manager sends these
+//!   commits again.
+//! - Each participant lists its prepared transactions that have no outcome yet. The manager asks
+//!   the log for their outcomes. If the log has no decision, it records an abort.
 
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
@@ -30,18 +31,20 @@ fn rounds(dispatcher: &Dispatcher) -> Interval {
 pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
     let mut rounds = rounds(&dispatcher);
     let mut left_before = 0;
-    // Skip the first tick, which is immediate: the caller registers the participants only after the
-    // start.
+    // Skip the first tick, which fires immediately. At that moment, the caller has not registered
+    // the participants yet.
     rounds.tick().await;
     loop {
         rounds.tick().await;
         let status = dispatcher.status();
-        // Even a manager without an epoch takes over commits. If the log is full of epochs with
-        // unfinished commits, it assigns no new epoch until some of these commits are finished.
+        // Take over commits even if this manager has no epoch. A full log assigns no new epoch
+        // until some unfinished commits are finished, so waiting for an epoch could block for ever.
         let own = status.epoch.unwrap_or_default();
-        // The log also lists commits of this manager's own epoch. The coordinator normally finishes
-        // these commits itself. Take over these commits only if the coordinator has given up on a
-        // participant, or if the log has missed a request to forget transactions.
+        // The coordinator normally finishes the commits of its own epoch itself. Take them over too
+        // in two cases:
+        //
+        // - The coordinator has given up on a participant.
+        // - The log has missed a request to forget transactions.
         let left = status.left + dispatcher.unforgotten.value();
         let own_too = left > left_before;
         let mut after = TxnId::default();
@@ -74,8 +77,8 @@ pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
     }
 }
 
-/// Asks a participant for its transactions *in doubt*, which are prepared but have no outcome yet,
-/// and tells it their outcomes. Does this once per `recover_every`.
+/// Once per `recover_every`, asks a participant for its transactions *in doubt*, and delivers their
+/// outcomes. A transaction is in doubt if it is prepared but has no outcome yet.
 pub(crate) async fn resolve_in_doubt(
     dispatcher: Arc<Dispatcher>,
     id: ParticipantId,

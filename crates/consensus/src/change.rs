@@ -1,18 +1,19 @@
 //! Membership changes: the operator's request, and the configuration that results from it.
 //!
-//! A request holds any number of changes and is accepted or refused as a whole. If it changes the
-//! voters or their quorum sizes, an engine goes through a *joint* configuration, in which each
-//! decision needs a quorum of the old voters and a quorum of the new voters (Ongaro's thesis,
-//! section 4.3). If it changes only learners, one *simple* step is enough.
+//! A request holds any number of changes, and is accepted or refused as a whole.
 //!
-//! This module assigns replica ids in ascending order and never reuses them. If an id below
-//! [`Membership::next_replica`] belongs to no member, its replica was removed, or the id was never
-//! used. In Raft, a later leader can truncate the entry that added a replica. Even then, the later
-//! leader must not assign the same id again. So each term has its own range of ids: see
-//! [`Membership::changed`].
+//! - A change of the voters or the quorum sizes goes through a *joint* configuration. There, each
+//!   decision needs a quorum of the old voters and a quorum of the new voters (Ongaro's thesis,
+//!   section 4.3).
+//! - A change of learners alone takes one *simple* step.
 //!
-//! The caller can also assign the ids. In that case, a replica knows its id before the group adds
-//! the replica. See [`Membership::with_learner`].
+//! This module assigns replica ids in ascending order and never reuses them. So a non-member with
+//! an id below [`Membership::next_replica`] was removed, or never existed. In Raft, a later leader
+//! can truncate the entry that added a replica, but must not assign that id again. So each term has
+//! its own range of ids: see [`Membership::changed`].
+//!
+//! Alternatively, the caller can assign the ids, so that a replica knows its id before the group
+//! adds it. See [`Membership::with_learner`].
 
 use crate::{MEMBERS_MAX, Membership, NodeId, Quorums, QuorumsError, ReplicaId};
 
@@ -57,8 +58,8 @@ pub enum ChangeError {
     /// The change would remove every voter.
     #[error("the group would have no voter")]
     NoVoters,
-    /// Either the current ballot has no free replica id left, or the caller assigned an id that is
-    /// not higher than all earlier ids.
+    /// No valid id is available for the new replica. Either the current ballot has used all its
+    /// ids, or the id from the caller is not above all earlier ids.
     #[error(
         "the id of the new replica is not above all earlier ids, or no id is left in this ballot"
     )]
@@ -73,12 +74,15 @@ pub enum ChangeError {
 }
 
 impl Membership {
-    /// Applies the changes in order, and returns the configuration that the leader must append. If
-    /// the voters or the quorum sizes change, this configuration is joint. The ids of new replicas
-    /// start at `first` or at `next_replica`, whichever is higher. In Raft, two terms must never
-    /// assign the same id, because a later leader can truncate the entry that added a replica. So
-    /// Raft derives `first` from the term. In Paxos, `first` is 0: a replica is added only after
-    /// the entry that adds it is chosen, and chosen entries are never truncated.
+    /// Applies the changes in order, and returns the configuration that the leader must append. The
+    /// configuration is joint if the voters or the quorum sizes change.
+    ///
+    /// The ids of new replicas start at `max(first, next_replica)`.
+    ///
+    /// - Raft derives `first` from the term. A later leader can truncate the entry that added a
+    ///   replica, and could otherwise assign the same id again.
+    /// - Paxos passes 0. It adds a replica only when the entry is chosen, and chosen entries are
+    ///   never truncated.
     ///
     /// # Errors
     /// See [`ChangeError`]. One request cannot both remove the member on a node and add a new
@@ -168,8 +172,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Assigns the next replica id to a new member on this node. If the node's old member is being
-    /// removed, it occupies the node until that change is complete.
+    /// Assigns the next replica id to a new member on `node`. Fails if the node still has a member,
+    /// even one that is being removed.
     fn allot(&mut self, node: NodeId) -> Result<ReplicaId, ChangeError> {
         if self.nodes.values().any(|taken| *taken == node) {
             return Err(ChangeError::NodeTaken(node));

@@ -46,8 +46,8 @@ impl TryFrom<Unchecked> for Membership {
             quorums,
             outgoing_quorums,
         };
-        // `decode` checks the membership. But `encode` omits members without a node, so also
-        // compare the decoded membership with the original.
+        // Validate with a round trip, because `decode` does the checks. Also compare the result
+        // with the original, because `encode` silently omits members without a node.
         match Self::decode(&membership.encode())? {
             checked if checked == membership => Ok(checked),
             _ => Err(MembershipError::Inconsistent),

@@ -138,8 +138,8 @@ pub enum Input {
     Propose {
         /// The commands.
         batch: Vec<Proposal>,
-        /// If a ballot is given, the core proposes the commands only if it leads in this ballot. If
-        /// it does not lead in this ballot, it reports the commands as `Lost`.
+        /// If set, the core proposes the commands only if it is the leader in this ballot.
+        /// Otherwise, it reports the commands as `Lost`.
         only_in: Option<Ballot>,
     },
     /// Asks for the slot up to which this replica must apply entries before it can serve a
@@ -166,8 +166,8 @@ pub enum Input {
         /// The new leader.
         to: ReplicaId,
     },
-    /// The operations of the [`Effect::Persist`] with this mark are durable, and so are those of
-    /// every earlier `Persist`.
+    /// Reports that the [`Effect::Persist`] with this mark is durable, together with all earlier
+    /// `Persist` effects.
     Persisted(Mark),
     /// The answer to a `ReadLog`.
     LogRead {
@@ -190,7 +190,7 @@ pub enum Input {
     Compacted(SnapshotMeta),
 }
 
-/// What the core knows about a proposal that did not come back in a `Commit`.
+/// What the core knows about a proposal that it has not delivered in an `Effect::Commit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The proposal never had a slot, or another entry was chosen at its slot. It can be proposed
@@ -268,9 +268,11 @@ pub enum Effect {
         /// contains only this entry.
         bytes_max: u32,
     },
-    /// Fetch a snapshot, because the other replicas have cut the log entries that this replica
-    /// needs. If the core repeats this effect while a fetch is running, do not start another fetch:
-    /// add the new sources to the running fetch, and report one result.
+    /// Fetch a snapshot, because the other replicas no longer have the log entries that this
+    /// replica needs.
+    ///
+    /// The core can repeat this effect while a fetch is running. In that case, add the new sources
+    /// to the running fetch, and report only one result.
     FetchSnapshot {
         /// The slot that the snapshot must contain.
         at_least: Slot,
@@ -285,9 +287,10 @@ pub enum Effect {
         /// The snapshot. Boxed because this effect is rare, and the other effects are small.
         meta: Box<SnapshotMeta>,
     },
-    /// A new membership is in force, or the membership in force is now committed. If a committed
-    /// membership [has removed](Membership::has_removed) this replica, the driver can destroy the
-    /// replica. The open proposals of a destroyed replica have the outcome [`Outcome::Unknown`].
+    /// A new membership has taken effect, or the current membership is now committed.
+    ///
+    /// If a committed membership [has removed](Membership::has_removed) this replica, the driver
+    /// can destroy the replica. Its pending proposals then have the outcome [`Outcome::Unknown`].
     Membership {
         /// The membership.
         config: Box<Membership>,
@@ -441,9 +444,9 @@ pub trait Consensus: Send + fmt::Debug {
     /// must carry them out in this order.
     fn drain(&mut self, out: &mut Vec<Effect>);
 
-    /// Whether the core waits for [`Input::Applied`] before it delivers more committed entries. If
-    /// true, the driver must report applied entries immediately. If false, the driver can report
-    /// them together with the next input.
+    /// Whether the core is waiting for [`Input::Applied`] before it delivers more committed
+    /// entries. If `true`, the driver must report applied entries immediately. If `false`, the
+    /// driver can delay the report until the next input.
     fn awaits_applied(&self) -> bool;
 
     /// The core's state, for operators, metrics and checkers.
@@ -460,10 +463,13 @@ pub trait Consensus: Send + fmt::Debug {
     /// the only member. Every entry in its log up to the first gap counts as chosen, even if it was
     /// never acknowledged.
     ///
-    /// Call this method right after the boot, and then drain the core once. Write the log
-    /// operations from this drain as one atomic batch, drop the core, and boot again. From then on,
-    /// refuse connections from the other members of the old group: they do not know that they were
-    /// removed.
+    /// The driver must follow these steps:
+    ///
+    /// 1. Call this method right after the boot, and drain the core once.
+    /// 2. Write the drained log operations as one atomic batch.
+    /// 3. Drop the core, and boot again.
+    /// 4. From then on, refuse connections from the old members. They do not know that they were
+    ///    removed.
     ///
     /// # Errors
     /// [`StepError::Unsupported`] if the engine does not support this recovery, or if no higher
@@ -489,14 +495,18 @@ pub trait Consensus: Send + fmt::Debug {
         Err(StepError::Unsupported("learners with assigned ids"))
     }
 
-    /// The rule that tells the leader's host whether a proposal of an earlier ballot is lost. The
-    /// host can safely send a proposal again only if the proposal is lost. `None` if this replica
-    /// does not lead, or if the engine has no rule. The default is `None`.
+    /// Tells the leader's host how to find out whether a proposal of an earlier ballot is lost.
+    /// Only a lost proposal is safe to send again.
+    ///
+    /// Returns `None` if this replica does not lead, or if the engine has no such rule. The default
+    /// is `None`.
     fn loss_rule(&self) -> Option<LossRule> {
         None
     }
 
-    /// If this replica leads and its log ends before the slot `upto`, proposes no-ops up to `upto`.
+    /// Fills the leader's log with no-ops up to the slot `upto`. Does nothing if this replica does
+    /// not lead, or if its log already reaches `upto`.
+    ///
     /// Without the no-ops, these slots could stay undecided, and the host could not find out which
     /// proposals are lost. Only engines with the rule [`SlotBySlot`](LossRule::SlotBySlot) need
     /// this method.
@@ -507,23 +517,25 @@ pub trait Consensus: Send + fmt::Debug {
     /// replica takes over the leadership. Does nothing by default.
     fn yield_leadership(&mut self, _yields: bool) {}
 
-    /// Removes the log's entries below a slot to free disk space, but keeps the last entry of the
-    /// newest durable checkpoint and all later entries. Also keeps the entries that live followers
-    /// need, except while this replica [yields](Self::yield_leadership). Without these entries, a
-    /// follower might need one snapshot after another. Does nothing by default.
+    /// Removes the log's entries below a slot to free disk space. Does nothing by default.
+    ///
+    /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
+    ///
+    /// It also keeps the entries that live followers need, so that they do not have to fetch one
+    /// snapshot after another. This rule does not apply while the replica
+    /// [yields](Self::yield_leadership).
     fn cut_log(&mut self, _below: Slot) {}
 }
 
 /// How a host finds out that a proposal of an earlier ballot is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossRule {
-    /// No proposal of an earlier ballot can be chosen after this slot. So such a proposal is lost
-    /// if entries are chosen for all slots up to this slot, and none of them is the proposal. This
-    /// rule applies only while this leader's ballot is current.
+    /// A proposal of an earlier ballot can be chosen only at this slot or below. So the proposal is
+    /// lost if all these slots are chosen with other entries. The rule holds only while this
+    /// leader's ballot is current.
     At(Slot),
-    /// A proposal of an earlier ballot can still be chosen until the slot of the proposal is
-    /// decided. So the host must check every slot up to the given slot, which is the last slot in
-    /// the leader's log.
+    /// A proposal of an earlier ballot can be chosen as long as its slot is undecided. So the host
+    /// must check each slot up to the given one, which is the last slot in the leader's log.
     SlotBySlot(Slot),
 }
 
@@ -535,10 +547,12 @@ pub struct Boot {
     /// What the core stored besides its log, for example its term and its vote. Empty on the first
     /// boot.
     pub meta: Bytes,
-    /// The durable checkpoint, which contains every entry up to its slot. At the first boot of a
-    /// new group, each replica has a checkpoint of slot 0 with the initial membership. At the first
-    /// boot of a replica that joins an existing group, the membership in the checkpoint is empty
-    /// (`Membership::default()`), and the replica learns the members from the leader.
+    /// The durable checkpoint, which contains every entry up to its slot. At a replica's first
+    /// boot, there are two cases:
+    ///
+    /// - In a new group, the checkpoint has slot 0 and the initial membership.
+    /// - If the replica joins an existing group, the membership is empty (`Membership::default()`).
+    ///   The replica learns the members from the leader.
     pub state: SnapshotMeta,
     /// The log's entries above `state.slot`, in slot order. Slots can be missing only if the engine
     /// writes its log with gaps (Paxos). `ReadLog` reads older entries.
@@ -564,10 +578,11 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Duration of a leader's lease, measured by the leader's clock. After a follower has confirmed
-    /// the leader, it votes for no other replica until one election timeout has passed on its own
-    /// clock. Each clock can be too fast or too slow by up to `drift_ppm` parts per million, so the
-    /// lease must be shorter than the election timeout.
+    /// Duration of a leader's lease on the leader's clock: `election * (1 - drift) / (1 + drift)`.
+    ///
+    /// After a follower has confirmed the leader, it votes for no other replica for one election
+    /// timeout on its own clock. The lease must end before that, even if each clock is fast or slow
+    /// by `drift_ppm` parts per million.
     #[must_use]
     pub fn lease_span(&self, drift_ppm: u32) -> Duration {
         let drift = u128::from(drift_ppm.min(1_000_000));

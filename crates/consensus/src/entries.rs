@@ -1,8 +1,7 @@
-//! The type [`Entries`]: a run of entries that its owners share instead of copying it.
+//! The type [`Entries`]: a reference-counted sequence (*run*) of log entries.
 //!
 //! The entries of one batch go to the leader's log, its disk, each follower and the state machine.
-//! All of them share the same run of entries. For an additional owner, only a reference count is
-//! incremented, even if the run is long. No payload is copied.
+//! All of them share one run. A clone only increments the reference count, and copies no payload.
 
 use std::{
     fmt,

@@ -39,8 +39,10 @@ pub struct Entry {
     /// The entry's position.
     pub slot: Slot,
     /// The ballot in which the entry was proposed (Raft), or in which this replica accepted it
-    /// (Paxos). In Paxos, another replica may have accepted the same entry in another ballot. So
-    /// only the log stores this ballot, and delivered entries have `Ballot::default()`.
+    /// (Paxos).
+    ///
+    /// In Paxos, replicas can accept the same entry in different ballots. So Paxos keeps the ballot
+    /// only in the log, and delivers entries with `Ballot::default()`.
     pub ballot: Ballot,
     /// The entry's purpose.
     pub kind: Kind,
@@ -51,8 +53,8 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// Fixed overhead of an entry in bytes. Each check of a byte limit adds this number to the size of
-/// the payload.
+/// Fixed overhead of an entry in bytes. Byte limits count each entry as its payload plus this
+/// overhead.
 const FRAME_BYTES: usize = 64;
 
 impl Entry {
@@ -73,7 +75,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// The size of the entry that this proposal becomes, as the byte limits count it.
+    /// The size of the resulting log entry, for byte limits.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.payload.len() + FRAME_BYTES
@@ -112,8 +114,8 @@ pub enum LogOp {
     Meta(Bytes),
     /// Writes entries. Paxos can write slots out of order, and can overwrite entries.
     Put(Entries),
-    /// Writes entries that were all accepted in one ballot. The entries themselves do not contain
-    /// the ballot, because the state machine receives the same entries and must not see the ballot.
+    /// Writes entries that were all accepted in one ballot. The ballot is a separate field, because
+    /// the same entries go to the state machine, which must not see a ballot.
     Accept {
         /// The ballot of the entries in the log.
         ballot: Ballot,
@@ -125,10 +127,12 @@ pub enum LogOp {
     /// Allows the log to delete the entries below the slot, because a durable checkpoint contains
     /// their effects.
     CutBelow(Slot),
-    /// A snapshot was installed, so the log starts after `meta.slot`. If the log holds an entry at
-    /// `meta.slot` with the ballot `meta.ballot`, it keeps the later entries. If there is no such
-    /// entry, the log drops all entries. Boxed because this operation is rare, and the other
-    /// operations are small.
+    /// A snapshot was installed, so the log now starts after `meta.slot`.
+    ///
+    /// - If the entry at `meta.slot` has the ballot `meta.ballot`, the log keeps the later entries.
+    /// - If that entry is missing or has another ballot, the log drops all entries.
+    ///
+    /// Boxed because this operation is rare, and the other operations are small.
     Reset(Box<SnapshotMeta>),
 }
 

@@ -9,9 +9,8 @@ pub const HEAD_NUMBERS: usize = 5;
 /// separate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Head {
-    /// The head of the most frequent messages: a number for the kind of the message (never zero),
-    /// and a few further numbers. Within a process, these messages need no encoding. Only a
-    /// transport encodes them as bytes.
+    /// The head of the most frequent messages: the message kind (never zero), and a few numbers.
+    /// This form needs no encoding within a process. Only a transport encodes it as bytes.
     Numbers(u8, [u64; HEAD_NUMBERS]),
     /// The head of a message that does not use `Numbers`, in the engine's own encoding.
     Bytes(Bytes),

@@ -162,9 +162,9 @@ impl Ballot {
     }
 }
 
-/// Identifies a request of the core to the driver. The driver reports the completion of the request
-/// with the same mark. If the mark is outdated, the core ignores the report, because a later write
-/// has replaced the completed write.
+/// Identifies a request from the core to the driver. The driver reports the request's completion
+/// with the same mark. The core ignores the report if a later write has replaced the completed
+/// write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Mark {

@@ -11,8 +11,8 @@ use protox::prost::Message;
 #[path = "../../src/protos.rs"]
 mod protos;
 
-/// Messages that contain a password, a password's hash or a token. The module `secrets` formats
-/// these messages and omits the secret fields.
+/// Messages that contain a password, a password hash or a token. The module `secrets` implements
+/// `Debug` for these messages, without the secret fields.
 const SECRETS: [&str; 9] = [
     ".authpb.User",
     ".etcdserverpb.AuthenticateRequest",
@@ -57,7 +57,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .bytes(["."])
         .skip_debug(SECRETS)
-        // A store decodes a command for each put, so the type of a command must stay small.
+        // Box the large variant to keep `Command` small, because a store decodes a `Command` for
+        // each put.
         .boxed(".conclave.kv.v1.Command.feature_operation.transaction_step")
         .enum_attribute(".conclave.kv.v1.Command.feature_operation", "#[non_exhaustive]")
         .service_generator(services.service_generator())

@@ -21,8 +21,8 @@ fn error_of(file: &[u8]) -> String {
 #[test]
 fn a_damaged_page_is_named() {
     let file = sample();
-    // The test damages only pages on which the reader detects damage. Pages 0 to 2 contain no data,
-    // and the last pages contain only values, which have no checksum.
+    // Damage only pages on which the reader can detect the damage. Skip pages 0 to 2, which contain
+    // no data. Also skip the last pages, which contain only values without a checksum.
     for page in 3..100 {
         let mut damaged = file.clone();
         damaged[page * PAGE..][..PAGE].fill(0);

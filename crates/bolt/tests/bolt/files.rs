@@ -1,4 +1,4 @@
-//! Tests that this crate and bbolt can read the files that the writer writes.
+//! Tests that both this crate and bbolt can read the output of `Writer`.
 
 use std::collections::BTreeMap;
 

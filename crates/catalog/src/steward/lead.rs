@@ -1,9 +1,13 @@
-//! Changes the membership of a store's group to the replicas that the catalog lists.
+//! Changes the membership of a store's group until it matches the store's entry in the catalog.
 //!
-//! Each step depends only on the catalog and on the group's current membership. So a new leader can
-//! continue where an earlier leader stopped, even if that leader had an older catalog. To replace a
-//! replica, the leader adds the new replica as a learner, waits until this learner has caught up,
-//! and then changes the voters in one joint change.
+//! To replace a replica, the leader takes three steps:
+//!
+//! 1. It adds the new replica as a learner.
+//! 2. It waits until the learner has caught up.
+//! 3. It swaps the voters in one joint change.
+//!
+//! Each step depends only on the catalog and on the current membership. So a new leader can
+//! continue the work of an earlier leader, even if that leader had an older catalog.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +15,7 @@ use conclave_consensus::{Membership, MembershipChange, NodeId, Progress, Replica
 
 use crate::{Command, Replica, Store};
 
-/// Maximum number of log entries that a learner can lack when it becomes a voter.
+/// Maximum lag of a learner, in log entries, for its promotion to voter.
 const MISSING_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a group's leader.
@@ -30,8 +34,8 @@ pub enum Step {
     Report(Command),
 }
 
-/// Whether the leader of a group has [steps](next_step) to take, because the membership differs
-/// from the replicas that the store's entry in the catalog lists. This call is cheap.
+/// Whether the group's membership differs from the store's entry in the catalog. If so, the group's
+/// leader has [steps](next_step) to take. This call is cheap.
 #[must_use]
 pub fn must_change(store: &Store, membership: &Membership) -> bool {
     let votes = |replica: &Replica| membership.voters.contains(&ReplicaId(replica.id));
@@ -45,13 +49,14 @@ pub fn must_change(store: &Store, membership: &Membership) -> bool {
 /// The next step for a group that this node leads. `None` if there is nothing to do, or if the
 /// leader must wait.
 ///
-/// The last change of the membership in `status` must be *settled*, which means that it is
-/// complete. To check this, request an empty membership change, and read the status afterwards. The
-/// engine answers [`ChangeError::Nothing`](conclave_consensus::ChangeError::Nothing) only if this
-/// replica leads and the last change is settled.
+/// The caller must ensure two conditions:
 ///
-/// This replica must have led for at least an election timeout. Before that, it does not know which
-/// replicas answer.
+/// - The last membership change is *settled* (complete). To check this, request an empty membership
+///   change before you read `status`. The engine answers
+///   [`ChangeError::Nothing`](conclave_consensus::ChangeError::Nothing) only if this replica leads
+///   and the last change is settled.
+/// - This replica has led for at least one election timeout. A newer leader does not know yet which
+///   replicas answer.
 #[must_use]
 pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
     let config = &status.config;
@@ -69,9 +74,9 @@ pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
         let group = store.group;
         return Some(Step::Report(Command::ReportMembers { group, voting, removed }));
     }
-    // The group accepts new replicas only in the order of their ids. If a replica must leave before
-    // the group has added it, the group first adds this replica and then removes it. If the group
-    // skipped the replica, a later leader with an older catalog could still add it.
+    // Add the missing replicas in ascending order of their ids, as the group requires. Also add
+    // missing replicas that are already `leaving`, and remove them afterwards. If the group skipped
+    // such a replica, a later leader with an older catalog could still add it.
     let missing = |replicas: &[Replica]| {
         let missing = replicas.iter().filter(|of| of.id >= config.next_replica.0);
         missing.min_by_key(|of| of.id).copied()
@@ -80,15 +85,15 @@ pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
         let node = NodeId(new.node);
         return match config.nodes.iter().find(|(_, taken)| **taken == node) {
             None => Some(Step::AddLearner { replica: ReplicaId(new.id), node }),
-            // The membership still has an earlier replica on this node. Remove the earlier replica
-            // first, because its data directory is lost.
+            // The membership still has an earlier replica on the same node. That replica has lost
+            // its data directory. Remove it before adding the new replica.
             Some((lost, _)) => change(status, BTreeSet::new(), BTreeSet::from([*lost])),
         };
     }
     let is_wanted = |id: &ReplicaId| store.replicas.iter().any(|of| of.id == id.0);
     let promoted = config.learners.iter().copied().filter(is_wanted).collect();
-    // A leaving voter stays until the catalog lists its replacement. If the voter left earlier, the
-    // failure of one more node could destroy the store's data.
+    // Keep a leaving voter until the catalog lists its replacement. Without this voter, one more
+    // node failure could destroy the store's data.
     let is_short = store.replicas.len() < store.place_count as usize;
     let may_leave = |id: &ReplicaId| !is_short || !config.is_voter(*id);
     let leaving = config.members().filter(|id| !is_wanted(id) && may_leave(id)).collect();
@@ -102,9 +107,12 @@ pub(super) fn is_ready(status: &Status, learner: &ReplicaId) -> bool {
     progress.is_some_and(|of| of.active && of.matched.0 > 0 && has_most(of.matched.0))
 }
 
-/// Promotes and removes these replicas in one change. Returns `None` if there is nothing to change.
-/// Also returns `None` if the change must wait, because a promoted learner has not caught up, or
-/// because no majority of the new voters is active.
+/// Returns one change that promotes `promoted` and removes `removed`. Returns `None` in these
+/// cases:
+///
+/// - There is nothing to change.
+/// - A learner in `promoted` has not caught up yet.
+/// - At most half of the new voters are active.
 pub(super) fn change(
     status: &Status,
     promoted: BTreeSet<ReplicaId>,

@@ -7,12 +7,12 @@ use conclave_consensus::{Membership, NodeId, ReplicaId, Status};
 use super::lead::{Step, change, is_ready};
 use crate::catalog_replica;
 
-/// The next change of the members of the catalog's group. After the last change, this group has the
-/// same members as the group of the store `default`, except the nodes that are `leaving`.
+/// The next step that brings the catalog's group in line with the group of the store `default`. The
+/// goal is that both groups have the same members, except for the nodes in `leaving`.
 ///
-/// `default` is the membership of the group of `default`. Read this membership after a read barrier
-/// on the group of `default`. With an older membership, a leader could remove the replica of a new
-/// member, and this replica could never return.
+/// The argument `default` is the membership of that store's group. Read it after a read barrier on
+/// that group. With an outdated membership, the leader could remove the replica of a new member,
+/// and a removed replica can never return.
 #[must_use]
 pub fn member_step(default: &Membership, leaving: &[u64], status: &Status) -> Option<Step> {
     let config = &status.config;

@@ -3,27 +3,27 @@
 //! A node can have an old catalog, crash, or lose its disk. The following rules protect the data of
 //! the stores in all these cases:
 //!
-//! 1. A replica is allowed to start only in the data directory that the store's entry lists. So a
-//!    node that has lost its disk cannot help to create a store a second time.
+//! 1. A replica may start only in the data directory that the store's entry lists. So a node that
+//!    has lost its disk cannot found the store a second time.
 //! 2. A replica is destroyed only after its group has removed it
-//!    ([`ReportMembers`](Command::ReportMembers)). Until then, the group could still need the data
-//!    of the replica.
-//! 3. A destroyed log leaves a *trace*, which is a mark in the node's log. Because of the trace, an
-//!    older catalog cannot bring the replica back. The node removes the trace only after its
-//!    *durable* catalog no longer lists the replica.
-//! 4. After a restart, the catalog can be older than the trace. So no trace is removed before the
-//!    first read barrier on the catalog.
-//! 5. An entry never lists two replicas in one data directory. The directory gets a new replica of
-//!    the store only after the node has destroyed the earlier replica
-//!    ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always knows to which replica a
-//!    log belongs.
+//!    ([`ReportMembers`](Command::ReportMembers)). Until then, the group could still need the
+//!    replica's data.
+//! 3. A destroyed replica leaves a mark in the node's log, called a *trace*. The trace stops an
+//!    older catalog from starting the replica again. The node keeps the trace while its *durable*
+//!    catalog lists the replica.
+//! 4. After a restart, the node's catalog can be older than a trace. So the node keeps all traces
+//!    until the first read barrier on the catalog.
+//! 5. A store's entry never lists two replicas in one data directory. The node must destroy the
+//!    earlier replica first ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always
+//!    knows which replica a log belongs to.
 //!
 //! # How to drive the steward
 //!
-//! After the start of the node, call [`Steward::next`] for each group in the catalog or in the log.
-//! Later, call it for each [changed](crate::CatalogObserver) group. Carry out the returned action
-//! and call `next` again, until it returns `None`. For each group that this node leads, also call
-//! [`next_step`] after changes of the entry, of the membership and of the followers' progress.
+//! - When the node starts, call [`Steward::next`] for each group in the catalog or in the log.
+//!   Later, call it for each [changed](crate::CatalogObserver) group.
+//! - Carry out the returned action and call `next` again, until it returns `None`.
+//! - For each group that this node leads, also call [`next_step`] whenever the entry, the
+//!   membership or the followers' progress changes.
 
 mod lead;
 mod members;
@@ -76,8 +76,12 @@ pub enum Action {
         /// The replica.
         replica: Replica,
     },
-    /// Stop the replica if it runs. Then mark its log as destroyed, even if it has no log: this
-    /// mark, the *trace*, prevents a later start of the replica. Then delete its state.
+    /// Destroy the replica in three steps:
+    ///
+    /// 1. Stop the replica if it is running.
+    /// 2. Mark its log as destroyed, even if it has no log. This mark, the *trace*, stops the
+    ///    replica from starting again.
+    /// 3. Delete its state.
     Destroy(GroupId),
     /// Remove the *trace*, which is the mark that the destroyed log has left.
     Forget(GroupId),
@@ -134,11 +138,11 @@ impl Steward {
                 let (group, replica) = (group.0, replica.id);
                 Some(Action::Report(Command::ReportDestroyed { group, replica }))
             }
-            // Return this action even if the replica has never started here: the destroyed log
-            // leaves a mark, its *trace*, which prevents a later start.
+            // Destroy the replica even if it has never started here. `Destroy` leaves a mark (the
+            // *trace*) that prevents a later start.
             (Some((_, Stage::Removed)), _) => Some(Action::Destroy(group)),
-            // The *trace*, the mark that a destroyed log leaves, belongs to an earlier replica.
-            // Remove the trace as soon as the durable catalog allows it.
+            // An earlier replica was destroyed here and left a mark (its *trace*). Remove the trace
+            // as soon as the durable catalog no longer lists that replica.
             (_, Here::Destroyed) => self.forget(group, is_durable),
             (Some((replica, stage)), Here::Nothing) => {
                 let store = Arc::clone(store);
@@ -155,8 +159,8 @@ impl Steward {
             (Some((replica, _)), Here::Stopped) => {
                 Some(Action::Reopen { store: Arc::clone(store), replica })
             }
-            // If the node has a log, but the catalog lists no replica of this store on this node,
-            // the catalog is older than the log. So wait for a newer catalog.
+            // If the catalog lists no replica for this node's log, the catalog is older than the
+            // log. Wait for a newer catalog.
             (Some(_), Here::Started) | (None, _) => None,
         }
     }

@@ -93,9 +93,9 @@ fn only_a_checkpoint_makes_a_listing_durable() {
     assert_eq!(copy.reader.listing(group), Listing::Purged { is_durable: true });
 }
 
-/// If a node had a replica of a store before, the node can start a new replica of this store only
-/// after a checkpoint of the catalog. If the catalog did not ask for this checkpoint, the node
-/// could wait for a long time.
+/// The catalog must request a checkpoint when a store gets a new replica. A node that had an
+/// earlier replica of the store can start the new one only after that checkpoint. Without the
+/// request, the node could wait for a long time.
 #[test]
 fn a_new_replica_needs_a_checkpoint() {
     let mut copy = Catalog::with_nodes(2);

@@ -4,8 +4,8 @@ use conclave_catalog::{Command, Refusal};
 
 use crate::harness::{Catalog, create, on};
 
-/// Shows which stores a client with these names can use. The result has a `+` or a `-` for
-/// `default`, for `a`, for `b`, and for a store that this node does not know.
+/// Shows which stores the client can use, as four characters: `+` for admitted, `-` for refused.
+/// The stores are `default`, `a`, `b`, and an unknown store, in this order.
 fn admitted(catalog: &Catalog, client: &[&str]) -> String {
     let client: Vec<String> = client.iter().map(|name| (*name).to_owned()).collect();
     let admits = |store: &&str| if catalog.reader.admits(store, &client) { '+' } else { '-' };

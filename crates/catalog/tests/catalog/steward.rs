@@ -20,8 +20,8 @@ fn confirmed(node: u64) -> Steward {
     steward
 }
 
-/// A store with replicas on the nodes 1 to 3. The replica on node 3 begins to move to node 4.
-/// Returns the store's entries in the catalog before and after the beginning of the move.
+/// Creates a store on the nodes 1 to 3, and starts to move the replica on node 3 to node 4. Returns
+/// the catalog, and the store's entry before and after the `Move` command.
 fn moving() -> (Catalog, Store, Store) {
     let mut catalog = Catalog::with_nodes(5);
     let store = catalog.store(create("a", on([1, 2, 3])));
@@ -48,8 +48,8 @@ fn only_the_listed_directory_founds_and_reopens_a_replica() {
     assert_eq!(next(place(5), Here::Stopped), None, "the catalog is older than the log");
 }
 
-/// If a store with a snapshot began with an empty log, a restart during the import of the snapshot
-/// would create the store without its data.
+/// A store that is created from a snapshot must not start with an empty log. Otherwise, a restart
+/// during the import would create the store without its data.
 #[test]
 fn a_store_with_a_snapshot_never_begins_with_an_empty_log() {
     let mut catalog = Catalog::with_nodes(1);
@@ -88,9 +88,9 @@ fn a_replica_is_destroyed_only_after_its_group_has_removed_it() {
     assert_eq!(next(&catalog, Here::Destroyed), Some(Action::Report(report.clone())));
     catalog.store(report);
 
-    // After a crash, the node returns to its durable catalog. As long as that catalog lists the
-    // replica, the trace of the destroyed log must stay. Only this trace prevents a new start of
-    // the replica.
+    // The trace of the destroyed log must stay while the durable catalog lists the replica. After a
+    // crash, the node goes back to the durable catalog, and only the trace would stop the replica
+    // from starting again.
     assert_eq!(next(&catalog, Here::Destroyed), None);
     catalog.checkpoint();
     assert_eq!(next(&catalog, Here::Destroyed), Some(Action::Forget(id)));
@@ -137,8 +137,8 @@ fn the_data_of_a_purged_store_is_removed() {
     assert_eq!(next(&catalog, Here::Nothing), None);
 }
 
-/// The status of a leader whose followers have these numbers of entries. Followers without a number
-/// do not answer.
+/// Builds the status of a leader. `held` returns the number of entries that a follower has, or
+/// `None` if the follower does not answer.
 fn status(config: &Membership, held: impl Fn(u64) -> Option<u64>) -> Status {
     let leader = *config.voters.first().unwrap();
     let last = Slot(5_000);

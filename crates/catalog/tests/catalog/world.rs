@@ -1,13 +1,13 @@
 //! Tests that no store loses data if events happen in a random order.
 //!
 //! The model has several nodes. Each node has its own copy of the catalog, which can be old. Nodes
-//! crash and lose their disks, and commands reach the catalog late, or twice. The groups of the
-//! stores follow the rules of Raft for elections and quorums, without messages: an election or a
-//! write is one event.
+//! crash and lose their disks. Commands reach the catalog late, or twice. The stores' groups follow
+//! Raft's rules for elections and quorums, but send no messages: each election or write is a single
+//! event.
 //!
-//! The *steward* decides which replicas a node starts and destroys. A second test leaves out one
-//! rule of the steward at a time. Without this rule, some order of events must lose data. This
-//! shows that the rule is necessary.
+//! A second test shows that every rule of the `Steward` is necessary. The steward decides which
+//! replicas a node starts and destroys. The test turns off one rule at a time, and must then find
+//! an order of events that loses data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,11 +29,11 @@ enum Rule {
     RemovedFirst,
     /// A destroyed log leaves a trace.
     Trace,
-    /// A node keeps the trace of a destroyed log until its durable catalog no longer lists the
-    /// replica. The trace prevents a new start of the replica.
+    /// A node keeps a trace while its durable catalog lists the destroyed replica. A trace is the
+    /// mark that stops a destroyed replica from starting again.
     Durable,
-    /// After a restart, a node keeps the trace of a destroyed log until the first read barrier on
-    /// the catalog. The trace prevents a new start of the replica.
+    /// After a restart, a node keeps all traces until the first read barrier on the catalog. A
+    /// trace is the mark that stops a destroyed replica from starting again.
     Barrier,
     /// A directory gets another replica of a store only after the earlier replica is destroyed.
     OneReplica,
@@ -66,8 +66,8 @@ struct Member {
     catalog: Catalog,
     steward: Steward,
     logs: BTreeMap<u64, Log>,
-    /// The groups whose log this member has destroyed, but whose trace it still has. The trace
-    /// prevents a new start of the replica.
+    /// The groups for which this member has a trace. A trace is the mark that stops a destroyed
+    /// replica from starting again.
     traces: BTreeSet<u64>,
     is_up: bool,
 }
@@ -242,7 +242,7 @@ impl World {
         chosen.iter().rev().flatten().next().unwrap_or(&log.first)
     }
 
-    /// The logs of a group on the members that `has` accepts.
+    /// The logs of `group` on all members, filtered by the predicate `has`.
     fn logs(&self, group: u64, has: impl Fn(&Member, &Log) -> bool) -> Vec<&Log> {
         let logs =
             self.members.iter().filter_map(|member| Some((member, member.logs.get(&group)?)));
@@ -278,8 +278,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a replica with all chosen entries can lead without the data in the directory `lost`.
-    /// Voters that have not started yet count too, because they can still start.
+    /// Whether the group can still elect a leader with all chosen entries if it loses the directory
+    /// `lost`. Voters that have not started yet count too, because they can start later.
     fn has_quorum(&self, group: u64, lost: Option<Place>) -> bool {
         let of = &self.groups[&group];
         let logs = self.logs(group, |member, _| Some(member.place) != lost);
@@ -351,8 +351,9 @@ impl World {
         Ok(())
     }
 
-    /// Lets the replicas of a group choose an entry if enough of them run. If a random part of
-    /// these replicas is a quorum, only this part gets the entry.
+    /// Lets the group choose an entry if a quorum of its replicas is running. The entry goes to a
+    /// random subset of the running replicas. If that subset is not a quorum, the entry goes to all
+    /// of them.
     fn append(&mut self, group: u64, entry: Option<Membership>) {
         let length = self.groups[&group].chosen.len();
         let running = self.logs(group, |member, log| member.is_up && log.runs);
@@ -432,7 +433,8 @@ impl World {
         }
     }
 
-    /// Lets an operator or the planner change a store. The catalog that they use can be old.
+    /// Simulates an operator or the planner that changes a store, possibly based on an outdated
+    /// catalog.
     fn plan(&mut self, at: usize) {
         let is_old = self.rng.one_in(4);
         let catalog = if is_old { &self.members[at].catalog } else { &self.newest };
@@ -496,7 +498,7 @@ impl World {
         for (group, of) in &self.groups {
             let store = self.newest.reader.store(GroupId(*group));
             let Some(store) = store.filter(|_| !of.chosen.is_empty()) else { continue };
-            // Skip stores that lack a replica or have one on a lost disk, because this model does
+            // Skip stores with a missing replica, or with a replica on a lost disk. This model does
             // not replace such replicas.
             let is_kept = |place| self.members.iter().any(|member| member.place == place);
             let is_short = store.replicas.len() < store.place_count as usize;

@@ -20,8 +20,9 @@ use super::{
     tenure::{Loss, Tenure},
 };
 
-/// Maximum time between two checks of the clock. Timers stop while the machine is suspended. So if
-/// the lease ends during the suspension, no timer notices it, but the next check does.
+/// Maximum time between two checks of the clock. A timer alone is not enough, because timers stop
+/// while the machine is suspended. If the lease expires during a suspension, the next check detects
+/// it.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The state of a lease. The renewal task, the holder, and all tasks that wait for the loss share
@@ -113,8 +114,7 @@ async fn renew(client: &Client, lease: LeaseId, state: &LeaseState) {
             }
             Err(error) => tracing::debug!(%lease, %error, "a renewal failed"),
         }
-        // If a server grants a TTL of zero, this pause prevents the client from sending renewals
-        // without a break.
+        // Pause between renewals. Without the pause, a granted TTL of zero would cause a busy loop.
         sleep(backoff.pause()).await;
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::{error::Error, moment::Moment};
 
-/// Maximum time for which a server can still process the request for a lease after the caller has
-/// stopped waiting.
+/// Maximum delay of a cancelled grant: a server can still process the grant this long after the
+/// caller has stopped waiting.
 const GRANT_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A revocation that is repeated until the lease has certainly ended.
@@ -13,7 +13,7 @@ const GRANT_DELAY_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Revocation {
     /// The time at which the lease has certainly expired, even if no revocation succeeded.
     expires: Moment,
-    /// Whether the server can process the grant after the revocation.
+    /// Whether a cancelled grant may still reach the server after the revocation.
     may_come: bool,
     /// The time at which a server first answered that the lease does not exist.
     missing_since: Option<Moment>,
@@ -25,8 +25,8 @@ impl Revocation {
         Self { expires: now + ttl, may_come: false, missing_since: None }
     }
 
-    /// The revocation of a lease after the caller has stopped waiting for its grant. The server can
-    /// still process the grant later.
+    /// Creates the revocation for a grant that the caller has cancelled. The server can still
+    /// process the grant later.
     pub(super) fn of_grant(now: Moment, ttl: Duration) -> Self {
         Self { may_come: true, ..Self::of_lease(now + GRANT_DELAY_MAX, ttl) }
     }

@@ -1,10 +1,10 @@
-//! Computes the time on the local clock until which a lease certainly exists.
+//! Computes the local time until which a lease certainly exists.
 //!
 //! 1. A server counts the TTL from the moment when it processes the grant or the renewal. The
-//!    client counts the TTL from the earlier moment when it *sent* the request. So for the client,
-//!    the lease ends earlier than for the server.
-//! 2. The client also subtracts a margin, because clocks run at slightly different speeds and a
-//!    task wakes with a delay. The margin is a tenth of the TTL, but at most one second.
+//!    client counts from the moment when it *sent* the request. So the lease ends earlier for the
+//!    client than for the server.
+//! 2. The client also subtracts a margin, because clocks drift and tasks can wake late. The margin
+//!    is a tenth of the TTL, but at most one second.
 //! 3. A lost lease stays lost. A late answer does not restore it, because the holder may already
 //!    have reacted to the loss.
 
@@ -158,8 +158,8 @@ mod tests {
             let (mut now, mut expires) = (500, 200 + span);
             let mut tenure = Tenure::granted(at(0), TTL);
             for (pause, there, back, answered) in rounds {
-                // If the client still holds the lease, the lease exists at the server until the
-                // client's deadline.
+                // Unless the client counts the lease as lost, the client's deadline must not be
+                // later than the expiry at the server.
                 prop_assert!(tenure.loss(at(now)).is_some() || tenure.deadline() <= at(expires));
                 let sent = now + pause;
                 prop_assert!(tenure.loss(at(sent)).is_some() || sent < expires);

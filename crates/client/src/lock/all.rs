@@ -1,11 +1,12 @@
 //! Acquires several mutexes together.
 //!
-//! 1. One transaction puts a key into the queue of each mutex, and reads all these queues. If two
-//!    calls share queues, each transaction reads what the other one writes. So the stores run the
-//!    two transactions one after the other, and the two calls have the same order in all shared
-//!    queues. This prevents a deadlock, in which each call would wait for the other.
+//! 1. A call enters the queues of all its mutexes in one transaction, which also reads these
+//!    queues. The transactions of two calls with a shared queue conflict, so the stores run them
+//!    one after the other. The two calls therefore have the same order in all shared queues, and
+//!    cannot deadlock.
 //! 2. A waiting call keeps its places in all queues, so no later call overtakes it.
-//! 3. Each store has its own lease. If one lease ends, the call fails, or all locks count as lost.
+//! 3. The call uses one lease per store. If a lease ends while the call waits, the call fails. If a
+//!    lease ends later, all locks count as lost.
 
 use std::time::Duration;
 
@@ -97,8 +98,8 @@ pub async fn try_lock_all(mutexes: &[Mutex]) -> Result<Option<MultiGuard>, LockE
         for _ in 0..TRIES_MAX {
             let was_put;
             (was_put, queues) = locks.enter(&leases, Some(&queues)).await?;
-            // Perhaps the conditions failed because of this client's own keys: an earlier attempt
-            // put the keys, but its answer was lost.
+            // The conditions may have failed because this client's own keys already exist. This
+            // happens if an earlier attempt put the keys, but its answer was lost.
             let held = locks.places.iter().zip(&queues).map(|(place, queue)| {
                 match queue.place(Want::Alone, &place.key(&leases))? {
                     OwnerState::Holds(token) => Ok(Some((token, queue.revision))),
@@ -119,7 +120,7 @@ pub async fn try_lock_all(mutexes: &[Mutex]) -> Result<Option<MultiGuard>, LockE
     }
 }
 
-/// Whether a client that enters all these queues now gets all locks immediately.
+/// Whether all these locks are free, so that a new client would get them immediately.
 fn are_free(queues: &[Queue]) -> Result<bool, LockError> {
     let free = queues.iter().map(|queue| queue.admits(Want::Alone));
     Ok(free.collect::<Result<Vec<_>, _>>()?.into_iter().all(|is_free| is_free))
@@ -206,9 +207,11 @@ impl Locks {
         .await
     }
 
-    /// Puts a key into each queue, and reads all queues in the same transaction. `unchanged` has
-    /// the result of an earlier read. If it is set, the transaction puts the keys only if no client
-    /// has entered one of the queues since that read. Returns whether this attempt put the keys.
+    /// Puts a key into each queue, and reads all queues in the same transaction. Returns whether
+    /// this attempt put the keys.
+    ///
+    /// `unchanged` is an optional earlier read of the queues. With it, the transaction puts the
+    /// keys only if no client has entered any queue since that read.
     async fn enter(
         &self,
         leases: &[Lease],
@@ -219,8 +222,8 @@ impl Locks {
             let (entry, key) = (&place.entry, place.key(leases));
             let condition = match unchanged {
                 Some(queues) => entry.nobody_came(queues[at].revision),
-                // Because of this condition, a repeated transaction does not put the keys again. So
-                // the client can safely repeat it.
+                // This condition makes the transaction safe to repeat: a repetition does not put
+                // the keys again.
                 None => Compare::absent(key.clone()),
             };
             let put = Put::new(key, Want::Alone.value()).with_lease(leases[place.store].id());
@@ -250,7 +253,7 @@ impl Locks {
         }
     }
 
-    /// The lock queues that the answer to [`enter`](Self::enter) contains, in the order of
+    /// Extracts the lock queues from the answer of [`enter`](Self::enter), in the order of
     /// `places`.
     fn queues_in(&self, answer: MultiTxnAnswer) -> Result<Vec<Queue>, Error> {
         let mut reads: Vec<_> = answer

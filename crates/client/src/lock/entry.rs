@@ -36,8 +36,8 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(crate) fn new(client: &Client, name: &Bytes) -> Self {
-        // Read linearizably, because an old state of the queue can contain the key of a lease that
-        // ended long ago.
+        // Always read linearizably. A stale read of the queue could show a key whose lease ended
+        // long ago.
         let client = client.with_consistency(Consistency::Linearizable);
         Self { client, prefix: [name, &b"/"[..]].concat().into(), ttl: TTL_DEFAULT }
     }
@@ -118,8 +118,8 @@ impl Entry {
             let nobody_came = self.nobody_came(queue.revision);
             let was_put;
             (was_put, queue) = self.enter(&lease, want, nobody_came, put.clone()).await?;
-            // Perhaps the condition failed because of this client's own key: an earlier attempt put
-            // the key, but its answer was lost.
+            // The condition may have failed because this client's own key already exists. This
+            // happens if an earlier attempt put the key, but its answer was lost.
             match queue.place(want, &key)? {
                 OwnerState::Holds(token) => {
                     return self.hold(lease, key, token, queue.revision).map(Some);

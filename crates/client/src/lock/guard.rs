@@ -83,8 +83,8 @@ struct Hold {
 pub(super) struct Lookout(AbortHandle);
 
 impl Lookout {
-    /// Watches the key of a lock that was acquired with this token. The key existed at revision
-    /// `seen`.
+    /// Starts to watch the holder's key. `token` is the lock's fencing token. The key existed at
+    /// revision `seen`.
     pub(super) fn new(
         client: &Client,
         lease: &Lease,
@@ -104,7 +104,8 @@ impl Drop for Lookout {
 }
 
 impl Guard {
-    /// A lock that was acquired with this token. At revision `seen`, the lock was still held.
+    /// Creates the guard of an acquired lock. `token` is the fencing token. The lock was still held
+    /// at revision `seen`.
     pub(super) fn new(
         client: Client,
         lease: Lease,
@@ -118,8 +119,8 @@ impl Guard {
         }
     }
 
-    /// The fencing token. Systems that the lock protects can use this token to refuse the writes of
-    /// earlier holders.
+    /// The fencing token. An external system can use this token to refuse the writes of earlier
+    /// holders.
     #[must_use]
     pub fn token(&self) -> Token {
         Token(self.hold.token.0)
@@ -138,8 +139,8 @@ impl Guard {
         self.hold.lease.id()
     }
 
-    /// The time on the local clock until which this client certainly holds the lock, even if no
-    /// further renewal succeeds.
+    /// The local time until which this client is certain to hold the lock, even if all further
+    /// lease renewals fail.
     #[must_use]
     pub fn deadline(&self) -> Moment {
         self.hold.lease.deadline()
@@ -152,10 +153,13 @@ impl Guard {
         self.hold.lease.loss()
     }
 
-    /// Resolves when the lock is lost. There are two cases: the lease was not renewed in time, or
-    /// the server reports that the lease or the key does not exist. In the first case, the future
-    /// resolves before the server can give the lock to another client. The future borrows nothing,
-    /// so a spawned task can run it.
+    /// Resolves when the lock is lost. There are two cases:
+    ///
+    /// - The lease was not renewed in time. The future then resolves before the server can give the
+    ///   lock to another client.
+    /// - The server reports that the lease or the key does not exist.
+    ///
+    /// The future borrows nothing, so a spawned task can run it.
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + 'static {
         self.hold.lease.lost()
     }
@@ -249,8 +253,8 @@ async fn watch_key(
                 return;
             }
         }
-        // A failed read does not show whether the key exists. There is time to read again, because
-        // the lease still protects the lock.
+        // A failed read does not show whether the key exists, so try again. Waiting is safe,
+        // because the lease still protects the lock.
         let Ok(found) = client.read(Get::new(key.clone()).keys_only()).await else {
             tokio::time::sleep(client.config().backoff_max).await;
             continue;

@@ -2,43 +2,47 @@
 //!
 //! # How the locks work
 //!
-//! A lock is a queue of keys, ordered by creation. Each key is attached to its owner's lease. A
-//! client puts its key and reads the queue in one transaction. If the lock is not free, the client
-//! watches one earlier key (for a semaphore, all earlier keys). As soon as enough of the watched
-//! keys are deleted, the client reads the whole queue again. No special lock service is involved,
-//! only keys, leases and watches. So locks work with every server of the etcd v3 API. A [`Mutex`]
-//! also excludes clients that lock the same name through etcd's lock service or its Go client.
+//! A lock is a queue of keys, ordered by creation. Each key is attached to its owner's lease.
+//!
+//! 1. A client puts its key and reads the queue in one transaction.
+//! 2. If the lock is not free, the client watches one earlier key. For a semaphore, it watches all
+//!    earlier keys.
+//! 3. When enough of the watched keys are deleted, the client reads the whole queue again.
+//!
+//! Locks use only keys, leases and watches, so they work with every server of the etcd v3 API. A
+//! [`Mutex`] also excludes clients that lock the same name through etcd's lock service or its Go
+//! client.
 //!
 //! # What a lock guarantees
 //!
-//! A holder that hangs or loses its connection can lose its lease without noticing, and another
-//! client gets the lock. Therefore:
+//! A holder that hangs or loses its connection can lose its lease without noticing. Another client
+//! then gets the lock. The guard offers three protections:
 //!
 //! - [`Guard::lost`] resolves before the server can give the lock to another client, provided that
 //!   the holder's task can run. Stop your work when it resolves.
 //! - [`Guard::txn`] runs a transaction only if the lock is still held. This protects data in the
-//!   store itself, even if the holder has not noticed that it lost the lock.
-//! - [`Guard::token`] is a number that increases from each holder to the next. Send this token with
-//!   each write to other systems that the lock protects. Those systems must refuse each token that
-//!   is lower than the highest token so far: see `examples/fenced_resource.rs`.
+//!   store itself, even if the holder has not noticed the loss.
+//! - [`Guard::token`] is a fencing token: a number that increases from each holder to the next.
+//!   Send it with each write to an external system. That system must remember the highest token so
+//!   far, and refuse lower ones. See `examples/fenced_resource.rs`.
 //!
 //! # Cancellation
 //!
-//! If you drop the future of `lock`, the client revokes the lease in the background, which also
-//! deletes the client's key. So no waiter stays in the queue. If the whole program ends, the lease
-//! expires.
+//! If you drop the future of `lock`, the client revokes the lease in the background. This also
+//! removes the client's key from the queue. If the whole program ends, the lease expires.
 //!
 //! # Several locks
-//! Two programs can wait for each other forever, if each of them holds a lock that the other one
-//! needs. [`lock_all`] prevents this: it acquires all locks together, in one store or in several
-//! stores.
+//! Two programs deadlock if each holds a lock that the other needs. [`lock_all`] prevents this: it
+//! acquires all locks together, in one store or in several stores.
 //!
 //! # Names
 //!
-//! The keys of lock `a` begin with `a/`. If the store distributes keys over several groups, all
-//! keys with the same text in braces are in one group. So put the same text in braces into the
-//! lock's name, for example `{orders}/lock` for protected keys that begin with `{orders}/`. With
-//! such a name, a guarded transaction needs only one group.
+//! The keys of lock `a` begin with `a/`.
+//!
+//! If the store distributes keys over several groups, keys with the same `{text}` in braces stay in
+//! one group. Use the same `{text}` in the lock's name and in the keys that it protects. For
+//! example, protect `{orders}/…` with the lock `{orders}/lock`. A guarded transaction then needs
+//! only one group.
 
 mod all;
 mod entry;
@@ -89,7 +93,7 @@ pub enum LockError {
     /// A request failed.
     #[error("a request for the lock failed: {0}")]
     Request(Error),
-    /// The transaction that enters the queues of several locks failed.
+    /// A failure of the transaction that adds this client to the queues of several locks.
     #[error("the transaction for the locks failed: {0}")]
     Txn(MultiTxnError),
     /// The server ended the watch for the lock.

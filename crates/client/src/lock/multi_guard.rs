@@ -14,8 +14,8 @@ use crate::{
 
 use super::{Token, all::first_loss, guard::Lookout};
 
-/// Held locks that were acquired together. If one of them is lost, all of them count as lost. The
-/// client then still holds the other locks until the guard is dropped.
+/// A guard for several locks that were acquired together. If one lock is lost, the guard reports
+/// all of them as lost. But it releases the remaining locks only when it is dropped.
 ///
 /// If the guard is dropped, the client releases all locks in the background.
 /// [`unlock`](Self::unlock) releases them and waits for the result. To write only while the locks
@@ -31,7 +31,7 @@ pub struct MultiGuard {
 pub(super) struct StoreHold {
     store: Client,
     lease: Lease,
-    /// The keys with which this client holds the locks, and the revisions that created these keys.
+    /// This client's key in each lock, with the key's create revision.
     keys: Vec<(Bytes, Revision)>,
     lookouts: Vec<Lookout>,
 }
@@ -47,7 +47,7 @@ impl StoreHold {
         self.keys.push((key, token));
     }
 
-    /// The highest revision that created one of the keys. Usually all keys have the same revision,
+    /// The highest create revision of the keys. Usually all keys have the same create revision,
     /// because one transaction created them.
     fn token(&self) -> Token {
         Token(self.keys.iter().map(|(_, created)| created.0).max().unwrap_or(0))
@@ -70,16 +70,16 @@ impl MultiGuard {
         Self { holds, tokens }
     }
 
-    /// The fencing token of each mutex, in the order in which the mutexes were passed to the call.
-    /// All mutexes of one store have the same token. Systems that a lock protects can use its token
-    /// to refuse the writes of earlier holders.
+    /// The fencing token of each mutex, in the order in which the caller passed the mutexes. All
+    /// mutexes of one store have the same token. External systems can use a token to refuse the
+    /// writes of earlier holders.
     #[must_use]
     pub fn tokens(&self) -> &[Token] {
         &self.tokens
     }
 
-    /// The time on the local clock until which this client certainly holds all locks, even if no
-    /// further renewal succeeds. `None` if the guard has no locks.
+    /// The local time until which this client is certain to hold all locks, even if all further
+    /// lease renewals fail. `None` if the guard has no locks.
     #[must_use]
     pub fn deadline(&self) -> Option<Moment> {
         self.holds.iter().map(|hold| hold.lease.deadline()).min()

@@ -98,7 +98,7 @@ pub(crate) struct Queue {
     entrants: Vec<Entrant>,
 }
 
-/// The deletions of keys that a waiting client waits for.
+/// What a waiting client waits for: the deletion of one or more keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Await {
     /// The deletion of this key.
@@ -123,8 +123,8 @@ impl Queue {
     pub(crate) fn new(found: Found, prefix: &[u8]) -> Self {
         let mut entrants: Vec<Entrant> =
             found.kvs.into_iter().filter_map(|kv| Entrant::of(kv, prefix)).collect();
-        // Keys that one transaction created have the same revision, so the names of these keys
-        // decide their order.
+        // Sort by create revision, then by key. Keys from the same transaction have the same create
+        // revision.
         entrants.sort_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
         Self { revision: found.revision, entrants }
     }
@@ -167,8 +167,8 @@ impl Queue {
                 writer.map(|entrant| Await::Key(entrant.key.clone()))
             }
             Want::Permit { capacity } => {
-                // Different capacities for one lock are always a mistake. So check all clients in
-                // the queue, even those behind this client.
+                // All clients of a semaphore must use the same capacity. So check the whole queue,
+                // including the clients behind this one.
                 if let Some(other) =
                     self.entrants.iter().find(|entrant| entrant.value != want.value())
                 {
@@ -326,9 +326,13 @@ mod tests {
     }
 
     proptest! {
-        /// Two clients that exclude each other never hold the lock at the same time. A holder keeps
-        /// the lock until it leaves. A queue that is not empty has a holder. A waiter that can now
-        /// hold the lock was woken by a deletion.
+        /// Checks four rules:
+        ///
+        /// - Two clients that exclude each other never hold the lock at the same time.
+        /// - A holder keeps the lock until it leaves.
+        /// - A non-empty queue has a holder.
+        /// - If a deletion makes the lock available to a waiter, the deletion also wakes that
+        ///   waiter.
         #[test]
         fn a_lock_keeps_its_rules_for_random_owners(acts in acts(), permits in any::<bool>()) {
             let prefix = Bytes::from_static(PREFIX);

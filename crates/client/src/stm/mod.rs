@@ -64,9 +64,11 @@ impl From<Error> for StmError {
 /// A software transaction, before and during its run.
 ///
 /// The *body* of the transaction is the function that you pass to [`run`](Self::run). All reads of
-/// the body see the same revision. At the end, the server applies either all writes of the body
-/// together, or none. If other clients changed data that the transaction depends on, the body runs
-/// again. So a repeated run must do no harm outside the store.
+/// the body see the same revision. At the end, the server applies all writes of the body
+/// atomically.
+///
+/// After a conflict with another client, the server applies nothing, and the body runs again. So
+/// any side effects of the body outside the store must be safe to repeat.
 #[derive(Debug)]
 pub struct Stm {
     client: Client,
@@ -75,8 +77,8 @@ pub struct Stm {
     workspace: Workspace,
 }
 
-/// Gives the body of [`Stm::run_boxed`] access to its software transaction, for one run. The body
-/// can borrow values that live as long as `'env`.
+/// The handle through which the body of [`Stm::run_boxed`] uses its transaction during one run. The
+/// body can borrow values with the lifetime `'env`.
 #[derive(Debug)]
 pub struct Attempt<'a, 'env> {
     stm: &'a mut Stm,
@@ -277,8 +279,8 @@ impl Stm {
         self.fences.iter().cloned().fold(txn, Txn::when)
     }
 
-    /// Returns an error if a required lock is lost. Called after a failed commit, because another
-    /// run of the body cannot restore the lock.
+    /// Returns an error if a required lock is lost. Called after a failed commit: if a lost lock
+    /// was the cause, running the body again would not help.
     async fn check_fences(&self) -> Result<(), StmError> {
         if self.fences.is_empty() {
             return Ok(());

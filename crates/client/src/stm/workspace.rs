@@ -1,10 +1,10 @@
 //! Records the reads and writes of a software transaction, and builds the conditions for its
 //! commit.
 //!
-//! All reads see one revision, the *snapshot*. The first read determines the snapshot. If the
-//! transaction has written a key, later reads of this key return the written value. At the end, the
-//! server applies all writes together if a condition holds. The condition depends on the isolation
-//! level:
+//! All reads see one revision, the *snapshot*, which the first read determines. After the
+//! transaction has written a key, its reads of that key return the written value. At the end, the
+//! server applies all writes atomically if a condition holds. The condition depends on the
+//! isolation level:
 //!
 //! - [`Serializable`](Isolation::Serializable): all keys that were read are unchanged since the
 //!   snapshot. The result is the same as if transactions ran one after the other.
@@ -12,10 +12,11 @@
 //!   This allows write skew: two transactions read the keys `a` and `b`, and then one writes `a`
 //!   and the other writes `b`.
 //!
-//! A key that was read must still have the same modification revision, or must still be missing.
-//! With `Snapshot`, a key that is written but was not read must not have been put since the
-//! snapshot. A deletion of this key is no conflict, because the transaction has not used the old
-//! value.
+//! The meaning of "unchanged" depends on whether the transaction has read the key:
+//!
+//! - If it has, the key must have the same modification revision, or must still be missing.
+//! - If it has not, the key must not have been put since the snapshot. A deletion is not a
+//!   conflict, because the transaction has not used the old value.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +48,8 @@ struct Read {
     modified: Revision,
 }
 
-/// The reads and writes of one run of the *body*, the caller's function that describes the
-/// transaction.
+/// The reads and writes of one run of the *body*. The body is the function that the caller passes
+/// to `Stm::run`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workspace {
     snapshot: Option<Revision>,

@@ -79,8 +79,8 @@ impl Watch {
         self
     }
 
-    /// Lets the watch also return batches without events. A batch without events means that the
-    /// watch has returned all events up to the revision of this batch.
+    /// Enables progress notifications, which are batches without events. Such a batch means that
+    /// the watch has returned all events up to the batch's revision.
     #[must_use]
     pub fn progress(mut self) -> Self {
         self.request.progress_notify = true;
@@ -267,9 +267,10 @@ impl Watcher {
         })
     }
 
-    /// Reads one response, or opens a stream. Dropping this future loses no event. An unread
-    /// response stays in the stream. While a new stream is being opened, nothing is read from it
-    /// yet.
+    /// Reads one response, or opens a stream.
+    ///
+    /// Cancel safe: dropping the future loses no event. An unread response stays in the stream, and
+    /// opening a stream does not read from it.
     async fn advance(&mut self) -> Result<Option<Batch>, WatchError> {
         if let Some(error) = &self.ended {
             return Err(error.clone());
@@ -327,7 +328,7 @@ impl Watcher {
         let request =
             WatchCreateRequest { start_revision: self.resume.open(), ..self.request.clone() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-        // Keep the stream of requests open, because its end would end the watch.
+        // Keep the request stream open, because closing it would end the watch.
         let requests = stream::iter([request]).chain(stream::pending());
         let mut service = WatchClient::new(attempt.way.clone())
             .max_decoding_message_size(shared.config.answer_bytes_max);
@@ -362,7 +363,7 @@ impl Watcher {
         }
     }
 
-    /// Ends the watch after an error that every endpoint would return.
+    /// Ends the watch if the error is final, which means that every endpoint would return it.
     fn end_if_final(&mut self, status: &Status) -> Result<(), WatchError> {
         match judge(status) {
             Verdict::Final(error) => Err(self.end(WatchError::Refused(error))),
@@ -370,8 +371,8 @@ impl Watcher {
         }
     }
 
-    /// Closes a stream whose token the server refuses, and then renews the token. The stream is
-    /// closed first, because the caller can drop the future during the renewal.
+    /// Closes the stream after the server has refused its token, and then renews the token. Closing
+    /// comes first, because the caller can drop the future during the renewal.
     async fn log_in_again(&mut self, why: &str) {
         let token = self.open.as_ref().map(|open| open.token.clone());
         self.reopen(why);
@@ -382,9 +383,9 @@ impl Watcher {
 
     fn reopen(&mut self, why: &str) {
         if let Some(open) = self.open.take() {
-            // `failed` ignores an attempt that began before the last recorded failure of the
-            // endpoint. The attempt that opened this stream can be older than that failure. So pass
-            // the current time instead of the time at which the attempt began.
+            // Set `asked` to the current time, so that this failure is recorded. `failed` ignores
+            // attempts that began before the endpoint's last failure, and a long-lived stream can
+            // be that old.
             let attempt = Attempt { asked: crate::Moment::now(), ..open.attempt };
             self.client.shared.failed(&attempt, &why);
         }

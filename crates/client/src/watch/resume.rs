@@ -3,12 +3,12 @@
 //!
 //! 1. Each event is returned exactly once, in the order of revisions. All events of a revision are
 //!    returned together.
-//! 2. A new stream asks for everything after the last revision that was returned completely. A
-//!    watch "from now on" gets its start revision from the server's first response. Before that
-//!    response, the watch cannot have missed an event.
-//! 3. If a response is a fragment, the events of its last revision wait for the next fragment,
-//!    because that fragment can contain more events of this revision. If the stream ends, the
-//!    waiting events are dropped, because the next stream sends them again.
+//! 2. A new stream asks for everything after the last completely returned revision. A watch "from
+//!    now on" gets its start revision from the server's first response, so it cannot miss an event
+//!    before that response.
+//! 3. A fragment can end in the middle of a revision. So the events of its last revision are held
+//!    back until the next fragment arrives. If the stream ends first, they are dropped, and the
+//!    next stream sends them again.
 //! 4. Events before the current position are dropped.
 
 use conclave_api::etcdserverpb::WatchResponse;
@@ -190,8 +190,8 @@ mod tests {
         assert_eq!(resume.open(), 0);
         assert_eq!(shown(resume.take(created(7))), "created at 7");
         assert_eq!(resume.open(), 8, "from where it was created, not from now on again");
-        // When the new stream is confirmed, the server can already have a later revision than 8.
-        // The watch must still get the events of revision 8.
+        // The new stream is confirmed at revision 9, but the watch must still get the events of
+        // revision 8.
         assert_eq!(shown(resume.take(created(9))), "created at 9");
         assert_eq!(shown(resume.take(events(9, &[(8, 0), (9, 0)], false))), "through 9: [8:0 9:0]");
         assert_eq!(resume.open(), 10);

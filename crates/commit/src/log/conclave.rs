@@ -6,21 +6,28 @@
 //! | `commits/<epoch>/<sequence>` | the outcome, and the participants that must carry it out | – |
 //! | `aborts/<epoch>/<sequence>` | – | the epoch's lease |
 //!
-//! An *epoch* is the permission of one coordinator, its *owner*, to record decisions. The number of
-//! an epoch is the revision at which the key of its owner was created. So each epoch has a higher
-//! number than all earlier epochs. Each epoch is also a fencing token: the cluster accepts a commit
-//! only while the owner's key still has this create revision. The owner renews the lease of the
-//! key. If the owner dies, the lease expires. The end of the lease deletes the key and the recorded
-//! aborts of the epoch in one revision. From then on, every transaction of the epoch without a
-//! commit record counts as aborted.
+//! # Epochs
 //!
-//! The log accepts no new commit of a transaction below the *floor* of its epoch. While the epoch
-//! is live, the records of a transaction are deleted only when the floor is above the transaction.
-//! So a late commit request cannot write a deleted record again.
+//! An *epoch* is a session in which one coordinator, the *owner*, may record decisions. The epoch's
+//! number is the create revision of the key `epochs/<owner>`, so later epochs have higher numbers.
+//! The number is also a fencing token: the cluster accepts a commit only while the key still has
+//! this create revision.
+//!
+//! The owner renews the key's lease. If the owner dies, the lease expires, which atomically deletes
+//! the key and the epoch's abort records. From then on, a transaction of this epoch counts as
+//! aborted unless it has a commit record.
+//!
+//! # The floor
+//!
+//! Each epoch has a *floor*, which is a sequence number. The log accepts no new commit below the
+//! floor. While the epoch is live, the log deletes only records below the floor. So a late commit
+//! request cannot write a deleted record again.
+//!
+//! # The last agent
 //!
 //! The log can also take part in a transaction itself, as its *last agent*. The log's own part is a
-//! set of changes in stores of the same cluster. One transaction over these stores makes the
-//! changes and records the commit.
+//! set of changes in stores of the same cluster. One multi-store transaction makes these changes
+//! and records the commit.
 
 mod last_agent;
 
@@ -76,12 +83,12 @@ struct Own {
     /// The lease of the epoch's key. The client renews the lease until this value is dropped.
     lease: Lease,
     floor: u64,
-    /// Commits that all participants have carried out. The log keeps their records until the
-    /// epoch's floor is above them. Below the floor, the log accepts no new commits.
+    /// Sequence numbers of the commits that all participants have carried out. Their records stay
+    /// until the floor has passed them. After that, a late request cannot commit them again.
     finished: BTreeSet<u64>,
 }
 
-/// A key or value on the cluster that this log cannot have written.
+/// The error for a key or value on the cluster that does not have this log's format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the data under {0} does not belong to this decision log")]
 pub struct Foreign(String);
@@ -105,11 +112,12 @@ enum TxnState {
 impl ConclaveLog {
     /// Creates a log whose keys begin with `prefix`.
     ///
-    /// An epoch is the permission of one coordinator to record decisions. The epoch of a dead
-    /// coordinator ends after `ttl`, which is rounded up to whole seconds. No participant has to
-    /// wait until the epoch ends, because other managers can abort the transaction before that.
+    /// `ttl` is the time after which the epoch of a dead coordinator ends, rounded up to whole
+    /// seconds. An epoch is a session in which one coordinator may record decisions. Participants
+    /// do not have to wait for `ttl`, because other managers can abort their transactions earlier.
     pub fn new(client: Client, prefix: impl Into<String>, ttl: Duration) -> Self {
-        // A stale read could miss a commit, and report an abort.
+        // Read linearizably. A stale read could miss a commit, and the log would then wrongly
+        // report an abort.
         let client = client.with_consistency(Consistency::Linearizable);
         let (own, own_parts) = (Mutex::default(), Arc::default());
         Self { client, prefix: prefix.into(), ttl, own, own_parts }
@@ -164,8 +172,8 @@ impl ConclaveLog {
         }
     }
 
-    /// Records a commit if the transaction is not decided yet. If the log itself takes part in the
-    /// transaction, its changes happen together with the record.
+    /// Records a commit if the transaction is not decided yet. If the log has its own part in the
+    /// transaction, applies those changes atomically with the record.
     async fn commit(
         &self,
         txn: TxnId,
@@ -212,9 +220,9 @@ impl ConclaveLog {
                 if has_own {
                     return Err(rejected(error.to_string()));
                 }
-                // The server refuses this record, for example because it is too large. But an
-                // earlier attempt may have succeeded. So call `abort`, which records an abort only
-                // if the transaction is not decided yet.
+                // The server refused the record, for example because it is too large. But an
+                // earlier attempt may have committed. Calling `abort` is safe, because it keeps an
+                // existing decision.
                 return self.abort(txn).await;
             }
             answer => answer.map_err(|error| LogError::Unavailable(Box::new(error)))?,
@@ -286,8 +294,8 @@ impl ConclaveLog {
     }
 
     async fn clean_up(&self, txns: Vec<TxnId>, floor: TxnId) -> Result<(), LogError> {
-        // The commits of other epochs can be deleted immediately. Their epochs had ended before
-        // this manager took over the commits, so no late request can write them again.
+        // Commits of other epochs can be deleted immediately. This manager takes over only commits
+        // of ended epochs, and a late request cannot write to an ended epoch.
         let (here, mut gone): (Vec<TxnId>, _) =
             txns.into_iter().partition(|txn| txn.epoch == floor.epoch);
         let (key, below) = match self.own.lock().get_mut(&floor.epoch) {
@@ -303,13 +311,12 @@ impl ConclaveLog {
                 self.key("aborts", TxnId { sequence: 0, ..floor }),
                 self.key("aborts", floor),
             );
-            // `raise` has no effect if the epoch has ended. That is correct, because an ended epoch
-            // commits nothing. Only a live epoch needs its floor, below which the log accepts no
-            // commits.
+            // `raise` has no effect if the epoch has ended. An ended epoch needs no floor, because
+            // the log already refuses all its commits.
             let raise = Txn::new()
                 .when(Compare::create_revision(key.clone(), Is::Equal, revision(floor.epoch)))
-                // The log accepts no commits below the epoch's floor. A late request must not lower
-                // the floor, because the records of aborts below it are already deleted.
+                // Never lower the floor. The abort records below the floor are already deleted, so
+                // only the floor stops those transactions from committing.
                 .when(Compare::value(key.clone(), Is::Less, floor_bytes(floor.sequence)))
                 .then(Put::new(key, floor_bytes(floor.sequence)).keep_lease())
                 .then(Delete::new(aborts));
@@ -387,8 +394,8 @@ impl ConclaveLog {
         let own = self.own.lock().remove(&epoch);
         if let Some(own) = own {
             own.lease.revoke().await.map_err(unavailable)?;
-            // Delete the records of finished commits. These records only prevented late requests
-            // from writing the commits again. Now the end of the epoch prevents this.
+            // Delete the records of finished commits. They were kept only to block late commit
+            // requests, and an ended epoch blocks those requests anyway.
             let finished: Vec<TxnId> =
                 own.finished.into_iter().map(|sequence| TxnId { epoch, sequence }).collect();
             return self.remove(&finished).await;

@@ -20,8 +20,8 @@ pub use wal::{WalLog, WalLogError};
 
 use conclave_twopc::{Decision, Decisions, LogRefusal, Proposal, Recorded, Verdict};
 
-/// Records the outcome of a proposal. Refuses [`Verdict::LastAgent`], which asks the log to carry
-/// out a part of the transaction: the logs in memory and on disk have no data for such a part.
+/// Records the outcome of a proposal, for `MemoryLog` and `WalLog`. Refuses [`Verdict::LastAgent`],
+/// because these logs have no application data and so cannot take part in a transaction.
 fn decide(decisions: &mut Decisions, proposal: Proposal) -> Result<Recorded<Decision>, LogRefusal> {
     let Proposal { txn, floor, listeners, verdict } = proposal;
     match verdict {

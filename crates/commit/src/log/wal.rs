@@ -1,19 +1,22 @@
 //! A decision log on the write-ahead log of `conclave-storage`.
 //!
 //! The current state is in memory ([`Decisions`]). After a restart, the state is rebuilt from the
-//! log on disk. Each request is applied in memory under a lock. If the request changes the state,
-//! its record is queued under the same lock. A thread writes all queued records and syncs them
-//! together. Requests are answered only after that sync. If an answer depends on another request's
-//! record, the answer waits until that record is synced.
+//! log on disk. A request takes three steps:
+//!
+//! 1. Under a lock, the request is applied in memory. If it changes the state, its record is
+//!    queued.
+//! 2. A writer thread writes all queued records and syncs them together.
+//! 3. The request is answered when its own record and all records that the answer depends on are
+//!    synced.
 //!
 //! An entry of the log is a *chunk*: one byte for the version, one for the kind, then a sequence of
-//! records. A *copy* contains the whole state, in chunks between a begin marker and an end marker.
-//! After a copy is durable, all entries before the copy are deleted. At startup, a copy without an
-//! end marker is removed.
+//! records. A *copy* is a snapshot of the whole state, stored as chunks between a begin marker and
+//! an end marker. When a copy is durable, all earlier entries are deleted. At startup, a copy
+//! without an end marker is removed.
 //!
-//! An *epoch* is the permission of one coordinator to record decisions. Only one process uses the
-//! log. So when the log opens, the coordinators of all earlier epochs are dead, and the log ends
-//! these epochs.
+//! An *epoch* is a session in which one coordinator may record decisions. When the log opens, it
+//! ends all earlier epochs. Their coordinators must be dead, because only one process at a time
+//! uses the log.
 
 use std::{
     fmt,
@@ -48,10 +51,10 @@ const COPY_ENDS: u8 = 2;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum size of a record in bytes. The log refuses a larger proposal with [`LogRefusal::Full`].
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
-/// Minimum number of new records before the log writes the next copy of its whole state. The next
-/// copy also waits until there are four times as many new records as the last copy has.
+/// Minimum number of new records between two copies (snapshots) of the log's state. The actual
+/// threshold is `max(COPIED_AFTER, 4 * records in the last copy)`.
 const COPIED_AFTER: usize = 100_000;
-/// The group of the decision log's entries, if the decision log has its own write-ahead log.
+/// The `GroupId` that the decision log uses if it has a write-ahead log for itself.
 const GROUP: GroupId = GroupId(1);
 
 /// A decision log on a local disk.
@@ -155,8 +158,8 @@ impl WalLog {
         let (mut decisions, next) = replay(&*log, group)?;
         for record in decisions.records() {
             if let DecisionRecord::Opened { epoch, .. } = record {
-                // The end of the epoch needs no record, because the writer starts with a copy of
-                // the whole state.
+                // Ignore the record that `end` returns. The writer thread starts with a copy of the
+                // whole state, which already includes this change.
                 let _ = decisions.end(epoch);
             }
         }
@@ -292,8 +295,8 @@ impl Shared {
             let is_copy =
                 copied.is_none_or(|copied: usize| since_copy > COPIED_AFTER.max(4 * copied));
             if is_copy {
-                // The copy also contains the queued records, because the state in memory already
-                // includes them.
+                // Replace the queued chunks with the copy. Nothing is lost, because the state in
+                // memory already includes the queued records.
                 let records = state.decisions.records();
                 drop(state);
                 (since_copy, copied) = (0, Some(records.len()));
@@ -338,8 +341,8 @@ impl Shared {
         self.log.append(&batch)?;
         self.log.sync()?;
         if is_copy {
-            // A crash can undo this deletion. This does no harm: the replay then reads the old
-            // records first, and after them the copy, which replaces their state.
+            // This deletion needs no sync. If a crash undoes it, the replay reads the old records
+            // first, and the copy then replaces their state.
             self.log.append(&[(self.group, vec![LogOp::CutBelow(first)])])?;
         }
         Ok(())
@@ -390,9 +393,8 @@ fn replay(log: &dyn LogStore, group: GroupId) -> Result<(Decisions, Slot), WalLo
         }
     }
     match copy {
-        // Remove the incomplete copy of the log's state, because the end of the copy never reached
-        // the disk. The entries before an incomplete copy are never deleted, so the log still has
-        // all records.
+        // The last copy of the state has no end marker, so remove it. No record is lost, because
+        // older entries are deleted only after a copy is complete.
         Some((begin, _)) => {
             log.append(&[(group, vec![LogOp::TruncateFrom(begin)])])?;
             log.sync()?;

@@ -21,12 +21,13 @@ use super::{
 
 /// Returns the transaction's id. Assigns an id if the transaction has none yet.
 const NUMBER: &str = "SELECT pg_current_xact_id()::text";
-/// These statements run before the end of a branch, which is the part of a transaction in this
-/// database. The first statement checks deferred constraints while the branch still has its own
-/// role. The second statement resets the role, so that the login user prepares the transaction.
-/// Only the user that prepared a transaction can finish it, and the connections that finish
-/// transactions have the role of the login user. The third statement turns warnings on: the server
-/// sends a warning if it stops waiting for a standby before the standby has the transaction.
+/// Statements that run just before a branch (this database's part of a transaction) is prepared or
+/// committed.
+///
+/// 1. Check the deferred constraints while the branch still has its own role.
+/// 2. Reset the role, so that the login user prepares the transaction. Only the same user can
+///    finish it later, and the finishing connections use the login user.
+/// 3. Turn warnings on. The server sends a warning if its wait for a standby is cancelled.
 const BEFORE_END: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE; SET LOCAL client_min_messages = warning";
 
@@ -67,10 +68,11 @@ impl Session {
         })
     }
 
-    /// Ends the open transaction block with this statement. Returns an error if an earlier
-    /// statement in the block has failed. Returns false if the ended block is not the block that
-    /// `begin` opened. This happens if the caller ends the branch's own block and opens another
-    /// one.
+    /// Ends the open transaction block with `statement`.
+    ///
+    /// Returns `false` if this was not the block that `begin` opened. That happens if the caller
+    /// has ended the original block and opened another one. Returns an error if an earlier
+    /// statement in the block has failed.
     pub(super) async fn end(&self, statement: &str) -> Result<bool, tokio_postgres::Error> {
         // All statements are in one message: if one fails, the server skips the rest.
         let answer = self.simple_query(&format!("{NUMBER}; {BEFORE_END}; {statement}")).await?;
@@ -78,7 +80,7 @@ impl Session {
         Ok(number_in(&answer).is_ok_and(|xid| xid == self.xid))
     }
 
-    /// Counts how often the server stopped waiting for a standby too early on this connection.
+    /// The counter of cancelled waits for a standby on this connection.
     pub(super) fn waits(&self) -> &Waits {
         self.connection
             .as_ref()
@@ -115,12 +117,13 @@ fn number_in(answer: &[SimpleQueryMessage]) -> Result<Xid, PostgresError> {
         .ok_or(PostgresError::Answer("a transaction's number"))
 }
 
-/// One database's part of a transaction. A branch is a session with an open transaction block, and
-/// derefs to the [`Client`] on which you run statements.
+/// One database's part of a transaction. A branch is a session with an open transaction block. It
+/// dereferences to the [`Client`] on which you run statements.
 ///
-/// [`part`](Self::part) identifies the branch to the transaction manager. Keep the branch until the
-/// manager has answered: dropping it rolls back work that is not prepared yet. Do not end the block
-/// yourself, because the manager refuses a branch whose block was ended.
+/// - Pass the result of [`part`](Self::part) to the transaction manager.
+/// - Keep the branch until the manager has answered. Dropping the branch rolls back any work that
+///   is not prepared yet.
+/// - Do not run `COMMIT` or `ROLLBACK` yourself, or the manager refuses the branch.
 #[derive(Debug)]
 pub struct Branch {
     session: Arc<Session>,

@@ -9,8 +9,8 @@ use conclave_twopc::{Epoch, ParticipantId, TxnId};
 
 use super::PostgresError;
 
-/// Maximum length, in bytes, of the domain: the part of a transaction's name that stands for the
-/// decision log. PostgreSQL accepts transaction names of up to 199 bytes.
+/// Maximum length of the domain in bytes. The domain identifies the decision log in the name of a
+/// prepared transaction. PostgreSQL limits the whole name to 199 bytes.
 const DOMAIN_BYTES_MAX: usize = 64;
 
 /// The common prefix of one participant's transaction names.

@@ -85,13 +85,15 @@ pub use standby::drive;
 
 /// Maximum number of connections for branches. A branch is this database's part of a transaction.
 const BRANCHES_MAX: usize = 64;
-/// Maximum number of connections that carry out the outcomes of transactions. Branches cannot use
-/// these connections: a branch can wait for a lock that only an outcome releases.
+/// Maximum number of connections that commit or roll back prepared transactions. They are separate
+/// from the branches' connections to avoid a deadlock: all branches could be waiting for locks that
+/// a prepared transaction holds.
 const FINISHERS_MAX: usize = 8;
-/// Settings of connections that carry out the outcomes of transactions. With synchronous
-/// replication, the server waits for a standby after each outcome. With these settings, no
-/// statement timeout cancels this wait. If something else cancels the wait, the server always sends
-/// a warning. The role is reset, because only the user that prepared a transaction can finish it.
+/// Settings of the connections that commit or roll back prepared transactions.
+///
+/// - No statement timeout, because it could cancel the server's wait for a synchronous standby.
+/// - Warnings are on, so that the server reports it if something else cancels that wait.
+/// - The role is reset, because only the user that prepared a transaction can finish it.
 const FINISHER_SETTINGS: &str =
     "SET statement_timeout = 0; SET client_min_messages = warning; RESET ROLE; ";
 /// Maximum time without an answer. After this time, a connection counts as dead, even if the
@@ -112,7 +114,8 @@ struct Shared {
     /// Open branches by number.
     branches: Mutex<HashMap<u64, Arc<Session>>>,
     next_branch: AtomicU64,
-    /// For each transaction, the time and the result of the request that ended its branch.
+    /// For each transaction: when the request to prepare or commit its branch began, and the result
+    /// of that request.
     endings: Mutex<HashMap<TxnId, (Instant, Ending)>>,
     /// The transactions that the database reported as prepared in its latest answer, each with its
     /// PostgreSQL transaction id.
@@ -152,8 +155,8 @@ impl From<tokio_postgres::Error> for PostgresError {
     }
 }
 
-/// The text of an error of `tokio-postgres` alone is often only "db error". The message of the
-/// database is in its cause.
+/// Formats an error together with its `source()`, which contains the database's message. The
+/// `tokio-postgres` error alone often says only "db error".
 fn with_cause(error: &tokio_postgres::Error) -> String {
     error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
@@ -161,9 +164,9 @@ fn with_cause(error: &tokio_postgres::Error) -> String {
 impl Postgres {
     /// Uses a database as participant `id`. Connections are opened on demand.
     ///
-    /// `domain` names the decision log. Give the same domain to all coordinators that share a log,
-    /// and to no other coordinator: if a coordinator asks the wrong log about a transaction, the
-    /// log answers that the transaction was aborted.
+    /// `domain` identifies the decision log. Coordinators must use the same domain if they share a
+    /// log, and different domains if they do not. Otherwise, a coordinator could ask the wrong log
+    /// about a transaction, and that log would report an abort.
     ///
     /// # Errors
     /// [`PostgresError::Domain`].

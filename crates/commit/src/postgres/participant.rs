@@ -36,8 +36,8 @@ const POLLING_MAX: Duration = Duration::from_secs(60);
 /// this result.
 const ENDING_KEPT: Duration = Duration::from_secs(600);
 
-/// Resolves to the result of preparing or committing a branch. Even if the caller stops waiting,
-/// the branch is prepared or committed.
+/// Resolves to the result of preparing or committing a branch. The operation continues even if the
+/// caller stops waiting.
 pub(super) type Ending = SharedFuture<BoxFuture<'static, Fate>>;
 
 /// How a branch ended.
@@ -64,8 +64,8 @@ enum Status {
     Aborted,
     /// The transaction is so old that the database has deleted its state.
     Forgotten,
-    /// The id is higher than every id that the database has assigned. The database lost data, for
-    /// example because an old backup was restored.
+    /// The transaction id is higher than all ids that the database has assigned. So the database
+    /// has lost data, for example because an old backup was restored.
     Lost,
 }
 
@@ -121,9 +121,9 @@ impl Shared {
             (Ok(true), End::Prepare) => Fate::Prepared(xid),
             (Ok(true), End::Commit) => Fate::Committed,
             (Ok(false), _) => {
-                // The caller had already ended the branch's own transaction block, so the statement
-                // has ended another block. This other block might be prepared now, so roll it back.
-                // If the rollback fails, recovery aborts the block later.
+                // The caller had ended the branch's transaction block and opened another one. The
+                // statement may have prepared that wrong block, so roll it back. If the rollback
+                // fails, recovery aborts the block later.
                 let _ = self.roll_back(&gid).await;
                 Fate::Refused(Refusal::Rejected(Bytes::from_static(
                     b"the branch's transaction block was ended before",
@@ -139,9 +139,8 @@ impl Shared {
         }
     }
 
-    /// Whether the standby has everything that this connection wrote. Returns true if the server
-    /// does not wait for a standby at all. `canceled` is the number of canceled waits before the
-    /// operation.
+    /// Whether the standby has everything that this connection wrote. Always `true` without
+    /// synchronous replication. `canceled` is the value of `waits.canceled()` before the write.
     async fn is_replicated(&self, waits: &Waits, canceled: u64) -> bool {
         if waits.is_heard() {
             waits.canceled() == canceled
@@ -151,9 +150,11 @@ impl Shared {
     }
 
     /// Finds out how a branch ended. Called if the connection broke before the answer, or if the
-    /// standby might not have the result. Rolls back a prepared branch: the standby may not have
-    /// it, so the branch could be lost after a vote to commit. The rollback is safe, because the
-    /// manager has not received the vote yet.
+    /// standby might not have the result.
+    ///
+    /// If the branch is prepared, this function rolls it back. A vote to commit would be unsafe,
+    /// because a failover to the standby could lose the branch. The rollback is safe, because the
+    /// manager has not received a vote yet.
     async fn look_for(&self, gid: &str, xid: Xid) -> Fate {
         let began = Instant::now();
         while began.elapsed() < POLLING_MAX {
@@ -162,8 +163,8 @@ impl Shared {
                 Ok(Status::Committed) => return Fate::Committed,
                 Ok(Status::Aborted | Status::Lost) => return unconfirmed(),
                 Ok(Status::Forgotten) => return Fate::Unknown,
-                // The branch has not ended yet, or the server does not answer. The server may not
-                // have noticed the broken connection yet. Ask again after a pause.
+                // Ask again after a pause. Either the server does not answer, or the branch is
+                // still open, perhaps because the server has not noticed the broken connection.
                 Ok(Status::Prepared | Status::InProgress) | Err(_) => sleep(POLL).await,
             }
         }
@@ -231,8 +232,8 @@ impl Shared {
                     None => Status::Forgotten,
                 };
                 match (status, commits) {
-                    // An abort can arrive after the commit: if recovery asks the log late, and the
-                    // log has already removed the finished commit, the log answers with an abort.
+                    // A late abort for a committed transaction is harmless. It occurs if recovery
+                    // asks the log after the log has forgotten the finished commit.
                     (Status::Committed, _)
                     | (Status::Aborted | Status::Forgotten | Status::Lost, false) => {}
                     (Status::Aborted | Status::Lost, true) => {
@@ -372,9 +373,9 @@ impl Participant for Postgres {
         part: Bytes,
         _: Patience,
     ) -> BoxFuture<'a, Result<OnePhase, ParticipantError>> {
-        // Evaluate the rule, which decides whether to commit or to abort, before the commit,
-        // because a commit cannot be undone. The rule needs the value of the vote, which is always
-        // empty for a database.
+        // Evaluate the rule first, because it can decide to abort and a commit cannot be undone.
+        // The rule's input is the vote's value, which is known in advance: for a database, it is
+        // always empty.
         let value = Bytes::new();
         let outcome = rule.outcome(&terms, std::slice::from_ref(&value));
         if outcome == Outcome::Abort {
@@ -434,8 +435,8 @@ fn is_answer(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error))
 }
 
-/// The reason why the server rolled back the branch, which is this database's part of a
-/// transaction. `None` if the branch might still exist.
+/// The reason why the server rolled back the branch (this database's part of a transaction). `None`
+/// if the branch might still exist.
 fn refusal(error: &tokio_postgres::Error) -> Option<Refusal> {
     if !is_answer(error) {
         return None;
@@ -458,9 +459,9 @@ fn refusal(error: &tokio_postgres::Error) -> Option<Refusal> {
     })
 }
 
-/// Restores a 64-bit transaction id from its lower 32 bits, because `pg_prepared_xacts` shows only
-/// these bits. `end` is the `xmax` of the snapshot. The full id can be below or above `end`, but
-/// the difference is less than 2^31.
+/// Restores a 64-bit transaction id from its lower 32 bits, which are all that `pg_prepared_xacts`
+/// shows. `end` is the `xmax` of the current snapshot. The full id is less than 2^31 above or below
+/// `end`.
 fn full_xid(short: u32, end: u64) -> Xid {
     let beyond = short.wrapping_sub(end as u32) as i32;
     Xid(end.wrapping_add_signed(beyond.into()))
@@ -473,8 +474,8 @@ mod tests {
     #[test]
     fn short_transaction_ids_are_completed() {
         const EPOCH: u64 = 1 << 32;
-        // The full id of a prepared transaction can be equal to `end` (the `xmax` of the snapshot)
-        // or higher. This is possible until this transaction or a later one has ended.
+        // The id of a prepared transaction can be `>= end` (the snapshot's `xmax`). `xmax` passes
+        // the id only when that transaction or a later one ends.
         assert_eq!(full_xid(700, 700), Xid(700));
         assert_eq!(full_xid(705, 3 * EPOCH + 700), Xid(3 * EPOCH + 705));
         assert_eq!(full_xid(2, 3 * EPOCH - 1), Xid(3 * EPOCH + 2));

@@ -18,15 +18,20 @@ use super::{
     standby::{Waits, drive},
 };
 
-/// Maximum time to wait for a free connection. This limit ends a deadlock that no database can
-/// detect: two callers use the same two databases in opposite order, and each caller holds the last
-/// connection that the other one needs.
+/// Maximum time to wait for a free connection.
+///
+/// The limit breaks a deadlock that no database can detect. For example, one caller holds the last
+/// connection to database A and waits for B, while another holds the last connection to B and waits
+/// for A.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Reads the settings, the session user and the role of a new connection. The answer consists of
-/// SQL statements that restore these values. The settings come first, because some of them need the
-/// rights of the login user. `pg_settings` does not list the session user and the role, so the
-/// query reads them separately. `pg_settings` does not list custom settings either, so the answer
-/// does not contain custom settings.
+/// A query that generates SQL to restore the settings, the session user and the role of a new
+/// connection.
+///
+/// - The generated SQL restores the settings first, because some settings need the rights of the
+///   login user.
+/// - The query reads the session user and the role separately, because `pg_settings` does not list
+///   them.
+/// - Custom settings are not restored, because `pg_settings` does not list them either.
 const READ_SETTINGS: &str = "SELECT concat(string_agg(format('SELECT set_config(%L, %L, false); ', name, current_setting(name)), ''), \
                              format('SET SESSION AUTHORIZATION %I; SET ROLE %I; ', session_user, current_setting('role'))) \
                              FROM pg_settings WHERE source = 'session'";
@@ -35,8 +40,7 @@ const READ_SETTINGS: &str = "SELECT concat(string_agg(format('SELECT set_config(
 /// uses some.
 const RESET: &str = "ROLLBACK; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *; DISCARD TEMP; \
                      DISCARD SEQUENCES; SELECT pg_advisory_unlock_all(); ";
-/// Counts the statements that a branch, which is the database's part of a transaction, prepared in
-/// SQL and did not deallocate.
+/// Counts the statements that a branch created with SQL's `PREPARE` and did not deallocate.
 const STATEMENTS_LEFT: &str = "SELECT count(*) FROM pg_prepared_statements WHERE from_sql";
 /// The default `keepalives_idle` of a [`Config`]: two hours.
 const KEEPALIVES_IDLE_UNSET: Duration = Duration::from_secs(2 * 60 * 60);
@@ -63,13 +67,13 @@ pub trait Connect: Send + Sync + fmt::Debug {
     /// Any error of the database or of the network.
     fn connect(&self) -> BoxFuture<'_, Result<Connected, Error>>;
 
-    /// SQL statements, separated by semicolons, that run after each reset of a session. The default
-    /// is no statement. The pool calls this method once for each new connection.
+    /// SQL statements, separated by semicolons, that run after each reset of a session. Empty by
+    /// default. The pool calls this method once for each new connection.
     ///
-    /// A connection is reset after each branch, which is the database's part of one transaction.
-    /// Ordinary settings, the role and the session user that [`connect`](Self::connect) set are
-    /// restored. Custom settings, whose names contain a dot, are lost, because PostgreSQL cannot
-    /// list them. If `connect` runs `SET app.tenant = 'one'`, return the same statement here.
+    /// The pool resets a session after each transaction. The reset restores what
+    /// [`connect`](Self::connect) has set: ordinary settings, the role and the session user. It
+    /// cannot restore custom settings, whose names contain a dot, because PostgreSQL does not list
+    /// them. So if `connect` runs `SET app.tenant = 'one'`, return the same statement here.
     fn after_reset(&self) -> String {
         String::new()
     }
@@ -147,8 +151,8 @@ impl Pool {
         }
     }
 
-    /// Takes the idle connection that was released last. A connection whose reset is still running
-    /// is taken only if there is no other idle connection.
+    /// Takes the most recently released idle connection. Prefers connections whose reset has
+    /// finished.
     fn idle(&self) -> Option<Link> {
         let mut idle = self.idle.lock();
         idle.retain(|link| !link.client.is_closed());
@@ -248,10 +252,11 @@ impl Connection {
         }
     }
 
-    /// Resets the session after a branch, which is the database's part of a transaction, and
-    /// returns the connection to the pool. `is_running` says whether a statement might still be
-    /// running on the connection. If so, the connection returns after the reset. If not, the
-    /// connection returns immediately, and the next branch waits for the reset.
+    /// Resets the session after a transaction, and returns the connection to the pool.
+    ///
+    /// - If `is_running` is true, a statement might still be running. The connection returns to the
+    ///   pool only after the reset.
+    /// - If it is false, the connection returns immediately, and its next user waits for the reset.
     pub(super) fn reset(mut self, runtime: &Handle, is_running: bool) {
         let Some((link, _)) = &mut self.held else { return };
         let reset = reset(Arc::clone(&link.client), Arc::clone(&link.settings));
@@ -267,7 +272,7 @@ impl Connection {
         }
     }
 
-    /// Counts how often the server stopped waiting for a standby too early on this connection.
+    /// The counter of cancelled waits for a standby on this connection.
     pub(super) fn waits(&self) -> &Waits {
         &self.link().waits
     }

@@ -19,8 +19,8 @@ use conclave_twopc::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{AsyncMessage, Connection, Error, error::DbError};
 
-/// PostgreSQL's function that waits for a standby. The warning about a canceled wait names this
-/// function as its source. The text of the warning cannot identify the warning, because some
+/// The name of PostgreSQL's function that waits for a standby. The warning about a cancelled wait
+/// has this name as its source. Matching the text of the warning would not work, because some
 /// servers translate it.
 const WAITS: &str = "SyncRepWaitForLSN";
 
@@ -48,8 +48,7 @@ impl Waits {
         self.canceled.load(SeqCst)
     }
 
-    /// Runs a connection. Meanwhile, a task-local variable contains this [`Waits`], so that
-    /// [`drive`] finds it.
+    /// Runs a connection with this [`Waits`] in a task-local variable, where [`drive`] finds it.
     pub(super) async fn listen<T>(self: Arc<Self>, connection: impl Future<Output = T>) -> T {
         WAITS_OF_CONNECTION.scope(self, connection).await
     }
@@ -61,13 +60,13 @@ impl Waits {
     }
 }
 
-/// Drives a connection until it has ended. Call `drive` in your implementation of
-/// [`Connect`](super::Connect), because `drive` also detects when the server cancels a wait for a
-/// standby.
+/// Drives a connection until it has ended, and detects when the server cancels a wait for a
+/// standby. Call `drive` in your implementation of [`Connect`](super::Connect).
 ///
-/// A boxed connection without `drive` works too, with two drawbacks. The end of each branch, which
-/// is one database's part of a transaction, costs one more query, which waits for the standby
-/// again. And this crate does not notice if the server cancels this second wait too.
+/// A boxed connection without `drive` works too, but has two drawbacks:
+///
+/// - Each transaction needs an extra query, which waits for the standby a second time.
+/// - If the server cancels that second wait, this crate does not notice.
 pub fn drive<S, T>(mut connection: Connection<S, T>) -> BoxFuture<'static, Result<(), Error>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

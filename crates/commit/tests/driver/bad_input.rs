@@ -74,8 +74,7 @@ async fn a_participant_that_panics_is_asked_again() {
     assert_eq!(setup.done(), [["a"], ["b"]]);
 }
 
-/// A decision log that gives no coordinator the permission to record decisions (an *epoch*), and
-/// never answers other requests.
+/// A decision log that refuses to open an epoch, and never answers other requests.
 struct DeadLog;
 
 impl DecisionLog for DeadLog {

@@ -1,5 +1,5 @@
-//! Tests a transaction manager whose log has its own part in transactions, and waits for the locks
-//! of this part.
+//! Tests a transaction manager whose log also takes part in transactions (as the *last agent*). The
+//! log can have to wait for a lock.
 
 use std::{
     future::ready,
@@ -27,7 +27,8 @@ use tokio::{
 
 use crate::store::{Store, transaction, until};
 
-/// A decision log with a single lock for its own parts. If a part is `no`, the log refuses it.
+/// A decision log that also takes part in transactions. All its parts share one lock. It refuses a
+/// part with the content `no`.
 struct Anchor {
     decisions: Mutex<Decisions>,
     is_free: watch::Sender<bool>,
@@ -106,8 +107,7 @@ impl DecisionLog for Anchor {
     }
 }
 
-/// A transaction manager without recovery, for a program that finishes the transactions of lost
-/// managers itself.
+/// A transaction manager with recovery turned off, as in a program that does the recovery itself.
 fn manager(log: &Arc<Anchor>, store: &Arc<Store>) -> TransactionManager {
     let options = Options { recovers: false, ..Options::of("m") };
     let manager = TransactionManager::start(Arc::clone(log) as _, options);
@@ -121,8 +121,8 @@ fn with_own(part: &'static str) -> Transaction {
 
 #[tokio::test(start_paused = true)]
 async fn a_last_agent_can_wait_for_locks() {
-    // In the first round, the log answers before the call counts as lost, which happens after 10 s.
-    // In the second round, the manager repeats the call, and gets the same decision.
+    // A call times out after 10 s. In the first round, the log answers in time. In the second
+    // round, it is too slow, so the manager repeats the call and gets the same decision.
     for (seconds, calls) in [(9, 1), (12, 2)] {
         let (log, store) = (Anchor::new(false), Arc::default());
         let manager = manager(&log, &store);

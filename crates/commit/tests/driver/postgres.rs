@@ -146,9 +146,8 @@ async fn a_silent_server_is_an_error() {
     }
 }
 
-/// A rule that looks only at the field `terms` of a transaction. If `terms` is empty, the rule
-/// aborts the transaction. If `terms` is not empty, the rule commits the transaction, and the
-/// outcome contains `terms`.
+/// A rule that looks only at a transaction's `terms`. It aborts if `terms` is empty. Otherwise, it
+/// commits, with `terms` as the result.
 struct ByTerms;
 
 impl Rule for ByTerms {

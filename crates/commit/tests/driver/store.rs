@@ -32,7 +32,7 @@ pub(crate) enum Fault {
     Slow(u64),
     /// The call never arrives.
     Lost,
-    /// The call is carried out, but the caller receives an error that leaves the outcome open.
+    /// The call is carried out, but the caller receives an error and does not learn the outcome.
     AnswerLost,
     /// The call is carried out, but the caller receives no answer.
     Silent,
@@ -163,8 +163,8 @@ impl State {
 
     fn finish(&mut self, txn: TxnId, outcome: Outcome) -> Result<(), ParticipantError> {
         if outcome == Outcome::Abort && self.finished.contains_key(&txn) {
-            // This abort is no contradiction. If recovery asks the log late, the log may have
-            // already removed the finished commit, and then answers with an abort.
+            // Ignore a late abort for a committed transaction. It occurs if recovery asks the log
+            // after the log has forgotten the finished commit.
             return Ok(());
         }
         let prepared = self.prepared.remove(&txn);

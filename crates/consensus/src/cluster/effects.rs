@@ -84,8 +84,8 @@ impl Cluster {
                 if self.engine.agreement == Agreement::Prefixes {
                     self.may_count(at, &membership);
                 }
-                // A leader can send messages to an added replica before the change is committed. So
-                // the cluster already creates the replica here, with an empty disk.
+                // Create each added replica now, with an empty disk. The leader can send it
+                // messages before the change is committed.
                 for (added, node) in &membership.nodes {
                     if !self.nodes.contains_key(added) {
                         self.add(*added, *node, Membership::default());

@@ -19,8 +19,9 @@ pub struct Engine {
     pub promised: fn(&Message) -> Option<Ballot>,
     /// The kind of agreement between replicas.
     pub agreement: Agreement,
-    /// Maximum number of election timeouts from a fault until the group chooses entries again. The
-    /// limit applies only if at least one replica can exchange messages with a quorum.
+    /// Maximum recovery time after a fault, in election timeouts. The group has recovered when it
+    /// chooses entries again. The limit applies only if at least one replica can exchange messages
+    /// with a quorum.
     pub recovers_within: u32,
     /// Whether an idle group can sleep.
     pub sleeps: bool,
@@ -33,7 +34,7 @@ pub struct Words {
     pub candidacy: &'static str,
     /// The message in which a replica votes for a candidate.
     pub promise: &'static str,
-    /// The message that tells a transfer target to start an election.
+    /// The message that tells the target of a leadership transfer to start an election.
     pub take_over: &'static str,
 }
 
@@ -45,7 +46,7 @@ pub enum Agreement {
     /// A configuration is in force as soon as it is appended.
     Prefixes,
     /// Replicas agree on each slot separately, as in Paxos. Two replicas can hold the same entry
-    /// with different ballots, so delivered entries have no ballot. As soon as a configuration is
-    /// chosen, it is in force for the slots after its entry.
+    /// with different ballots, so delivered entries have no ballot. A configuration takes effect
+    /// when it is chosen, and applies to all later slots.
     Slots,
 }

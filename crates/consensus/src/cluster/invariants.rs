@@ -35,9 +35,9 @@ impl Cluster {
             .filter(|(_, node)| node.disk.holds(entry))
             .map(|(id, _)| *id)
             .collect();
-        // The entry needs a quorum of the last configuration that was chosen before it. A quorum of
-        // a later configuration is also valid, because a Raft leader uses a configuration as soon
-        // as the leader has appended its entry.
+        // A quorum must hold the entry. Accept a quorum of the last configuration chosen before the
+        // entry, or of any later configuration. Later ones count because a Raft leader uses a
+        // configuration as soon as it is appended.
         let is_config =
             |(slot, entry): (&Slot, &Entry)| (entry.kind == Kind::Config).then_some(*slot);
         let governs = self.chosen.range(..entry.slot).rev().find_map(is_config).unwrap_or_default();

@@ -121,15 +121,15 @@ pub struct Cluster {
     pub chosen: BTreeMap<Slot, Entry>,
     /// The outcome of each proposal that a replica reported with [`Effect::Lost`].
     pub lost: BTreeMap<ProposalId, Outcome>,
-    /// For each answered read, the slot that the replica must apply before it serves the read.
-    /// `None` if the read failed.
+    /// For each answered read, the slot up to which the replica must apply entries before it serves
+    /// the read. `None` if the read failed.
     pub answered: BTreeMap<ReadId, Option<Slot>>,
     leaders: BTreeMap<Ballot, ReplicaId>,
     served: BTreeSet<Ballot>,
     /// The highest ballot that each replica has promised in a message.
     promised: BTreeMap<ReplicaId, Ballot>,
-    /// All memberships that a replica may have used to count quorums, by the slots of their
-    /// entries.
+    /// All memberships that a replica may have used to count quorums. The key is the slot of the
+    /// membership's log entry.
     configs: BTreeMap<Slot, Vec<Membership>>,
     /// The drift of each replica's clock in parts per million. Positive values mean a fast clock.
     pub drift_ppm: BTreeMap<ReplicaId, i64>,
@@ -140,10 +140,10 @@ pub struct Cluster {
     /// this, first [crash](Self::crash) the replica, and then add it here.
     pub ended: BTreeSet<ReplicaId>,
     next_alive: Time,
-    /// The last heartbeat on each link between two nodes. The key contains the receiver and the
-    /// sender. The value contains the sender's epoch, and the time at which the heartbeat expires.
+    /// The last heartbeat on each link between two nodes. Maps `(receiver, sender)` to the sender's
+    /// epoch and the heartbeat's expiry time.
     alive: BTreeMap<(ReplicaId, ReplicaId), (Epoch, Time)>,
-    /// The number of stale reads, if the test counts them. If `None`, a stale read fails the test.
+    /// If `Some`, the cluster counts stale reads here. If `None`, a stale read fails the test.
     pub stale_reads: Option<u64>,
     seed: u64,
     proposals: u64,
@@ -342,10 +342,9 @@ impl Cluster {
         }
         self.nodes.retain(|other, _| *other == id);
         self.network.clear();
-        // All other replicas are lost, so only the entries on the survivor's disk still count as
-        // chosen. Forget the first chosen entry that this disk lacks, and all later entries. From
-        // now on, the survivor alone is a quorum at every slot. This is true even if its log still
-        // contains configurations with more voters.
+        // Only the survivor's disk is left. So forget the chosen entries, starting at the first one
+        // that this disk lacks. From now on, the survivor alone is a quorum at every slot, even if
+        // its log contains configurations with more voters.
         let disk = self.nodes[&id].disk.clone();
         let mut holds = true;
         self.chosen.retain(|_, entry| {
@@ -597,9 +596,8 @@ impl Cluster {
         self.input(to, Input::Peer { node, epoch, alive_until }).unwrap();
     }
 
-    /// Cuts all links of a replica. This method also cuts the link from the replica to itself, to
-    /// mark the replica as isolated. If a new replica is added later, the cluster cuts the links
-    /// between the new replica and all isolated replicas.
+    /// Cuts all links of a replica, including the links to replicas that are added later. A cut
+    /// link from the replica to itself marks the replica as isolated.
     pub fn isolate(&mut self, id: ReplicaId) {
         for other in self.ids() {
             self.cut.extend([(id, other), (other, id)]);

@@ -47,10 +47,12 @@ fn message(tag: u8, body: &[u8], out: &mut Vec<u8>) {
     out.extend(body);
 }
 
-/// Generates heads that the engine can decode. The head is the part of a message that the engine
-/// defines. It consists of a version, a ballot and a body. In Raft the ballot is a term, in Paxos a
-/// round and a replica. The body has random values, and can have fields that the engine does not
-/// know.
+/// Generates message heads that the engine can decode. The head is the engine-specific part of a
+/// message. It consists of:
+///
+/// - A version.
+/// - A ballot: a term in Raft, or a round and a replica in Paxos.
+/// - A body with random values, which can include fields that the engine does not know.
 fn head(engine: Engine) -> impl Strategy<Value = Vec<u8>> {
     let fields = prop::collection::vec((1..7_u8, number()), 0..5);
     (0..8_u64, 0..4_u64, 3..17_u8, fields).prop_map(move |(round, replica, kind, fields)| {
@@ -210,7 +212,7 @@ pub fn extreme_times_are_harmless(engine: Engine) {
     core.drain(&mut Vec::new());
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_random_record_at_boot_causes_no_panic as a_record_of_garbage,

@@ -47,8 +47,8 @@ pub fn a_lease_ends_before_the_promises_of_the_followers(engine: Engine) {
     let mut cluster = led_by_one(engine, 3, leased(DRIFT_PPM));
     cluster.run(HEARTBEAT * 2);
     let sent = cluster.now;
-    // The leader sends a heartbeat at `left`, and the followers answer it late. The lease must
-    // start at `left`, not when the answers arrive.
+    // The leader sends a heartbeat at the time `left`, and the followers answer late. The lease
+    // must start at that time, not when the answers arrive.
     cluster.tick_at(cluster.now.after(HEARTBEAT));
     let left = cluster.now;
     assert!(left > sent);
@@ -209,7 +209,7 @@ pub fn a_new_sole_voter_keeps_its_promise_to_the_old_leader(engine: Engine) {
     assert_eq!(cluster.serving(), Some(replica(2)));
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_leader_with_a_lease_serves_reads_without_messages as a_leader_with_a_lease_asks_nobody,

@@ -211,9 +211,9 @@ pub fn a_removed_replica_that_missed_its_removal_disturbs_no_election(engine: En
     cluster.cut.clear();
     cluster.run(ELECTION * 10);
     assert_eq!((cluster.serving(), cluster.status(replica(1)).ballot), (Some(replica(1)), ballot));
-    // Replica 4 was isolated for so long that a Raft leader no longer tells it about its removal.
-    // In Paxos, replica 4 asks the other replicas for a leader, and their answers show that it was
-    // removed.
+    // Only in Paxos does replica 4 learn that it was removed: it asks the other replicas for a
+    // leader, and their answers show the removal. In Raft, the leader has stopped trying to inform
+    // replica 4 during the long isolation.
     assert_eq!(knows_its_end(&cluster, replica(4)), engine.agreement == Agreement::Slots);
     // Replica 4 cannot win an election even after the leader has crashed, because it lacks entries
     // that a majority holds.
@@ -259,8 +259,8 @@ pub fn a_new_replica_catches_up_by_a_snapshot_that_does_not_name_it(engine: Engi
         committed && !membership.nodes.contains_key(&added) && !membership.has_removed(added),
         "not yet added"
     );
-    // After this restart, the replica knows only an old membership, from before it was added. The
-    // replica must not conclude that it was removed. It must wait for the leader.
+    // After this restart, the added replica has only an old membership that does not contain it. It
+    // must wait for the leader, and must not conclude that it was removed.
     cluster.run_until_idle();
     cluster.crash(added);
     cluster.restart(added);
@@ -328,7 +328,7 @@ pub fn the_caller_can_assign_the_ids_of_new_replicas(engine: Engine) {
     assert!(!knows_its_end(&cluster, assigned(6)) && knows_its_end(&cluster, replica(3)));
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_checkpoint_with_a_wrong_membership_is_refused as a_checkpoint_with_another_membership_than_its_slots_is_a_broken_driver,

@@ -38,10 +38,9 @@ use proptest::{
 
 /// Runs the tests of [`conformance`](self) for an engine. The tests of one file form one module.
 ///
-/// If the word `optional` stands before the engine, the macro runs other tests instead: the
-/// optional tests, in the module `optional`. These tests cover the optional methods of
-/// [`Consensus`](crate::Consensus), disks that hang, and groups that sleep. An engine that fails
-/// the optional tests can still be correct.
+/// With the word `optional` before the engine, the macro runs only the optional tests, in the
+/// module `optional`. They cover the optional methods of [`Consensus`](crate::Consensus), hanging
+/// disks, and sleeping groups. An engine that fails the optional tests can still be correct.
 #[macro_export]
 macro_rules! conformance {
     (optional $engine:expr) => {

@@ -1,7 +1,8 @@
-//! Checks that the tests find known bugs (*mutants*). Each bug is switched on alone. With the bug,
-//! a test must fail, or the cluster must report a violation in one of [`SEEDS`] random schedules. A
-//! schedule is a list of steps, for example proposals, crashes and lost messages. Without the bug,
-//! the same test or schedule must pass.
+//! Checks that the tests find known bugs (*mutants*), which are switched on one at a time.
+//!
+//! Each bug must make a test fail, or cause a violation in one of [`SEEDS`] random schedules. The
+//! same test or schedule must pass without the bug. A schedule is a list of steps, such as
+//! proposals, crashes and lost messages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -63,8 +64,8 @@ pub fn are_caught_by_chance(engine: Engine, mutants: &[Mutant]) {
     assert!(survived.is_empty(), "survived {SEEDS} schedules: {survived:?}");
 }
 
-/// Checks that each of these bugs is found by a test for all engines, or by one of the engine's
-/// `own` tests.
+/// Checks that each mutant makes its test fail. The common pairs of mutant and test apply to all
+/// engines. `own` adds the pairs that are specific to this engine.
 pub fn are_caught_by_tests(engine: Engine, own: &[(Mutant, fn())]) {
     let common: &[(Mutant, Test)] = &[
         (Mutant::AcknowledgedBeforeDurable, wounds::nothing_is_acknowledged_before_it_is_durable),

@@ -1,6 +1,6 @@
-//! Tests partial partitions: some links fail, and others still work. If some replicas can exchange
-//! messages with a majority, one of these replicas must become the leader and stay the leader.
-//! [`Engine::recovers_within`] limits how long this takes.
+//! Tests partial partitions, in which only some links fail. The group must get a stable leader as
+//! long as at least one replica can exchange messages with a majority. [`Engine::recovers_within`]
+//! limits how long this takes.
 
 use std::collections::BTreeSet;
 
@@ -138,7 +138,7 @@ pub fn a_leader_that_receives_nothing_steps_down(engine: Engine) {
     }
 }
 
-/// Whether the replica can exchange messages with enough replicas to form a majority with them.
+/// Whether replica `id` and the replicas that it can reach in both directions form a majority.
 fn reaches_a_majority(cut: &BTreeSet<(ReplicaId, ReplicaId)>, id: ReplicaId, of: u64) -> bool {
     let hears = |other: &ReplicaId| !cut.contains(&(id, *other)) && !cut.contains(&(*other, id));
     2 * (1..=of).map(replica).filter(|other| *other == id || hears(other)).count() as u64 > of
@@ -171,7 +171,7 @@ pub fn a_possible_leader_is_elected_whichever_links_fail(engine: Engine) {
     );
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_leader_that_receives_nothing_steps_down as a_leader_that_is_heard_and_hears_nothing_gives_way,

@@ -95,7 +95,7 @@ pub fn a_leader_that_yields_hands_over_to_one_that_does_not(engine: Engine) {
     assert_eq!(cluster.serving(), Some(replica(2)));
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_learners_priority_is_ignored as a_learner_is_preferred_by_nobody,

@@ -295,7 +295,7 @@ pub fn waiting_reads_are_bounded(engine: Engine) {
     cluster.check_outcomes();
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_lagging_follower_gets_old_entries_from_the_log as a_laggard_is_served_from_the_log_where_memory_does_not_reach,

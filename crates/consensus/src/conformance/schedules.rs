@@ -13,8 +13,8 @@ use crate::{
     cluster::{Agreement, Cluster, Engine, HEARTBEAT, members},
 };
 
-/// One step of a schedule. Most numbers select a replica or a message from a list. The position in
-/// the list is the number modulo the length of the list.
+/// One step of a schedule. Most numbers select a replica or a message from a list, at the index
+/// `number % len`.
 #[derive(Clone, Debug)]
 pub enum Act {
     Deliver(usize),
@@ -63,9 +63,8 @@ pub fn act() -> impl Strategy<Value = Act> {
 /// Generates the steps of [`act`] and membership changes. A change can be impossible, for example
 /// because it names a removed replica.
 pub fn act_or_change(engine: Engine) -> impl Strategy<Value = Act> {
-    // There are five kinds of changes, from 0 to 4. Kind 4 changes the quorum sizes. Only engines
-    // that agree on each slot separately, as Paxos does, support quorums that are not majorities.
-    // All other engines get only the first four kinds.
+    // There are five kinds of changes, numbered 0 to 4. Kind 4 changes the quorum sizes. Only
+    // engines with `Agreement::Slots`, such as Paxos, support it.
     let kinds = if engine.agreement == Agreement::Slots { 5_u8 } else { 4 };
     prop_oneof![
         9 => act(),
@@ -93,8 +92,8 @@ fn perform(cluster: &mut Cluster, act: &Act) {
     let place = |cluster: &Cluster, at: usize| at % cluster.network.len().max(1);
     match *act {
         Act::Deliver(at) => {
-            // One of four deliveries takes a random message. The others take the oldest message, so
-            // most messages are not delayed for long.
+            // One delivery in four takes a random message. The other three take the oldest message,
+            // so that most messages are not delayed for long.
             let at = if at % 4 == 0 { place(cluster, at) } else { 0 };
             cluster.deliver_at(at);
         }
@@ -189,7 +188,7 @@ pub fn play(mut cluster: Cluster, seed: u64, acts: &[Act]) {
     for id in cluster.ids() {
         cluster.restart(id);
     }
-    // Until some replicas have fetched a snapshot, the group might be unable to elect a leader.
+    // The group might be able to elect a leader only after some replicas have fetched a snapshot.
     for _ in 0..200 {
         cluster.run(HEARTBEAT);
         for id in cluster.ids() {
@@ -213,8 +212,8 @@ pub fn play(mut cluster: Cluster, seed: u64, acts: &[Act]) {
         assert_eq!(cluster.nodes[&id].delivered, last, "{id} did not catch up: {status:?}");
         assert_eq!(cluster.status(id).config, membership, "{id}");
     }
-    // A replica that is not a member might never report the outcome of its requests. So the test
-    // stops each replica that is not a member.
+    // Stop all replicas that are not members, because they might never report the outcomes of their
+    // requests.
     for id in cluster.ids().into_iter().filter(|id| !membership.nodes.contains_key(id)) {
         cluster.crash(id);
     }
@@ -236,8 +235,8 @@ pub fn five_replicas_agree_under_random_schedules(engine: Engine) {
     explore(engine, 5);
 }
 
-/// The leases in this test allow for no clock drift, so they are correct only if no clock drifts.
-/// The replicas can have different priorities.
+/// The leases in this test have no margin for clock drift, so no clock may drift. The replicas can
+/// have different priorities.
 pub fn replicas_with_leases_and_priorities_agree_under_random_schedules(engine: Engine) {
     let acts = prop::collection::vec(act_or_change(engine), 1..120);
     check((any::<u64>(), any::<bool>(), acts), |(seed, tight, acts)| {
@@ -256,7 +255,7 @@ pub fn a_group_that_changes_members_agrees_under_random_schedules(engine: Engine
     });
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_group_that_changes_members_agrees_under_random_schedules as a_changing_group,

@@ -131,9 +131,9 @@ pub fn another_replica_leads_after_the_leaders_node_dies(engine: Engine) {
     );
 }
 
-/// The leader's replica has ended, but its node still runs. If `is_told` is true, the host reports
-/// to one follower that the leader's node is silent. If `is_told` is false, the host reports this
-/// to no follower.
+/// The leader's replica has stopped, but its node is still running. If `is_told` is true, one
+/// follower gets a report that the leader's node is silent. If it is false, no follower gets a
+/// report, but one follower receives a read.
 pub fn another_replica_leads_after_the_leaders_replica_ended(engine: Engine) {
     for (voters, is_told) in [(3, true), (3, false), (5, true), (5, false)] {
         let mut cluster = asleep(engine, voters);
@@ -270,8 +270,9 @@ pub fn a_sleeping_group_accepts_transfers_and_membership_changes(engine: Engine)
     );
 }
 
-/// While the cores slept, the host reported no heartbeats to them. Now the host reports the
-/// heartbeats of one node after another. All nodes were alive the whole time.
+/// The host reports no node heartbeats while the cores sleep. Much later, it reports them for one
+/// node after another. These late reports must not wake a replica, because all nodes were alive the
+/// whole time.
 pub fn late_reports_about_live_nodes_wake_no_replica(engine: Engine) {
     let mut cluster = asleep(engine, 5);
     let term = cluster.status(replica(1)).ballot;
@@ -300,8 +301,8 @@ pub fn a_node_that_returns_from_silence_wakes_the_leader(engine: Engine) {
     assert!(sleeps(&cluster, replica(1)), "the other nodes are a quorum");
     cluster.input(replica(1), word(back)).unwrap();
     assert!(!sleeps(&cluster, replica(1)), "the returning replica may lack entries");
-    // The last reported heartbeats of the other nodes have expired, but the host has not reported
-    // that any of these nodes is silent. So the leader continues to lead.
+    // The leader must stay the leader. Its last reports about the other nodes have expired, but the
+    // host has not reported any node as silent.
     cluster.now = cluster.now.after(ELECTION / 2);
     cluster.run_until_idle();
     cluster.input(replica(1), Input::Tick).unwrap();

@@ -235,9 +235,9 @@ pub fn a_log_that_takes_too_much_space_is_cut_up_to_the_checkpoint(engine: Engin
     assert_eq!(cluster.nodes[&replica(3)].delivered, cluster.last_chosen());
 }
 
-/// The leader cuts its log twice: first while the follower fetches a snapshot, and then while the
-/// follower has the snapshot but lacks the entries after it. The leader must keep these entries, so
-/// that the follower does not need another snapshot.
+/// The leader must keep the entries after a snapshot that a follower fetches, so that the follower
+/// does not need a second snapshot. The test cuts the leader's log twice: during the fetch, and
+/// after the fetch but before the follower has caught up.
 pub fn a_cut_keeps_the_entries_that_a_live_follower_needs(engine: Engine) {
     // With these settings, the leader soon drops entries from memory, and must read them from its
     // log again.
@@ -285,7 +285,7 @@ pub fn a_checkpoint_beyond_the_delivered_slots_is_refused(engine: Engine) {
     assert!(matches!(core.step(now, Input::Applied(Slot(9))), Err(StepError::Broken(_))));
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_checkpoint_beyond_the_delivered_slots_is_refused as a_checkpoint_of_what_was_never_handed_out_is_a_broken_driver,

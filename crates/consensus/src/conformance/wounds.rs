@@ -335,7 +335,7 @@ pub fn a_snapshot_brings_its_own_membership(engine: Engine) {
     assert_eq!(cluster.status(replica(3)).applied, Slot(50));
 }
 
-// Released programs may use the old names of these tests.
+// Aliases with the old names of these tests, for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     a_candidate_asks_only_after_its_own_promise_is_durable as no_promise_is_asked_for_before_the_own_one_is_durable,

@@ -1,6 +1,6 @@
-//! The part of a transaction that a decision log on a Conclave cluster carries out itself: changes
-//! in stores of the same cluster. One transaction over these stores makes the changes and records
-//! the decision.
+//! Lets the decision log take part in a transaction as its *last agent*. The log's own part is a
+//! set of changes in stores of its cluster. One multi-store transaction makes these changes and
+//! records the decision.
 
 use std::{
     collections::HashMap,
@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 
 use super::ConclaveLog;
 
-/// Number of finished commits after which the log deletes their records itself. Usually the
-/// coordinator asks the log to delete a record before this number is reached. But the coordinator
-/// does not ask if no participant had to carry out the commit.
+/// Number of finished commits at which the log deletes their records without a request from the
+/// coordinator. This is needed for commits that no participant had to carry out, because the
+/// coordinator never asks the log to forget those.
 const FINISHED_MAX: usize = 100;
 
 /// Changes in stores of a Conclave cluster. [`ConclaveLog::own_part`] makes them part of a
@@ -57,7 +57,7 @@ impl StoreChanges {
     }
 }
 
-/// The decision log's own parts of transactions that have no decision yet.
+/// The log's own parts (`StoreChanges`) of all undecided transactions.
 #[derive(Debug, Default)]
 pub(super) struct OwnParts {
     next: AtomicU64,
@@ -77,7 +77,7 @@ impl OwnParts {
 }
 
 /// The decision log's own part of a transaction. Keep this value until the transaction manager has
-/// answered: after it is dropped, the log refuses the part.
+/// answered. If you drop the value earlier, the log refuses the part.
 pub struct OwnPart {
     number: Bytes,
     parts: Arc<OwnParts>,
