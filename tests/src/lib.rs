@@ -1,6 +1,8 @@
-//! Contains the code that the tests with real processes share. This code starts clusters with
-//! network links that a test can cut. The code also runs clients that record their requests and
-//! answers, and checks the results. The fuzz targets of all decoders are also here.
+//! Shared code for tests with real processes:
+//!
+//! - clusters whose network links a test can cut;
+//! - clients that record their requests and answers, and checks of these records;
+//! - the fuzz targets of all decoders.
 
 #![forbid(unsafe_code)]
 

@@ -2,9 +2,9 @@
 //! special privileges.
 //!
 //! Each node advertises the address of its proxy, so the other nodes connect to the proxy. The
-//! first bytes of a connection contain the id of the connecting node. So the proxy knows which link
-//! the connection uses. While a link is cut, the proxy closes the connections of this link and does
-//! not answer new connections.
+//! proxy reads the id of the connecting node from the first bytes of a connection. From this id, it
+//! knows which link the connection uses. While a link is cut, the proxy closes the connections of
+//! this link and does not answer new connections.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

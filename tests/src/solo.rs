@@ -33,7 +33,7 @@ const NAME: &str = "n1";
 pub struct Limits {
     /// The soft and the hard limit of open files.
     pub open_files: Option<(u64, u64)>,
-    /// The amount of memory that the node must assume for its machine.
+    /// Overrides the size of the machine's memory, as the node sees it.
     pub memory_bytes: Option<u64>,
 }
 
@@ -296,7 +296,7 @@ pub fn anywhere() -> impl Iterator<Item = String> {
 pub struct Refusal {
     /// The exit code.
     pub code: i32,
-    /// The line in which the program gives the reason for its refusal, without the program's name.
+    /// The error line that the program printed, without the program's name.
     pub line: String,
 }
 
@@ -338,8 +338,8 @@ pub fn refused(
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
-    // The output is small enough for the buffer of the pipe. So the test can read the output after
-    // the process has ended.
+    // The test reads the output only after the process has ended. This is safe, because the output
+    // fits into the pipe's buffer.
     let ended = within_patience(|| Ok(child.try_wait()?));
     if ended.is_err() {
         child.kill()?;

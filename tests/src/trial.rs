@@ -20,7 +20,7 @@ use crate::{load::Load, proxy::Proxies};
 
 /// Maximum time for a cluster to become ready on a busy machine.
 const READY: Duration = Duration::from_secs(30);
-/// Maximum time to search for a valid order of the operations on one key.
+/// Time limit of the linearizability check for one key.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Minimum number of acknowledged writes in a trial.
 const WRITES_MIN: u64 = 100;
@@ -30,7 +30,7 @@ pub const ELECTION: Duration = Duration::from_secs(1);
 /// The settings of a trial's cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// Whether unsynced writes stay in the memory of the process, so that `kill -9` loses them, as
+    /// Whether the node keeps unsynced writes in its own memory. If true, `kill -9` loses them, as
     /// a power failure would.
     pub volatile: bool,
     /// Whether there is a proxy in front of each peer port.
@@ -113,10 +113,11 @@ impl Trial {
         println!("on {}", engine.name());
         let mut flags = setup.flags.clone();
         flags.push(engine.flag());
-        // Make the members compare their data every second. There are two exceptions. If the setup
-        // names another program for the nodes, this program can be an old version without this
-        // flag. With a known bug, the comparison could stop a member before the trial itself finds
-        // the wrong data.
+        // Make the members compare their data every second, except in two cases:
+        //
+        // - The setup names another program, which can be an old version without this flag.
+        // - A deliberate bug is on. The comparison could stop a member before this test's own
+        //   checks find the wrong data.
         if setup.program.is_none() && setup.mutant.is_none() {
             flags.push("--corrupt-check-time=1s".to_owned());
         }
@@ -129,9 +130,9 @@ impl Trial {
         let mut cluster = launch.start()?;
         tokio::task::block_in_place(|| cluster.wait_ready(READY))?;
         let trial = Self { cluster, proxies, engine, dir, ports };
-        // Check that the program has the test features that the setup needs: the test-only disk, or
-        // the known bugs. A program without them ignores the settings, and the trial would then
-        // prove nothing.
+        // Check that the program was built with the test features that the setup needs: the
+        // test-only disk, or the deliberate bugs. Any other build ignores these settings, so the
+        // test would prove nothing.
         if setup.volatile {
             ensure!(
                 trial.log_text(0).contains("test-only disk"),

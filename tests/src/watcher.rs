@@ -172,10 +172,11 @@ pub fn agree(all: &[Seen]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that only the owner of `name` has written to the key `guarded/<name>`. Each client that
-/// wants to own `name` puts a key `<name>/…`, and the client with the oldest key is the owner. The
-/// owner writes its fencing token to `guarded/<name>`: the creation revision of its own key. `seen`
-/// must contain the complete history. Returns the number of writes to `guarded/<name>`.
+/// Checks that only the owner of the lock or election `name` has written to `guarded/<name>`.
+/// Returns the number of these writes. `seen` must contain the complete history.
+///
+/// Each contender puts a key `<name>/…`, and the client with the oldest key is the owner. The owner
+/// writes its fencing token, which is the creation revision of its key.
 ///
 /// # Errors
 /// A client wrote at a revision at which it did not own the name.

@@ -97,9 +97,9 @@ async fn kill_all(setup: &Setup) -> Result<()> {
     trial.check(load).await
 }
 
-/// Kills all nodes and restores their state directories to the last checkpoint. This imitates a
-/// power failure, which can lose everything that the state engine wrote after its last checkpoint.
-/// `kill -9` alone would lose nothing, because the page cache survives.
+/// Kills all nodes and resets their state directories to the last checkpoint. This imitates a power
+/// failure, which can lose all state changes after that checkpoint. `kill -9` alone would lose
+/// nothing, because the page cache survives.
 fn put_state_back(trial: &mut Trial) -> Result<()> {
     for node in 0..3 {
         let state = trial.state_dir(node);
@@ -113,9 +113,9 @@ fn put_state_back(trial: &mut Trial) -> Result<()> {
             workspace::copy_dir(&state, &copy)?;
             trial.cluster.servers()[node].resume()?;
             std::thread::sleep(Duration::from_millis(5));
-            // Compare again while the node is paused, and kill the node without resuming it. If the
-            // node ran again, it could complete another checkpoint and then remove log entries that
-            // the copy needs.
+            // Pause the node and check that the copy is still current. If it is, kill the node
+            // without resuming it. A running node could complete another checkpoint and remove log
+            // entries that the copy needs.
             trial.cluster.servers()[node].pause()?;
             if manifests(&state)? == manifests(&copy)? {
                 break;
@@ -129,8 +129,8 @@ fn put_state_back(trial: &mut Trial) -> Result<()> {
     Ok(())
 }
 
-/// Reads all files with the name `current` in a state directory. Each of them names the newest list
-/// of a tree's data files, and changes when a checkpoint or a merge completes.
+/// Reads all files named `current` in a state directory. Each points to the newest manifest (list
+/// of data files) of an LSM tree. It changes after each checkpoint or merge.
 fn manifests(state: &Path) -> Result<Vec<Vec<u8>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(state)? {
@@ -172,8 +172,8 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let leader = trial.leader().await?;
     let away = (leader + 1) % 3;
     trial.cluster.servers_mut()[away].kill()?;
-    // While the other members treat the killed member as active, they keep the log entries that it
-    // lacks. After this pause, they keep only a few entries before each checkpoint.
+    // Wait until the other members consider the killed member inactive. Until then, they keep the
+    // log entries that it lacks. Afterwards, they keep only a few entries before each checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {
@@ -280,8 +280,8 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
         pause(2.0 * ELECTION.as_secs_f64()).await;
         load.next_write(ELECTION).await?;
     }
-    // With the quorum sizes of this cluster, a write needs only one voter, so the latest writes may
-    // exist only on the previous leader. Without this leader, every election must fail.
+    // In this cluster, a write needs only one voter, so the latest writes may exist only on the
+    // leader. While that leader is down, every election must fail.
     trial.cluster.servers_mut()[leader].kill()?;
     for node in others {
         trial.cluster.servers_mut()[node].restart()?;
@@ -394,8 +394,8 @@ async fn until_introduced(node: &Solo) -> Result<()> {
     }
 }
 
-/// Whether a change of membership was refused because the node does not yet know that a member has
-/// started.
+/// Whether the error is `MemberNotEnoughStarted`. A node refuses a membership change with this
+/// error until it knows that the members have started.
 fn is_not_started(refused: &Status) -> bool {
     EtcdError::from_text(refused.message()) == Some(EtcdError::MemberNotEnoughStarted)
 }
@@ -424,9 +424,9 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
     ensure!(refusal.line.contains(REPLACED), "{refusal:?}");
     keeps(&mut second.client()?, &written).await?;
 
-    // While the other members are paused, the first member stops waiting for them and starts a new
-    // cluster. When the other members resume, the first member must end, and its new data must not
-    // reach them.
+    // The first member loses its data while the others are paused. It gets no answer from them, so
+    // it starts a new cluster. When the others resume, the first member must exit, and its new data
+    // must not reach them.
     fs::remove_dir_all(first.data_dir())?;
     second.pause()?;
     third.pause()?;
@@ -458,8 +458,8 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
     keeps(&mut third.client()?, &written).await
 }
 
-/// The ports of three nodes that will create a cluster together. The first element belongs to the
-/// node that the other two nodes ask first.
+/// The ports of three nodes that will create a cluster together. The second and the third node
+/// contact the first node before they contact each other.
 fn founders() -> Result<Vec<Ports>> {
     let ports = Ports::free(3)?;
     let members = conclave_node::config::url::parse_members(&founding(&ports))?;
@@ -536,8 +536,8 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
     }
     let written = Written::keys(&mut joined[0].client()?, 50).await?;
     trial.cluster.servers_mut()[away].restart()?;
-    // This member knows none of the current members. The member must find the current members and
-    // serve all keys.
+    // The cluster has replaced all peers that the restarted member knows. The restarted member must
+    // find the new members and serve all keys.
     let mut client = connect(&trial.endpoints()[away])?;
     keeps(&mut client, &written).await
 }
@@ -591,8 +591,8 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     watchers.push(Watcher::start(&trial.endpoints()[away..=away], 2)?);
     pause(1.0).await;
     trial.cluster.servers()[away].pause()?;
-    // While the other members treat the paused member as active, they keep the log entries that it
-    // lacks. After this pause, they keep only a few entries before each checkpoint.
+    // Wait until the other members consider the paused member inactive. Until then, they keep the
+    // log entries that it lacks. Afterwards, they keep only a few entries before each checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {
@@ -631,9 +631,9 @@ async fn mutant_a_log_cut_before_state_is_persisted_is_caught() -> Result<()> {
     caught(kill_all(&setup).await)
 }
 
-/// Messages that prove that a bug was detected. These messages come from a checker that found a
-/// lost write, or from a node whose log and state do not match. Other failures prove nothing, for
-/// example a slow machine or a port in use.
+/// Error messages that prove that the deliberate bug was detected. They report a lost write, or a
+/// node whose log and state do not match. Other failures, such as a timeout or a port in use, prove
+/// nothing.
 const VERDICTS: [&str; 8] = [
     "linearizability",
     "dense revisions",

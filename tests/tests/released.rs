@@ -171,8 +171,8 @@ async fn data_of_the_released_version_opens_completely_on_multi_paxos() -> Resul
     open(Engine::Paxos).await
 }
 
-/// Copies the data directory of the released version to the place where a node below `directory`
-/// expects it.
+/// Copies the released version's data directory into `directory`, as the data directory of the node
+/// `n1`.
 fn unpack(engine: Engine, directory: &Path) -> Result<()> {
     copy(&fixture(engine), &directory.join("n1"), &|bytes, path| {
         fs::write(path, &bytes)?;
@@ -207,8 +207,8 @@ async fn open(engine: Engine) -> Result<()> {
     solo.restart()?;
     let after = read(&solo).await?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-    // The released version can open only format 2. As long as this version keeps the format, users
-    // can return to the released version.
+    // The format must still be 2. The released version can open only this format, so a change would
+    // prevent a downgrade.
     let identity = fs::read_to_string(solo.data_dir().join("IDENTITY"))?;
     ensure!(identity.contains("\"format\": 2,"), "the way back is closed: {identity}");
     Ok(())

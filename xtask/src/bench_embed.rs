@@ -1,6 +1,6 @@
-//! `cargo xtask bench-embed`: measures what the same small program costs with our crates and with
-//! other libraries. Each program becomes a package outside the workspace, with only the
-//! dependencies that it needs, and is built in an empty target folder.
+//! `cargo xtask bench-embed`: compares the cost of one small program with our crates and with other
+//! libraries. Each variant becomes a package outside the workspace, with only the dependencies that
+//! it needs. Each is built in an empty target folder.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -86,7 +86,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let package = folder.join(program.library);
         write_package(program, &source, &package)?;
         let (lines, names) = (lines_of_code(&source), imported_names(&source));
-        // This step also downloads the dependencies, so that the build does not.
+        // This step also downloads the dependencies, so the measured build time includes no
+        // downloads.
         let dependencies = dependencies(&package)?;
         let seconds = build_seconds(&package)?;
         println!("| `{}` | {lines} | {names} | {dependencies} | {seconds:.1} s |", program.library);

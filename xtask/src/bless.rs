@@ -10,8 +10,7 @@ use xtask::command;
 
 /// The crate that compares results with expected texts, and can rewrite these texts.
 const EXPECTING: &str = "expect-test";
-/// An environment variable and its value. If the variable has this value, the crate rewrites the
-/// expected texts.
+/// The environment variable and value that make `expect-test` rewrite the expected texts.
 const WRITE: (&str, &str) = ("UPDATE_EXPECT", "1");
 
 pub(crate) fn run() -> Result<()> {

@@ -23,8 +23,8 @@ use crate::workspace;
 
 /// The names of the browser's program.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
-/// With these flags, the browser does not connect to its makers' servers, and does not slow down
-/// hidden pages.
+/// Flags for Chromium. Among other things, they turn off its background network requests and its
+/// throttling of hidden pages.
 const FLAGS: [&str; 11] = [
     "--headless",
     "--remote-debugging-pipe",
@@ -39,8 +39,8 @@ const FLAGS: [&str; 11] = [
     // Containers often have very little shared memory.
     "--disable-dev-shm-usage",
 ];
-/// Runs a program that reads from descriptor 3 and writes to descriptor 4, as Chromium does. The
-/// standard library can redirect only the descriptors 0 to 2.
+/// A shell script that moves stdin to descriptor 3 and stdout to descriptor 4, where Chromium
+/// expects them. Rust's standard library can redirect only descriptors 0 to 2.
 const REDIRECT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 /// Maximum time until a page fulfils a condition, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -76,7 +76,7 @@ impl Browser {
         command.arg(format!("--user-data-dir={}", profile.path().display()));
         // The browser also creates temporary files.
         command.env("TMPDIR", profile.path());
-        // As root, Chromium does not start with its sandbox. A start without the sandbox is safe
+        // Chromium refuses to run as root with its sandbox on. Turning the sandbox off is safe
         // here, because all pages come from our own servers.
         if rustix::process::geteuid().is_root() {
             command.arg("--no-sandbox");
@@ -147,9 +147,9 @@ struct Wire {
 #[derive(Debug, Default)]
 struct Heard {
     requests: u64,
-    /// The threads that wait for an answer. Each key is the number of a thread's request.
+    /// The threads that wait for an answer, by request id.
     waiting: HashMap<u64, Sender<Value>>,
-    /// The errors of each page. The key is the session of the page.
+    /// The errors of each page, by the page's session id.
     mistakes: HashMap<String, Vec<String>>,
 }
 
@@ -203,7 +203,7 @@ impl Wire {
     }
 }
 
-/// The text of an event that reports an error of the page.
+/// The error text, if `event` reports an error in the page.
 fn mistake(event: &Value) -> Option<String> {
     let details = &event["params"];
     match event["method"].as_str()? {
@@ -263,7 +263,7 @@ impl Page {
         self.ask("Security.setIgnoreCertificateErrors", json!({"ignore": true})).map(drop)
     }
 
-    /// Sets the size of the page in pixels, and whether it is dark.
+    /// Sets the size of the page in pixels, and whether it uses the dark colour scheme.
     ///
     /// # Errors
     /// If the browser has ended.
@@ -301,8 +301,7 @@ impl Page {
         let began = Instant::now();
         let mut last = None;
         while began.elapsed() < PATIENCE {
-            // A script fails if the page loads another address at the same time. So try again after
-            // an error.
+            // A script fails if the page navigates while the script runs. So retry after an error.
             match self.run(&format!("return Boolean({condition})")) {
                 Ok(Value::Bool(true)) => return Ok(()),
                 Ok(_) => last = None,
@@ -341,7 +340,7 @@ impl Page {
     /// Presses a key, for example `Enter`.
     ///
     /// # Errors
-    /// If the key is not in the list of this function.
+    /// If this function does not know the key.
     pub fn press(&self, key: &str) -> Result<()> {
         let code = match key {
             "Tab" => 9,
@@ -372,7 +371,7 @@ impl Page {
         Ok(STANDARD.decode(picture["data"].as_str().context("no picture")?)?)
     }
 
-    /// All errors of the page until now: exceptions, missing files, and broken rules of the content
+    /// All errors of the page so far: exceptions, missing files, and violations of the content
     /// security policy.
     pub fn mistakes(&self) -> Vec<String> {
         self.wire.heard().mistakes.get(&self.session).cloned().unwrap_or_default()

@@ -1,7 +1,7 @@
 //! `cargo xtask certs`: creates certificates for a development cluster.
 //!
-//! An example program of `conclave-tls` creates the certificates. So this runner does not depend on
-//! libraries for cryptography.
+//! The command runs an example program of `conclave-tls`, so that xtask itself needs no
+//! cryptography libraries.
 
 use std::path::{Path, PathBuf};
 

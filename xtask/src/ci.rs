@@ -1,8 +1,9 @@
 //! `cargo xtask ci`: runs the *gate*, which is the set of checks that every change must pass. All
-//! stages of the gate use the same build profile, so that only clippy compiles the code again.
+//! stages use the same build profile, so they share one build. Only clippy compiles the code again.
 //!
-//! The tests with servers spend much of their time waiting. So the stages that only compile or
-//! compute run at the same time, with the lowest priority. Their output appears at the end.
+//! The tests with servers spend much of their time waiting. Meanwhile, the stages that only compile
+//! or compute run in the background, with the lowest priority. The output of these stages appears
+//! at the end.
 
 use std::env;
 use std::path::Path;
@@ -17,8 +18,9 @@ use crate::clients;
 use crate::stages::{self, Ended, Stage};
 use crate::test::Tests;
 
-/// The seeds that the gate simulates. The seeds in the first column run twice, and both runs must
-/// be the same. The seeds in the second column run once. `cargo xtask sim` runs any other seeds.
+/// The simulator seeds for `cargo xtask ci`. Each row has an engine and two ranges. The first range
+/// runs twice, to check that runs are deterministic. The second range runs once. Use
+/// `cargo xtask sim` for other seeds.
 const SEEDS: [(Engine, &str, &str); 2] =
     [(Engine::Raft, "0..25", "25..100"), (Engine::Paxos, "100..125", "125..200")];
 
@@ -57,9 +59,9 @@ fn preparation(xtask: &Path) -> Vec<Stage> {
     ]
 }
 
-/// The other stages that need only cargo. They run in the background, one after the other, because
-/// concurrent cargo commands wait for each other. Meanwhile, the foreground runs test programs
-/// without cargo.
+/// The background stages that run cargo. They run one after the other, because concurrent cargo
+/// commands block each other. Meanwhile, the foreground runs the test programs directly, without
+/// cargo.
 fn compilation() -> Result<Vec<Stage>> {
     let mut docs = command::cargo(["doc", "--locked", "--no-deps", "--workspace"]);
     docs.env("RUSTDOCFLAGS", "-D warnings");
@@ -124,7 +126,7 @@ fn simulators() -> Vec<Stage> {
         .collect()
 }
 
-/// A command that starts a program which the stage `build` has built.
+/// A command that starts `program` from the output of the stage `build`.
 fn built(program: &str) -> Command {
     let mut command = Command::new(workspace::target().join("debug").join(program));
     command.current_dir(workspace::root());

@@ -12,14 +12,14 @@ use xtask::{command, workspace};
 use crate::cluster::{LIMIT, node};
 use crate::etcd_recipes;
 
-/// Maximum time until a command that never ends, such as a watch, has printed the expected text.
+/// Maximum time to wait for the expected output of a command that never ends, such as a watch.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(10);
 
 /// A client and its scenario.
 pub(crate) struct Client {
     pub(crate) name: &'static str,
-    /// Whether `cargo xtask cluster` runs this client by default. If so, `cargo xtask ci` runs it
-    /// too. If false, the client runs only if the command line names it.
+    /// Whether `cargo xtask cluster` and `cargo xtask ci` run this client by default. If false, the
+    /// client runs only if the command line names it.
     pub(crate) in_gate: bool,
     /// Runs the client's scenario on a cluster with these endpoints.
     pub(crate) walk: fn(&[String]) -> Result<()>,
@@ -50,8 +50,8 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
     command::run_within(test.env("STORE_HOST", format!("{store}.{domain}")), LIMIT)
 }
 
-/// The command that runs the tests of `tests/etcd-client`. The build of these tests needs protoc.
-/// One of the dependencies contains this program.
+/// The command that runs the tests of `tests/etcd-client`. Their build needs `protoc`, which one of
+/// their dependencies provides.
 pub(crate) fn etcd_client_tests() -> Result<Command> {
     let manifest = workspace::root().join("tests").join("etcd-client").join("Cargo.toml");
     let manifest = manifest.to_string_lossy();
@@ -178,8 +178,8 @@ fn etcdctl(endpoints: &[String]) -> Result<()> {
     ctl(&["lease", "timetolive", lease], "", "already expired")?;
     ctl(&["lock", "mutex", "echo", "owned"], "", "owned")?;
     ctl(&["lock", "mutex", "--ttl=5", "echo", "again"], "", "again")?;
-    // `follow` kills the first client after it has won the election. The lease of the first client
-    // has not ended yet, so the second client still sees the first client as the winner.
+    // `follow` kills the first client after it has won the election. Its lease is still alive, so
+    // the second client still sees it as the winner.
     follow(&["elect", "office", "me"], "\nme\n")?;
     follow(&["elect", "--listen", "office"], "\nme\n")
 }

@@ -22,9 +22,8 @@ const READY_LIMIT: Duration = Duration::from_secs(30);
 /// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs these tests
 /// separately.
 const CLIENT: &str = "conclave-client";
-/// The arguments with which cargo builds the node. `cargo xtask ci` uses the same arguments, so
-/// cargo does not compile the node again. The test target is included so that the node has the
-/// features that the tests need.
+/// The cargo arguments that build the node. `cargo xtask ci` uses the same arguments, so that both
+/// commands share one build. `--test cluster` makes cargo enable the node's features for tests.
 pub(crate) const BUILD_NODE: [&str; 6] =
     ["build", "--workspace", "--bin", "conclave", "--test", "cluster"];
 
@@ -53,8 +52,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         client.name.contains(wanted) && (client.in_gate || args.list || !wanted.is_empty())
     };
     let clients: Vec<&Client> = CLIENTS.iter().filter(is_wanted).collect();
-    // To list the fault scenarios, cargo must compile them. So this function does not list them if
-    // the argument is the full name of a client.
+    // Listing the fault scenarios means compiling them. Skip that if the argument is the full name
+    // of a client.
     let is_client = clients.iter().any(|client| client.name == wanted);
     let faults = if is_client { Vec::new() } else { fault_scenarios(wanted)? };
     if args.list {
@@ -67,9 +66,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         !faults.is_empty() || !clients.is_empty(),
         "no scenario's name contains `{wanted}`; see --list"
     );
-    // Run one scenario at a time on each engine, because each scenario starts several nodes and
-    // measures time. The two engines can run at the same time, because together they do not keep
-    // two cores busy.
+    // Run only one scenario per engine at a time, because each scenario starts several nodes and
+    // measures time. The two engines can run in parallel, because together they need less than two
+    // CPU cores.
     let mut scenarios = Engine::ALL.into_iter().filter_map(|engine| {
         let its = faults.iter().zip(turns(args.engine)).filter(|(_, of)| *of == engine);
         let its: Vec<&String> = its.map(|(name, _)| name).collect();
@@ -96,7 +95,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The engines of consecutive scenarios: always `wanted`, or Raft and Multi-Paxos in turn.
+/// The engine for each scenario in turn. Repeats `wanted`, or alternates between Raft and
+/// Multi-Paxos if `wanted` is `None`.
 fn turns(wanted: Option<Engine>) -> impl Iterator<Item = Engine> {
     Engine::ALL.into_iter().cycle().map(move |engine| wanted.unwrap_or(engine))
 }

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// Maximum time to wait until an interrupted command ends by itself.
 const END_WAIT: Duration = Duration::from_secs(5);
 
-/// A cargo command in the workspace's root, with the same cargo that runs this program.
+/// A cargo command in the workspace's root. Uses the cargo binary that started this program.
 pub fn cargo<I, S>(args: I) -> Command
 where
     I: IntoIterator<Item = S>,
@@ -80,8 +80,8 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
     }
 }
 
-/// Runs another command of this program. That command has its own time limits. If this process is
-/// interrupted, asks the command to end, and waits until the command has ended its child processes.
+/// Runs another `cargo xtask` command, which has its own time limits. If this process is
+/// interrupted, it asks the command to end, and waits until the command has stopped its children.
 ///
 /// # Errors
 /// If the command cannot be started or fails.

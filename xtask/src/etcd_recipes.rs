@@ -1,8 +1,8 @@
 //! Runs etcd's own tests for the recipes of its Go client: sessions, locks, elections, barriers,
 //! queues, software transactions.
 //!
-//! The original tests start an etcd cluster in their own process. This program copies the tests,
-//! and adds a file and a line that make the copy use the running cluster instead.
+//! The original tests start an etcd cluster in their own process. This module copies the tests, and
+//! patches the copy to use the running cluster instead. The patch adds one file and one line.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,8 @@ const PACKAGES: [&str; 2] =
 /// The only test that is skipped. This test counts all events since the first revision, so it fails
 /// after other tests have written to the cluster.
 const SKIPPED: &str = "TestMutexWaitsOnCurrentHolder";
-/// The original code that starts a test's cluster, and the same code with the added line.
+/// The text to replace in etcd's test setup, and its replacement. The added line redirects the
+/// tests to the running cluster.
 const READY: (&str, &str) =
     ("\tc.Launch(t)\n\n\treturn c\n", "\tc.Launch(t)\n\tc.reachEndpoints(t)\n\n\treturn c\n");
 

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             "-max_len=16384",
             "-timeout=10",
         ]);
-        // rustup has set these variables for this process. If `cargo fuzz` inherited them, it would
+        // Remove the variables that rustup has set for this process. With them, `cargo fuzz` would
         // not use the nightly compiler.
         fuzz.env("FUZZ_TARGET", name).env_remove("RUSTUP_TOOLCHAIN").env_remove("CARGO");
         command::run(fuzz.current_dir(workspace::root()))

@@ -1,11 +1,12 @@
 //! `cargo xtask mutants`: switches on known bugs (*mutants*) in the real code, one at a time. The
 //! simulator must report each mutant.
 //!
-//! Only a report of a checker counts. A failed assertion of the tested code proves nothing about
-//! the checkers, so the search then continues with the next seed.
+//! A mutant counts as detected only if one of the simulator's checkers reports it. A failed
+//! assertion in the tested code says nothing about the checkers, so the search continues with the
+//! next seed.
 //!
-//! Each engine runs with all mutants that apply to it. These mutants include the mutants of the
-//! storage, the transport and the state machine, because each engine uses these parts differently.
+//! Each engine runs with all mutants that apply to it. The mutants in the storage, the transport
+//! and the state machine run on both engines, because each engine uses these parts differently.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,8 +15,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use xtask::{command, engine::Engine, workspace};
 
-/// Default number of seeds to try for each mutant (known bug). If no checker reports the mutant
-/// with any of these seeds, the mutant has survived.
+/// Default number of seeds to try for each deliberate bug. If no seed reveals the bug, it counts as
+/// undetected.
 const SEEDS: u64 = 4_000;
 /// Default number of seeds that run at the same time.
 const THREADS: u32 = 2;
@@ -36,19 +37,19 @@ pub(crate) struct Args {
     threads: u32,
 }
 
-/// The simulators with their arguments. Each has its own mutants, the known bugs that it must find.
+/// The simulator programs with their arguments. Each must find its own set of deliberate bugs.
 const SIMULATORS: [&[&str]; 3] =
     [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "8"]];
-/// The argument for transactions over several stores. The number of teams of clients follows it.
-/// The mutants (known bugs) of such transactions violate an invariant even without faults, because
-/// concurrent transactions often conflict.
+/// The simulator flag for transactions over several stores. Its value is the number of client
+/// teams. Concurrent transactions often conflict, so deliberate bugs in this code show even without
+/// injected faults.
 const TRANSACTIONS: &str = "--transactions";
 
 /// The names with which the simulator reports failed assertions of the tested code.
 const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused log"];
 
-/// Mutants (known bugs) that the simulator detects too rarely, because they become visible only
-/// after an unlikely sequence of events. The tests in the engine's package detect these mutants.
+/// Deliberate bugs that need an unlikely sequence of events, so the simulator rarely finds them.
+/// The engine's own tests detect them instead.
 ///
 /// - `truncated-reported-dropped`: a proposal is replaced in its slot, but is chosen later. In
 ///   Paxos, this is possible only if the next two elections reach no replica that accepted the new
@@ -114,8 +115,8 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
     };
     let listed = output(simulate().arg("--mutants"))?;
     let names = listed.lines().filter(|name| args.only.as_ref().is_none_or(|only| only == name));
-    // Check that the simulator finds no violation in the correct code. If it found one there, its
-    // reports about mutants (known bugs) would prove nothing.
+    // First check that the simulator reports no violation in the correct code. If it reported one,
+    // its reports about deliberate bugs would prove nothing.
     let sound = output(
         simulate().args(["--once", "--seeds", "0..20", "--threads"]).arg(args.threads.to_string()),
     )?;
@@ -170,7 +171,7 @@ fn suite(engine: Engine) -> Result<()> {
     command::run(&mut command::cargo(tests))
 }
 
-/// Tries seeds until a checker reports the mutant, which is the known bug with this name.
+/// Switches on the deliberate bug `name`, and tries seeds until a checker reports a violation.
 fn hunt(simulate: &dyn Fn() -> Command, name: &str, args: &Args) -> Result<Option<Seen>> {
     let mut from = 0;
     while from < args.seeds {
@@ -181,9 +182,8 @@ fn hunt(simulate: &dyn Fn() -> Command, name: &str, args: &Args) -> Result<Optio
             None => return Ok(None),
             Some(seen) if ASSERTIONS.contains(&seen.checker.as_str()) => from = seen.seed + 1,
             Some(found) => {
-                // The same seed must pass without the mutant, which is the known bug in this run.
-                // If the seed also fails without the mutant, the mutant is not the cause of the
-                // violation.
+                // Run the same seed without the deliberate bug. If that run fails too, the bug did
+                // not cause the violation.
                 let sound =
                     output(simulate().args(["--once", "--seeds", &found.seed.to_string()]))?;
                 ensure!(

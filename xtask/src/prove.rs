@@ -14,13 +14,13 @@ const SIMULATED_HOURS: u64 = 500;
 const STORES_HOURS: u64 = 50;
 /// Number of transactions over several stores in a full proof.
 const ACROSS: u64 = 10_000_000;
-/// Number of teams of clients that run these transactions in a simulated cluster. With more teams,
-/// a run has more transactions for each fault.
+/// Number of client teams that run transactions over several stores in the simulator. More teams
+/// give more transactions per injected fault.
 const TEAMS: &str = "8";
 /// Number of lock handovers in a full proof.
 const HANDOVERS: u64 = 1_000_000;
-/// Number of random stores that a full proof tests. Each store has users, and the test runs forty
-/// transactions on it.
+/// Number of random stores in the full test of permissions. Each store has users and gets forty
+/// transactions.
 const GUARDED_STORES: u64 = 25_000;
 
 /// Bounds for the explorer, which tries every schedule of a few replicas. Each line is a separate
@@ -204,8 +204,8 @@ fn stores(hours: u64) -> Result<()> {
 /// Each store has a random engine, so one run tests both engines.
 fn transactions_across(transactions: u64) -> Result<()> {
     simulate_stores(&["--transactions", TEAMS, "--committed", &transactions.to_string()])?;
-    // Check that the simulator finds the bugs that only few seeds detect. `cargo xtask ci` does not
-    // look for these bugs.
+    // Check that the simulator finds the deliberate bugs that only rare seeds reveal.
+    // `cargo xtask ci` skips these bugs.
     let mut rare = command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "sim"]);
     rare.args(["--features", "mutants", "--", "--ignored", "--nocapture", "for_transactions"]);
     command::run(&mut rare)

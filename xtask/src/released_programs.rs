@@ -1,5 +1,5 @@
 //! `cargo xtask prove released-programs`: compiles programs that were written for the first
-//! released version with the crates of today.
+//! released version against the current crates.
 //!
 //! The programs are the examples and benchmarks of the released version, and the examples in its
 //! documentation. A program may get warnings about deprecated names, but it must compile.
@@ -89,7 +89,8 @@ fn write_package(package: &Value, programs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether a program uses the tools of the released repository. Such a program works only there.
+/// Whether a program uses one of the unpublished packages in `TOOLS`. Such a program compiles only
+/// inside the released repository.
 fn uses_tools(program: &str) -> bool {
     TOOLS.iter().any(|tool| program.contains(&format!("{}::", tool.replace('-', "_"))))
 }
@@ -101,8 +102,8 @@ fn today(name: &str) -> Option<PathBuf> {
     folder.is_dir().then_some(folder)
 }
 
-/// The released package and its dependencies. Each value is the text for the dependency in a
-/// manifest (`Cargo.toml`).
+/// The released package and its dependencies, by name. Each value is the dependency's entry for
+/// `Cargo.toml`.
 fn dependencies(package: &Value) -> BTreeMap<&str, String> {
     let mut found: BTreeMap<&str, (&str, BTreeSet<&str>)> = BTreeMap::new();
     for dependency in list(&package["dependencies"]) {
@@ -170,8 +171,8 @@ fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// The Rust examples in Markdown. As in rustdoc, an example without `main` is the body of `main`,
-/// and `# ` at the start of a line only hides the line.
+/// Extracts the Rust examples from Markdown, by rustdoc's rules. An example without `main` becomes
+/// the body of `main`. A line that starts with `# ` is hidden in the docs, but is still compiled.
 fn examples<'a>(markdown: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut found = Vec::new();
     let mut block: Option<(bool, String)> = None;

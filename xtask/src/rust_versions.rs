@@ -22,8 +22,8 @@ pub(crate) fn run() -> Result<()> {
             .current_dir(workspace::root())
             .args(["run", &toolchain, "cargo", "check", "--locked"]);
         check.args(["--all-features", "--package", &package.name]);
-        // Use a separate target folder. In the normal target folder, the files of this check would
-        // make the next normal build compile all crates again.
+        // Use a separate target folder. In the normal one, this check would force the next build to
+        // recompile all crates.
         check.arg("--target-dir").arg(workspace::target().join("rust-versions"));
         command::run(&mut check)
             .with_context(|| format!("{} does not compile with Rust {toolchain}", package.name))?;
@@ -31,7 +31,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Installs a toolchain if it is missing. So a machine that has all toolchains needs no network.
+/// Installs a toolchain only if it is missing, so that a machine with all toolchains needs no
+/// network.
 fn install(toolchain: &str) -> Result<()> {
     let mut version = Command::new("rustup");
     version.args(["run", toolchain, "rustc", "--version"]).env("RUSTUP_AUTO_INSTALL", "0");

@@ -77,7 +77,8 @@ const HEALTHY: [Picture; 6] = [
         size: DESKTOP,
         is_dark: false,
     },
-    // This picture is the last one, because its rates are averages over a minute.
+    // Take this picture last. It shows averages over a minute, so the clients must have run for a
+    // while.
     Picture {
         name: "busy",
         view: "busy",

@@ -48,9 +48,8 @@ pub struct Ports {
     pub peer: u16,
 }
 
-/// The range in which [`Ports::free`] searches for free ports. This range is below the ports that
-/// operating systems use for outgoing connections. In the range for outgoing connections, such a
-/// connection could take a port before the server binds it.
+/// The range in which [`Ports::free`] searches for free ports. It lies below the ephemeral ports,
+/// so an outgoing connection cannot take a port before the server binds it.
 const FREE: Range<u16> = 10_000..32_000;
 
 impl Ports {
@@ -310,9 +309,9 @@ impl<'a> Launch<'a> {
     /// If a port is in use (the message names it), or if a process cannot be started.
     pub fn start(&self) -> Result<Cluster> {
         let mut busy = Ports::in_use(self.ports);
-        // A free port can seem to be in use for a few milliseconds. If another thread starts a
-        // child process, the child has copies of all sockets of this process until the child
-        // executes its program.
+        // Wait a moment, because a free port can seem busy for a few milliseconds. When another
+        // thread starts a child process, the child holds copies of our sockets between `fork` and
+        // `exec`.
         let started = Instant::now();
         while !busy.is_empty() && started.elapsed() < PORTS_LIMIT {
             thread::sleep(POLL);
@@ -527,8 +526,8 @@ mod tests {
         let listener = TcpListener::bind(loopback(0)).unwrap();
         let client = listener.local_addr().unwrap().port();
         let peer = Ports::free(1).unwrap()[0].peer;
-        // Do not check that `in_use` leaves out the free port. This port can seem to be in use for
-        // a short time, because a child process of another test can have a copy of its socket.
+        // Check only that the busy port is listed. The free port can seem busy for a moment too,
+        // because another test's child process can hold a copy of its socket.
         assert!(Ports::in_use(&[Ports { client, peer }]).contains(&client));
     }
 

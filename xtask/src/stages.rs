@@ -23,7 +23,7 @@ const COPY_EVERY: Duration = Duration::from_millis(50);
 const REPEATED_LINES_MAX: usize = 40;
 /// Maximum size of the output that the summary repeats for each failed stage, in bytes.
 const REPEATED_BYTES_MAX: u64 = 16 << 10;
-/// Minimum duration, in minutes, of a successful stage that the summary shows.
+/// The summary omits successful stages that took less than this number of minutes.
 const SHOWN_MINUTES_MIN: f64 = 0.05;
 
 pub(crate) struct Stage {

@@ -1,9 +1,8 @@
 //! `cargo xtask test`: runs the tests of the workspace.
 //!
-//! Cargo runs one test program after the other. Most test programs spend much time waiting for
-//! servers, and the other test programs only compute. So this command runs one program of each kind
-//! at the same time. The programs that compute have the lowest priority, so that they do not
-//! disturb the tests that measure time.
+//! Cargo runs test programs one at a time. Most of them mainly wait for servers, while the rest
+//! only compute. To save time, this command runs one program of each kind in parallel. The programs
+//! that compute have the lowest priority, so that they do not disturb the tests that measure time.
 
 use std::path::Path;
 use std::process::Command;

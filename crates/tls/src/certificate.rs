@@ -86,9 +86,9 @@ impl Certificate {
         self.0.tbs_certificate.version == Version::V1
     }
 
-    /// Whether the certificate belongs to an authority, by the same rules as in Go. Version 1 of
-    /// X.509 has no field that marks an authority. A certificate of this version belongs to an
-    /// authority if its owner is also its issuer.
+    /// Whether the certificate belongs to a certificate authority (CA), by Go's rules. X.509
+    /// version 1 has no CA flag, so a version 1 certificate counts as a CA if its subject equals
+    /// its issuer.
     pub(crate) fn may_sign(&self) -> bool {
         let fields = &self.0.tbs_certificate;
         if self.is_version_1() {
@@ -116,8 +116,8 @@ impl Certificate {
         self.validity()[1]
     }
 
-    /// Returns why the certificate is not valid now, or `None` if it is valid. In a message, this
-    /// text follows the certificate's name.
+    /// Why the certificate is not valid now, or `None` if it is valid. Callers put the
+    /// certificate's name before this text to form a message.
     #[must_use]
     pub fn why_not_now(&self) -> Option<String> {
         let (now, validity) = (SystemTime::now(), &self.0.tbs_certificate.validity);

@@ -14,8 +14,7 @@ use crate::files::Contents;
 use crate::reload::Reloading;
 use crate::{ClientSettings, Failure, TlsError, verify};
 
-/// Secures the connections that a program opens. When the files of the settings change, the client
-/// reads them again.
+/// Secures outgoing connections with TLS. Reloads the certificate files when they change.
 #[derive(Debug)]
 pub struct Client {
     config: Arc<Reloading<ClientConfig>>,
@@ -23,8 +22,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Reads the files of the settings. `protocols` are the application protocols that the server
-    /// can choose from.
+    /// Reads the files that `settings` names. `protocols` are the application protocols that the
+    /// server can choose from.
     ///
     /// # Errors
     /// The files cannot be used.

@@ -25,8 +25,8 @@ pub enum TlsError {
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// The problem. This text ends a sentence that begins with the kind and path of the file,
-        /// for example "holds no certificate".
+        /// The problem, for example "holds no certificate". The error message shows this text after
+        /// `what` and `path`.
         reason: String,
     },
     /// The private key belongs to another certificate.
@@ -37,8 +37,8 @@ pub enum TlsError {
         /// The file of the certificate.
         certificate: PathBuf,
     },
-    /// The settings name no file of trusted authorities, and the operating system has no list of
-    /// trusted authorities.
+    /// There are no trusted certificate authorities: the settings name no file, and the operating
+    /// system has no list.
     #[error("this machine has no list of trusted certificate authorities{0}: give one as a file")]
     NoSystemRoots(String),
     /// The name of a cipher suite is unknown.

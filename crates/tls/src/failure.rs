@@ -81,8 +81,9 @@ fn explain(error: &Error) -> String {
 
 fn certificate_text(problem: &CertificateError) -> String {
     match problem {
-        // `rustls` reports a bad signature if the issuer has the same name as a trusted authority,
-        // but a different key. This happens after an authority was created again with a new key.
+        // `BadSignature` also means an untrusted issuer: one with the name of a trusted authority,
+        // but with a different key. This happens when someone recreates an authority with a new
+        // key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "the other side's certificate is not signed by a trusted authority".to_owned()
         }

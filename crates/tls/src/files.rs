@@ -19,7 +19,8 @@ const KEY: &str = "key file";
 const AUTHORITIES: &str = "file of trusted authorities";
 const REVOKED: &str = "certificate revocation list";
 
-/// The text that [`TlsError`] shows instead of a path if there is no file.
+/// The text that [`TlsError`] shows instead of a path, for a certificate that exists only in
+/// memory.
 const MADE: &str = "made by this program";
 
 #[derive(Clone, PartialEq, Eq)]
@@ -111,8 +112,8 @@ impl Contents {
         self.authorities.as_ref().map(|file| certificates(AUTHORITIES, file)).transpose()
     }
 
-    /// Returns the error to report if the TLS library refuses a certificate in the file of trusted
-    /// authorities.
+    /// Converts `error` into a `TlsError` that names the file of trusted authorities. Use it when
+    /// `rustls` refuses a certificate from that file.
     pub(crate) fn broken_authority(&self, error: &Error) -> TlsError {
         let path = self.authorities.as_ref().map(|file| file.path.clone()).unwrap_or_default();
         TlsError::Unusable { what: AUTHORITIES, path, reason: broken_certificate(error) }
@@ -152,9 +153,11 @@ impl Contents {
         why.map_or(Ok(()), |why| Err(unusable(CERTIFICATE, file, why)))
     }
 
-    /// Warnings about problems that do not prevent the use of the files: a certificate or an
-    /// authority that is not valid now, an authority whose certificate does not allow it to sign,
-    /// and a key that every user can read.
+    /// Warnings about the files. These problems are not fatal:
+    ///
+    /// - A certificate or an authority is not valid now.
+    /// - The certificate of an authority does not allow signing.
+    /// - Every user of the machine can read the key.
     pub(crate) fn doubts(&self) -> Vec<String> {
         let mut doubts: Vec<String> =
             self.check_dates().err().map(|why| why.to_string()).into_iter().collect();
@@ -187,8 +190,8 @@ impl Contents {
     }
 }
 
-/// The reason why a certificate of version 1 is refused. In a message, this text follows the
-/// certificate's name.
+/// The error text for an X.509 version 1 certificate. Callers put the certificate's name before
+/// this text.
 pub(crate) const VERSION_1: &str = "has X.509 version 1, which holds no host names: \
     issue it again with version 3 (openssl x509 -req needs -extfile for that)";
 
@@ -206,8 +209,8 @@ pub fn open_key_warning(key: &Path) -> Option<String> {
     })
 }
 
-/// A warning if every user of this machine can read a key file. On this operating system, the
-/// function never returns a warning, because files have no modes.
+/// Always `None`: this operating system has no Unix file modes, so the function cannot check who
+/// can read the key file.
 #[cfg(not(unix))]
 #[must_use]
 pub fn open_key_warning(_: &Path) -> Option<String> {

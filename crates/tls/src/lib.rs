@@ -2,9 +2,9 @@
 //!
 //! # Trusted certificates, as in etcd
 //!
-//! The file of trusted authorities can also contain a certificate whose owner is not an authority.
-//! The owner can then identify itself with this certificate. But the certificates that an owner has
-//! signed are accepted only if the owner is an authority and the owner's certificate is valid now.
+//! The file of trusted authorities can also contain an ordinary certificate, which is not a
+//! certificate authority (CA). A peer that presents exactly this certificate is accepted. But a
+//! certificate in the file is trusted as an *issuer* only if it is a CA and is valid now.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

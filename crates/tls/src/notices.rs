@@ -1,5 +1,5 @@
-//! Keeps repeated lines out of the log. A server and a client often share their files, and both
-//! find the same problems in them.
+//! Keeps repeated lines out of the log. A server and a client often use the same certificate files,
+//! so both would log the same problems.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 /// Minimum time between two equal lines in the log.
 const QUIET: Duration = Duration::from_secs(60);
-/// Maximum number of logged lines to remember. At this limit, the program forgets all lines. After
-/// that, the program can log a line again before [`QUIET`] has passed.
+/// Maximum number of logged lines to remember. At this limit, all lines are forgotten, so a line
+/// can be repeated before [`QUIET`] has passed.
 const LINES_MAX: usize = 256;
 
 static LOGGED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());

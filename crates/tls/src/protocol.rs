@@ -85,8 +85,7 @@ impl Protocol {
         }
         let mut chosen = Vec::new();
         for name in suites {
-            // Two suites also have an older name, which does not end with the name of the hash
-            // function.
+            // Two suites also have an older name without the suffix `_SHA256`.
             let whole = if name.ends_with("_POLY1305") {
                 format!("{name}_SHA256")
             } else {

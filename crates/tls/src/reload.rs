@@ -5,9 +5,9 @@
 //! cannot be used, or if the new certificate is not valid now, the old configuration stays in use.
 //! The module logs the reason once.
 //!
-//! To find changes, the module compares the contents of the files. The dates of the files are not
-//! reliable, because a copied file can keep its old date. Kubernetes does not even write to the
-//! files, but changes a link to their directory.
+//! To detect a change, the module compares the contents of the files. Modification times are not
+//! reliable: a copied file can keep its old time, and Kubernetes only swaps a symbolic link to the
+//! directory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,9 +33,8 @@ pub(crate) struct Reloading<T> {
 struct State<T> {
     in_use: Arc<T>,
     contents: Contents,
-    /// The next time at which a certificate becomes valid or expires. At this time, the
-    /// configuration must be built again, because it contains only the authorities that were valid
-    /// when it was built.
+    /// When the configuration must be rebuilt: the next time that a certificate becomes valid or
+    /// expires. The configuration contains only the authorities that were valid at the last build.
     due: Option<SystemTime>,
     checked: Instant,
     /// The last problem that was logged. `None` if the current files can be used.
@@ -72,8 +71,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Ok(Arc::new(Self { read: Box::new(read), build: Box::new(build), state: state.into() }))
     }
 
-    /// The configuration for a new connection. If a check of the files is due, this connection
-    /// waits for the check. The check runs on another thread, because it can block on a disk.
+    /// The configuration for a new connection. If it is time to check the files for changes, this
+    /// call waits for the check. The check runs on another thread, because it can block on a disk.
     /// Meanwhile, other connections use the old configuration.
     pub(crate) async fn current(self: &Arc<Self>) -> Arc<T> {
         {
@@ -84,8 +83,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             state.checked = Instant::now();
         }
         let this = Arc::clone(self);
-        // Ignore an error: the task fails only while the runtime stops, and this connection then
-        // ends too.
+        // Ignore an error. The task fails only when the runtime shuts down, which also ends this
+        // connection.
         let _ = tokio::task::spawn_blocking(move || this.check()).await;
         Arc::clone(&self.state.lock().in_use)
     }

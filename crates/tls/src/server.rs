@@ -19,8 +19,7 @@ use crate::{Failure, ServerSettings, TlsError, verify};
 /// Maximum duration of a handshake, the same as in etcd.
 pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Secures the connections that a program accepts. When the files that the settings name change,
-/// the server reads them again.
+/// Secures incoming connections with TLS. Reloads the certificate files when they change.
 #[derive(Debug)]
 pub struct Server(Arc<Reloading<ServerConfig>>);
 

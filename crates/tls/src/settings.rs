@@ -1,5 +1,5 @@
-//! Settings for TLS: the certificate with which a server or client identifies itself, and the
-//! certificates that it accepts from the other side.
+//! TLS settings of a server or client: its own certificate, and which certificates it accepts from
+//! the other side.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crate::Protocol;
 
-/// A certificate with its private key. After the certificate itself, the certificate file can also
-/// contain the certificates of the issuers.
+/// A certificate with its private key. The certificate file can contain a chain: first the
+/// certificate itself, then its issuers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyPair {
     /// PEM files. Changed files are read again.

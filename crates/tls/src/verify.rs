@@ -4,9 +4,8 @@
 //! allowed names. Like Go, it also accepts a certificate that is itself in the file of trusted
 //! authorities, for example a self-signed certificate from `openssl req -x509`.
 //!
-//! The library treats every certificate in its list of roots as an authority. So this module adds a
-//! certificate to the list only if the certificate is allowed to sign other certificates and is
-//! valid now.
+//! The library treats every root certificate as an authority. So this module passes a certificate
+//! as a root only if it may sign other certificates and is valid now.
 
 use std::sync::Arc;
 
@@ -70,8 +69,8 @@ impl Checks {
                 let authorities: Vec<_> = listed.iter().filter(is_authority).collect();
                 let has_authority = !authorities.is_empty();
                 // `rustls` refuses an empty list of authorities. So if the file has no valid
-                // authority, pass all certificates of the file. `judge` then accepts only
-                // certificates that are themselves in the file.
+                // authority, pass all its certificates. This is safe: in this case, `judge` accepts
+                // only an exact match with a certificate in the file.
                 let known = if has_authority { authorities } else { listed.iter().collect() };
                 for bytes in known {
                     let added = roots.add(bytes.clone());
@@ -84,8 +83,8 @@ impl Checks {
         Ok((roots, Self { listed, has_authority, revoked, names }))
     }
 
-    /// Makes the final decision about the certificate `own` of the other side. `judged` is the
-    /// decision of `rustls`.
+    /// Decides whether to accept `own`, the other side's certificate. `judged` is the result of the
+    /// check by `rustls`.
     fn judge(
         &self,
         judged: Result<(), Error>,
@@ -230,8 +229,8 @@ impl ServerCertVerifier for Servers {
         if let Some((library, checks)) = &self.checks {
             let judged = library.verify_server_cert(own, issuers, host, ocsp, now).map(|_| ());
             checks.judge(judged, own, issuers)?;
-            // Compare the host name here. If `rustls` has reported an error that `judge` ignores,
-            // `rustls` has not compared the name.
+            // Check the host name here, because `rustls` may have skipped it. `rustls` stops at its
+            // first error, and `judge` ignores some errors.
             verify_server_name(&ParsedCertificate::try_from(own)?, host)?;
         }
         Ok(ServerCertVerified::assertion())

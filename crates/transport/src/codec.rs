@@ -15,9 +15,9 @@
 //! The encoder copies only payloads of at most [`INLINE_BYTES_MAX`] bytes. The [`Encoder`] is a
 //! [`Buf`] of many chunks for a vectored write.
 //!
-//! The decoder copies the payloads of a frame if they have at most [`INLINE_BYTES_MAX`] bytes in
-//! total. So a few bytes do not keep a whole receive buffer in memory, and the buffer can be
-//! reused. If the total is larger, the payloads are slices of the receive buffer.
+//! The decoder copies the payloads of a frame if they total at most [`INLINE_BYTES_MAX`] bytes.
+//! Without the copy, a few bytes would keep a whole receive buffer alive and prevent its reuse. If
+//! the total is larger, the payloads are slices of the receive buffer.
 
 use std::{collections::VecDeque, io::IoSlice, ops::Range};
 
@@ -36,19 +36,22 @@ use crate::{
 /// Length of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 16;
 /// Maximum length of a frame's head in bytes. The head contains the packet's fields without the
-/// payloads. The limit also bounds the memory that the decoder allocates. A consensus message of up
-/// to 4 MiB always fits: an entry takes at most 64 bytes in the head, and counts as at least 64
-/// bytes in the size of the message.
+/// payloads. The limit also bounds the memory that the decoder allocates.
+///
+/// A consensus message of up to 4 MiB always fits. Each entry adds at least 64 bytes to the
+/// message's size, but at most 64 bytes to the head.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
-/// Each element of a frame counts as at least this many bytes when the length of the frame is
-/// checked. An element is an entry, a proposal or an id. Its encoding can be shorter, but a decoded
-/// element takes about this much memory. A consensus engine that limits the size of its messages
-/// must also count at least this many bytes per entry. If it counted fewer bytes, it could create
-/// messages with too many entries for a frame.
+/// Minimum size of an entry, a proposal or an id in the length check of a frame. The encoded form
+/// can be shorter, but the decoded form takes about this much memory.
+///
+/// A consensus engine must also count at least this many bytes per entry when it limits its message
+/// size. With a lower count, a message could have too many entries for one frame.
 pub const ELEMENT_BYTES_MIN: usize = 64;
-/// Maximum number of payload bytes that are copied. The encoder copies a payload if it has at most
-/// this length. The decoder copies the payloads of a frame if their total length is at most this
-/// limit. If their total length is higher, the decoded payloads are slices of the receive buffer.
+/// Maximum number of payload bytes that are copied. Longer data is shared without a copy.
+///
+/// - The encoder applies the limit to each payload.
+/// - The decoder applies the limit to the sum of a frame's payloads. Above the limit, the decoded
+///   payloads are slices of the receive buffer.
 pub const INLINE_BYTES_MAX: usize = 4 << 10;
 
 pub(crate) const CONSENSUS: u8 = 1;
@@ -71,8 +74,8 @@ pub struct TooLong {
     pub length: usize,
     /// The length of the head.
     pub head_len: usize,
-    /// The maximum of `length`. If `length` does not exceed this maximum, the packet was refused
-    /// because `head_len` exceeds [`HEAD_BYTES_MAX`].
+    /// The limit for `length`. If `length <= max`, the cause of the error is the head: `head_len`
+    /// exceeds [`HEAD_BYTES_MAX`].
     pub max: usize,
 }
 
@@ -130,7 +133,7 @@ pub struct Encoder {
     inline: Vec<u8>,
     /// The chunks to write, in order.
     parts: VecDeque<Part>,
-    /// The offset up to which the bytes of `inline` are already in `parts`.
+    /// The bytes `inline[..open]` are already in `parts`.
     open: usize,
     remaining: usize,
     forward: ForwardHead,
@@ -470,8 +473,8 @@ impl Decoder {
         Ok(Header { crc, length, head_len, kind })
     }
 
-    /// Decodes a frame. Copies the payloads if they are short. If they are long, the packet refers
-    /// to `shared` instead. In that case, `shared` must be the buffer that contains `frame`.
+    /// Decodes a frame. Short payloads are copied. Long payloads become slices of `shared`, so
+    /// `shared` must contain `frame` if the payloads are long.
     fn frame(
         &mut self,
         header: &Header,

@@ -20,8 +20,8 @@ pub(crate) fn check(kind: u8, head: &[u8], max: usize) -> Result<(), FrameError>
     let mut count = 0;
     let mut rest = head;
     while !rest.is_empty() {
-        // Parse the fields in the same way as the decoder of the head. If it parsed them
-        // differently, this function could miss elements.
+        // Parse the fields exactly as the decoder of the head does. Any difference could make this
+        // function miss elements.
         let (field, layout) = decode_key(&mut rest)?;
         if layout == WireType::StartGroup {
             return Err(FrameError::Malformed("a field of the head has an invalid wire type"));

@@ -11,8 +11,8 @@
 //! - A *connection* carries one lane in one direction. Each node opens two connections to each
 //!   peer, one for each lane, and writes its packets there. It reads packets from the connections
 //!   that its peers opened.
-//! - A *tunnel* is a separate connection without packets. The program in which a node runs opens
-//!   tunnels to send data in any other protocol ([`TcpTransport::tunnel`]).
+//! - A *tunnel* is a separate connection without packets. The application opens tunnels to send
+//!   data in any other protocol ([`TcpTransport::tunnel`]).
 //!
 //! # What a full queue drops
 //!

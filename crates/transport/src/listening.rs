@@ -56,9 +56,8 @@ impl Listening {
         Ok(Self { listener, address: SocketAddr::new(address.ip(), port) })
     }
 
-    /// Whether this socket already serves `address`, so that `address` needs no separate socket. If
-    /// this socket serves both IPv4 and IPv6, it covers `0.0.0.0` and every IPv6 address with the
-    /// same port.
+    /// Whether this socket already serves `address`, so that `address` needs no separate socket. A
+    /// dual-stack socket (IPv4 and IPv6) covers `0.0.0.0` and every IPv6 address on its port.
     #[must_use]
     pub fn covers(&self, address: SocketAddr) -> bool {
         let serves_both =
@@ -89,8 +88,8 @@ fn any_ipv6(port: u16) -> SocketAddr {
     (Ipv6Addr::UNSPECIFIED, port).into()
 }
 
-/// Whether listening on IPv6 has failed because the system does not support IPv6. The only other
-/// reasons are a port in use and missing permissions.
+/// Whether this error from listening means that the system has no IPv6. Every error counts, except
+/// "address in use" and "permission denied".
 fn lacks_ipv6(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied)
 }
@@ -116,9 +115,8 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Listens on a Unix socket. If the file is the socket of a process that has ended, this function
-/// replaces the file. As in etcd, every user who has access to the file can connect. Needs a tokio
-/// runtime.
+/// Listens on a Unix socket. Replaces a stale socket file from a process that has ended. As in
+/// etcd, every user who has access to the file can connect. Needs a tokio runtime.
 ///
 /// # Errors
 /// If another process listens on the socket, or if the file cannot be created.

@@ -66,8 +66,8 @@ struct Route {
     under_way_packets: usize,
 }
 
-/// Packets to deliver: their receiver, the id of their sender, and the packets. The network's
-/// thread calls the receivers only after it has released the lock.
+/// The receiver, the sender's id, and the packets to deliver. The network's thread collects
+/// deliveries under its lock, and calls the receivers after it has released the lock.
 type Delivery = (Arc<dyn Inbound>, NodeId, Vec<Packet>);
 
 impl MemoryNetwork {
@@ -217,7 +217,7 @@ impl Route {
     }
 
     fn depart(&mut self, due: Instant) {
-        // The number of packets in transit has the same limit as the queue. At this limit, further
+        // Apply the queue's packet limit to the packets in transit too. At this limit, further
         // packets stay in the queue. A full queue drops new packets.
         if self.queue.is_empty() || self.under_way_packets >= self.queue.bounds().packets_max {
             return;

@@ -42,8 +42,8 @@ pub enum Packet {
         /// refused them because it is not the leader.
         busy: bool,
     },
-    /// A request from a service of one node to the same service of another node. A service is a
-    /// part of the program that uses this transport.
+    /// A request to a service on another node. A service is a part of the application, and talks
+    /// only to the same service on other nodes.
     Request {
         /// The id of the request. Its response has the same id.
         id: u64,
@@ -68,8 +68,8 @@ pub enum Packet {
         /// The index of the requested piece. The first piece has the index 0. A node can request a
         /// few pieces in advance, and can repeat a request.
         piece: u64,
-        /// The pieces that the requesting node already has. Only a snapshot that starts with the
-        /// same pieces can continue the transfer.
+        /// The pieces that the requesting node already has. The sender can resume the transfer only
+        /// if its snapshot starts with the same pieces.
         have: SnapshotPrefix,
     },
     /// A piece of a snapshot. Uses the [bulk lane](Lane::Bulk).
@@ -90,8 +90,8 @@ pub enum Packet {
     },
 }
 
-/// Identifies the first pieces of a snapshot by their number and a digest. If two nodes have equal
-/// prefixes, their pieces contain the same bytes. So a transfer can continue from another node.
+/// Identifies the first pieces of a snapshot by their count and a digest. Equal prefixes mean equal
+/// bytes. So a node can resume a transfer with a different sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotPrefix {
     /// The last slot that the snapshot includes, or zero if no snapshot is known.
@@ -135,8 +135,8 @@ impl Packet {
         }
     }
 
-    /// The size of this packet, as the limits of a queue count it: its payloads, plus an estimate
-    /// for its other fields.
+    /// The size of this packet for the byte limit of a queue: the payloads, plus an estimate for
+    /// the other fields.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let body = match self {
@@ -153,8 +153,8 @@ impl Packet {
         32 + body
     }
 
-    /// Whether this is a control packet. For control packets, the limits of a queue are a quarter
-    /// higher, because these packets are small, and consensus makes no progress without them.
+    /// Whether this is a control packet, such as a vote. Control packets may exceed the limits of a
+    /// queue by 25 %, because they are small and consensus cannot progress without them.
     pub(crate) fn is_control(&self) -> bool {
         match self {
             Self::Consensus { message, .. } => {

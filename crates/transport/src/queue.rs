@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{Packet, packet::Beat, stats::LaneCounters};
 
-/// Limits of the queue for one lane (stream of packets) to one peer. A single packet longer than
-/// `bytes_max` is accepted if the queue is empty. For control packets, the limits are a quarter
-/// higher.
+/// Limits of one send queue. Each peer has one queue per `Lane`. There are two exceptions:
+///
+/// - An empty queue accepts one packet that is longer than `bytes_max`.
+/// - Control packets, such as votes, may exceed the limits by 25 %.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueBounds {
     /// Maximum number of packets.
@@ -24,15 +25,14 @@ impl QueueBounds {
     pub const BULK: Self = Self { packets_max: 256, bytes_max: 16 << 20 };
 }
 
-/// A queue with limits. A newer beat (a periodic packet) replaces the queued beat with the same
+/// A bounded queue of packets. A new heartbeat replaces the queued heartbeat with the same `Beat`
 /// key.
 #[derive(Debug)]
 pub(crate) struct Queue {
     bounds: QueueBounds,
     slots: VecDeque<Packet>,
-    /// The number of packets that have already left the queue. `beats` stores the position of each
-    /// queued heartbeat (*beat*), counted from the creation of the queue. The index of this beat in
-    /// `slots` is its position minus `front`.
+    /// The number of packets that have already left the queue. `beats` stores positions that count
+    /// from the first packet ever queued. So a heartbeat's index in `slots` is `position - front`.
     front: u64,
     beats: BTreeMap<Beat, u64>,
     bytes: usize,
@@ -71,8 +71,8 @@ impl Queue {
         if let Some(older) = beat.and_then(|beat| self.beats.get(&beat)).map(|place| {
             &mut self.slots[usize::try_from(place - self.front).expect("within the queue")]
         }) {
-            // The newer heartbeat (*beat*) takes the place of the older beat. If beats always moved
-            // to the end of a slow queue, each beat could be replaced before it is sent.
+            // Replace the old heartbeat in place. If the new one went to the end of a slow queue,
+            // it could be replaced again and again, and never be sent.
             self.bytes = self.bytes - older.size_bytes() + size;
             *older = packet;
             counters.replaced.add(1);

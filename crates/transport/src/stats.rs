@@ -91,7 +91,7 @@ pub struct LaneStats {
     pub dropped_stale: u64,
     /// Number of packets that were dropped because they exceed the maximum frame length.
     pub dropped_too_long: u64,
-    /// Number of beats (periodic packets) that a newer beat replaced in the queue.
+    /// Number of queued heartbeats that were replaced by a newer heartbeat.
     pub replaced: u64,
     /// Number of connections that were opened to the peer.
     pub connects: u64,
@@ -100,8 +100,8 @@ pub struct LaneStats {
 }
 
 impl LaneStats {
-    /// Number of packets that were dropped for any reason. Beats (periodic packets) that a newer
-    /// beat replaced do not count.
+    /// Number of packets that were dropped for any reason. Does not include heartbeats that were
+    /// replaced by a newer one.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped_full + self.dropped_stale + self.dropped_too_long
@@ -141,12 +141,12 @@ pub struct TransportStats {
     /// Number of connections that the handshake refused, for example because the other node belongs
     /// to another cluster or was removed.
     pub inbound_refused: u64,
-    /// Number of connections that were closed because the dialing process violated the protocol: it
-    /// sent foreign bytes or an invalid frame, or did not complete the handshake in time.
+    /// Number of connections that were closed because the other side violated the protocol. It sent
+    /// bytes of another protocol or an invalid frame, or its handshake timed out.
     pub inbound_foreign: u64,
-    /// Number of connections that arrived while the maximum number of connections was already open.
-    /// Each of these new connections replaced an unidentified connection, or was closed. See
-    /// [`TcpOptions::inbound_max`](crate::TcpOptions::inbound_max).
+    /// Number of connections that arrived when
+    /// [`TcpOptions::inbound_max`](crate::TcpOptions::inbound_max) connections were already open.
+    /// Each was either closed, or replaced a connection that was still in its handshake.
     pub inbound_turned_away: u64,
     /// Number of skipped frames whose kind this version does not know.
     pub unknown_frames: u64,

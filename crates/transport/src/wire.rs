@@ -115,15 +115,16 @@ pub(crate) struct Hello {
     /// The id of the sender's data directory, or zero if the sender sends no id.
     #[prost(fixed64, tag = "7")]
     pub incarnation: u64,
-    /// Whether this is an enquiry: the sender only asks for information. In that case, the receiver
-    /// does not check `to`, and checks `cluster` only if `cluster` or `question` is set.
+    /// Whether this is an enquiry: the sender only asks for information. For an enquiry, the
+    /// receiver ignores `to`. It also ignores `cluster` if `cluster` is zero and `question` is
+    /// empty.
     #[prost(bool, tag = "8")]
     pub enquires: bool,
     /// The addresses at which other nodes reach the sender, each `host:port`. The receiver uses
-    /// these addresses if it knows no other address of the sender that works.
+    /// them if it has no other working address for the sender.
     #[prost(string, repeated, tag = "9")]
     pub addresses: Vec<String>,
-    /// A question for the program in which the receiver runs. Only an enquiry has a question.
+    /// A question for the application on the receiving node. Only an enquiry has a question.
     #[prost(bytes = "bytes", tag = "10")]
     pub question: bytes::Bytes,
 }

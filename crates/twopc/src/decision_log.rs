@@ -14,8 +14,8 @@ use crate::{BoxFuture, Epoch, Outcome, ParticipantId, Refusal, TxnId};
 /// [`Decisions`](crate::Decisions) implements these rules in memory, for use with a write-ahead
 /// log. Other implementations must follow the rules themselves:
 ///
-/// 1. The log makes a decision durable before it returns the decision. This also applies if the
-///    decision was already in memory.
+/// 1. The log makes a decision durable before it returns the decision, even if an earlier call has
+///    already put the decision into memory.
 /// 2. An *epoch* is a number that the log assigns to a coordinator. A commit is recorded only while
 ///    its epoch is live. A transaction below the epoch's [floor](Proposal::floor) can no longer
 ///    commit.
@@ -34,11 +34,12 @@ pub trait DecisionLog: Send + Sync {
     /// Records a decision, unless the transaction already has one. Returns the final decision,
     /// which can differ from the proposed decision.
     ///
-    /// If the log has [its own part](Verdict::LastAgent) in the transaction, it can wait for the
-    /// locks of this part as long as necessary. The coordinator can repeat the call during that
-    /// time. The repeated call does not begin a second wait, and returns the same decision. If the
-    /// caller of the transaction gives up, the coordinator proposes [`Outcome::Abort`]. The log
-    /// then records the abort without waiting, and stops the wait.
+    /// If the log has [its own part](Verdict::LastAgent) in the transaction, it can wait for locks
+    /// as long as necessary. During this wait:
+    ///
+    /// - A repeated call joins the same wait and returns the same decision.
+    /// - A proposal of [`Outcome::Abort`] ends the wait, and the log records the abort at once. The
+    ///   coordinator sends this proposal when its caller gives up.
     ///
     /// # Errors
     /// See [`LogError`]. After [`LogError::Refused`] this call has recorded nothing and never will.
@@ -46,9 +47,9 @@ pub trait DecisionLog: Send + Sync {
     fn decide(&self, proposal: Proposal) -> BoxFuture<'_, Result<Decision, LogError>>;
 
     /// Returns the outcome of a transaction to a blocked participant. If there is no decision yet,
-    /// records an abort. But if a call of [`decide`](Self::decide) already waits for locks, the log
-    /// should not abort the transaction. Instead, `resolve` should wait for that call, and return
-    /// its decision.
+    /// records an abort. There is one exception: a call of [`decide`](Self::decide) is already
+    /// waiting for locks. In that case, `resolve` should wait for that call and return its
+    /// decision.
     ///
     /// # Errors
     /// See [`LogError`].
@@ -67,9 +68,9 @@ pub trait DecisionLog: Send + Sync {
     /// See [`LogError`].
     fn end(&self, epoch: Epoch) -> BoxFuture<'_, Result<(), LogError>>;
 
-    /// Returns up to `limit` commits that some participants might not have carried out yet. These
-    /// commits are from the epoch `own` and from ended epochs. Only transactions above `after` are
-    /// returned, in ascending order. A coordinator adopts the commits with
+    /// Returns up to `limit` commits that some participants might not have carried out yet.
+    /// Includes only commits of ended epochs and of the epoch `own`. The list is in ascending order
+    /// and starts after the transaction `after`. A coordinator adopts the commits with
     /// [`Input::Adopt`](crate::coordinator::Input::Adopt) when it starts, and regularly after that.
     ///
     /// # Errors
@@ -87,13 +88,15 @@ pub trait DecisionLog: Send + Sync {
 pub struct Proposal {
     /// The transaction to decide.
     pub txn: TxnId,
-    /// The epoch's floor. Every lower transaction is already decided, or the coordinator will never
-    /// ask the log to decide it.
+    /// The lowest transaction of the epoch that may still need a decision. Every lower transaction
+    /// is already decided, or the coordinator will never ask the log to decide it.
     pub floor: TxnId,
-    /// The participants that must carry out a commit before the log can remove it. Participants
-    /// that only read data are not included. If the list is empty and the log itself has no part in
-    /// the transaction, the log does not have to record the commit, because no participant will ask
-    /// for the outcome. But if the log has already recorded an abort, it must report this abort.
+    /// The participants that must carry out a commit before the log can remove it. Read-only
+    /// participants are not included.
+    ///
+    /// If the list is empty, no participant needs the commit. The log can skip the record in that
+    /// case, unless the log itself takes part in the transaction. It must still report an abort
+    /// that it has already recorded.
     pub listeners: Vec<Listener>,
     /// The decision, or the data from which the log itself makes the decision.
     pub verdict: Verdict,
@@ -127,9 +130,8 @@ pub enum Verdict {
     /// records nothing and returns [`LogRefusal::OwnPart`].
     ///
     /// While the log waits for locks, the other participants hold their locks. To prevent a
-    /// deadlock, the log must come after them in the [order](crate::Patience::InTurn) in which
-    /// transactions wait for locks. One way to achieve this: always use the participant with the
-    /// highest id as the log.
+    /// deadlock, the log must come last in the [lock order](crate::Patience::InTurn). For example,
+    /// always use the participant with the highest id as the log.
     LastAgent {
         /// The log's own part.
         part: Bytes,
@@ -148,7 +150,7 @@ pub enum Verdict {
 pub struct Decision {
     /// The outcome.
     pub outcome: Outcome,
-    /// The value of the vote for the log's own part, if the log had a part in the transaction.
+    /// The value of the log's own vote, if the log took part in the transaction.
     pub own: Option<Bytes>,
 }
 
@@ -177,7 +179,7 @@ pub enum LogRefusal {
     /// The proposal contains a part for the log itself, but this log cannot carry out such a part.
     #[error("this decision log cannot have its own part in a transaction")]
     NoOwnPart,
-    /// This log also had to carry out a part of the transaction, and refused this part.
+    /// The log was also a participant of the transaction, and refused its part.
     #[error("the coordinator's own part was refused: {0}")]
     OwnPart(Refusal),
 }

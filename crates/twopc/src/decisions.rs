@@ -24,8 +24,8 @@
 //! | a commit | its participants | all have carried it out, and the decision can be removed |
 //! | any decision | the decision | the epoch's floor is above it, or the epoch has ended |
 //!
-//! The last row says when a decision can be removed. It ensures that the log never records the same
-//! transaction twice: a late or repeated request to commit finds the decision, a floor above the
+//! The rule in the last row ensures that the log never records the same transaction twice. A late
+//! or repeated request to commit always finds one of three things: the decision, a floor above the
 //! transaction, or an ended epoch.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
@@ -51,8 +51,8 @@ pub struct Recorded<T> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum DecisionRecord {
-    /// The log has assigned an [epoch](Epoch) to a coordinator, the owner. The earlier epochs of
-    /// the same owner have ended.
+    /// The log has assigned an [epoch](Epoch) to the coordinator `owner`. This ends the earlier
+    /// epochs of the same coordinator.
     Opened {
         /// The epoch.
         epoch: Epoch,
@@ -88,14 +88,15 @@ pub enum DecisionRecord {
 /// The limits of a decision log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DecisionsConfig {
-    /// The number of this log, which is part of the [epochs](Epoch::log) that it assigns. If the
-    /// same participants take part in transactions of several logs, give each log its own number,
-    /// and never change this number. Default 0.
+    /// The number of this log. It is part of every [epoch](Epoch::log) that the log assigns. If
+    /// several logs share participants, give each log a different number, and never change it.
+    /// Default 0.
     pub log: u32,
-    /// Maximum number of epochs that are live or still have commits. At this limit, a new owner
-    /// gets no epoch. But an owner that restarts always gets an epoch, even beyond the limit. The
-    /// number of epochs beyond the limit is bounded too, because each of them has at least one
-    /// stored commit, and `decisions_max` limits the stored commits. Default 1,024.
+    /// Maximum number of epochs that are live or still have stored commits. Default 1,024.
+    ///
+    /// At this limit, a new coordinator gets no epoch, but a restarting coordinator still gets one.
+    /// The extra epochs are bounded by `decisions_max`, because each of them has at least one
+    /// stored commit.
     pub epochs_max: usize,
     /// Maximum number of stored decisions. Default 1,000,000.
     pub decisions_max: usize,
@@ -149,8 +150,8 @@ impl Decisions {
         if self.epochs.len() >= self.config.epochs_max && !restarts {
             return Err(LogRefusal::Full);
         }
-        // After the last possible epoch of this log, the next number belongs to another log. So
-        // return an error.
+        // The upper 32 bits of an epoch are the log's number. Return an error if the counter
+        // overflows into these bits.
         let next = self.allotted.0.checked_add(1).map(Epoch);
         let epoch = next.filter(|next| next.log() == self.config.log).ok_or(LogRefusal::Full)?;
         Ok(self.record(
@@ -190,9 +191,9 @@ impl Decisions {
     /// which can differ from `decision`. `floor` is the epoch's [floor](crate::Proposal::floor).
     /// `listeners` are the participants that must carry out the decision.
     ///
-    /// A log with its own part in the transaction first calls [`standing`](Self::standing). If
-    /// there is no decision yet, this log makes the decision, and writes the changes of its own
-    /// part together with the decision.
+    /// A log that takes part in the transaction must first call [`standing`](Self::standing). If
+    /// there is no decision yet, the log decides, and stores its own changes and the decision in
+    /// one write.
     ///
     /// # Errors
     /// [`LogRefusal::EpochEnded`], [`LogRefusal::Full`].
@@ -264,8 +265,8 @@ impl Decisions {
         self.list(after, limit, |epoch, life| !life.live || epoch == own)
     }
 
-    /// Like [`unfinished`](Self::unfinished), but with the commits of all epochs. This list is for
-    /// a host that delivers the commits itself, in place of the coordinators.
+    /// Like [`unfinished`](Self::unfinished), but lists the commits of all epochs. Use it if the
+    /// application, not a coordinator, delivers the commits to the participants.
     #[must_use]
     pub fn commits(&self, after: TxnId, limit: usize) -> Vec<Unfinished> {
         self.list(after, limit, |_, _| true)

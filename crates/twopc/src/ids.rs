@@ -30,8 +30,7 @@ pub struct TxnId {
 pub struct ParticipantId(pub u64);
 
 impl Epoch {
-    /// Returns the epoch with the number `count` of the log with the number `log`. Each log counts
-    /// its epochs from 1.
+    /// Returns epoch number `count` of log number `log`. Each log counts its epochs from 1.
     #[must_use]
     pub const fn of_log(log: u32, count: u32) -> Self {
         Self((log as u64) << 32 | count as u64)
@@ -44,8 +43,8 @@ impl Epoch {
     }
 }
 
-/// Writes the number of the log, and the number of the epoch in this log. For example, `7.1` is the
-/// first epoch of log 7. If the number of the log is 0, it is omitted.
+/// Formats the epoch as `log.count`. For example, `7.1` is the first epoch of log 7. Omits the
+/// log's number if it is 0.
 impl fmt::Display for Epoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.log() {

@@ -13,11 +13,11 @@
 //! block: if only the coordinator knows the decision, and the coordinator crashes, no participant
 //! can learn the outcome.
 //!
-//! Here a [`DecisionLog`] holds the decision. A blocked participant asks this log for the outcome.
-//! If the log finds no decision, it records an abort. If the log is replicated, a participant is in
-//! doubt only until it gets an answer. The protocol of Gray and Lamport's *Consensus on Transaction
-//! Commit* is similar, but it replicates the vote of each participant. Here only the decision is
-//! replicated.
+//! In this crate, a [`DecisionLog`] holds the decision. A blocked participant asks this log for the
+//! outcome. If the log finds no decision, it records an abort. If the log is replicated, a
+//! participant is in doubt only until it gets an answer. The protocol of Gray and Lamport's
+//! *Consensus on Transaction Commit* is similar, but it replicates the vote of each participant.
+//! This crate replicates only the decision.
 //!
 //! Further sources:
 //!
@@ -40,8 +40,9 @@
 //!   all are prepared" or "then-branch or else-branch". The protocol itself knows only `Abort`.
 //! * *Epoch*: a number that the log assigns to one coordinator, usually when the coordinator
 //!   starts. The epoch contains the number of the log, and is part of the ids of this coordinator's
-//!   transactions. *Floor* of an epoch: the id of a transaction. The coordinator will never again
-//!   ask the log to decide a transaction below the floor.
+//!   transactions.
+//! * *Floor* of an epoch: a transaction id. The coordinator will never again ask the log to decide
+//!   a transaction below the floor.
 //! * *Last agent*: the log itself, if it has its own part in the transaction.
 //!
 //! ```text
@@ -59,8 +60,8 @@
 //!
 //! # The rules
 //!
-//! The sentence after *Else* tells what breaks without the rule. Each rule ends with the names of
-//! the tests that show this: `file::test` means a test in `tests/suite`.
+//! In each rule, the sentence after *Else* says what would go wrong without the rule. Each rule
+//! ends with the names of its tests: `file::test` means a test in `tests/suite`.
 //!
 //! ## Promises
 //!
@@ -98,10 +99,9 @@
 //!    aborted. *Else* every refusal costs a write and acknowledgements.
 //!    `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
 //! 8. **After the coordinator has asked the log, only the log decides.** The coordinator repeats
-//!    its request until the log answers. A refusal by the log counts as an abort only if the log
-//!    cannot have carried out an earlier attempt of this request. *Else* the client learns of an
-//!    abort although the transaction was committed.
-//!    `coordinator::a_slow_log_is_asked_again_until_it_answers`,
+//!    its request until the log answers. A refusal by the log counts as an abort only if every
+//!    earlier attempt has certainly had no effect. *Else* the client learns of an abort although
+//!    the transaction was committed. `coordinator::a_slow_log_is_asked_again_until_it_answers`,
 //!    `coordinator::a_log_that_failed_and_then_refuses_is_asked_to_record_the_abort`.
 //! 9. **An ended epoch commits nothing more**, and no epoch is assigned twice. A coordinator that
 //!    restarts ends its earlier epoch. *Else* a late request of a dead coordinator commits after
@@ -175,8 +175,8 @@
 //!   same transaction ids twice.
 //! * If a participant asks the log for an outcome while the coordinator still collects votes, the
 //!   log aborts the transaction. So [`resolve_after`](ResourceManagerConfig::resolve_after) should
-//!   be well above the coordinators' [`vote_timeout`](CoordinatorConfig::vote_timeout). If it is
-//!   lower, some transactions are aborted without need, but no other harm is done.
+//!   be well above the coordinators' [`vote_timeout`](CoordinatorConfig::vote_timeout). A lower
+//!   value causes unnecessary aborts, but is safe.
 //! * If the outcome cannot be known, the answer is [`Answer::Unknown`].
 
 // On docs.rs, each item shows the feature that it needs.

@@ -28,10 +28,10 @@
 //! # Why there is no deadlock
 //!
 //! Each participant has its own [`LockTable`]. Within a table, a waiting transaction holds no
-//! locks, and two transactions have the same order in every queue that they share. The coordinator
-//! sends a patient attempt to one participant after the other, in ascending order
-//! ([`Patience::InTurn`]). So while the attempt waits at one participant, it holds locks only at
-//! participants with lower ids. An attempt that never waits cannot cause a deadlock.
+//! locks, and all queues order the transactions in the same way. The coordinator sends an attempt
+//! that may wait to one participant after the other, in ascending order ([`Patience::InTurn`]). So
+//! while the attempt waits at one participant, it holds locks only at participants with lower ids.
+//! An attempt that never waits cannot cause a deadlock.
 //!
 //! # Why there is no starvation
 //!
@@ -61,8 +61,7 @@ use crate::{Patience, TxnId};
 pub enum Span {
     /// One key.
     Key(Bytes),
-    /// All keys from the first value up to the second value. The second value is excluded. `None`
-    /// means no upper limit.
+    /// All keys in the half-open range `start..end`. An end of `None` means no upper limit.
     Range(Bytes, Option<Bytes>),
 }
 
@@ -133,8 +132,8 @@ struct LockRequest {
     exclusive: bool,
 }
 
-/// The transactions that hold or wait for locks in one part of the key space, in order of arrival.
-/// `ready` is the number of transactions at the front of the queue that are not blocked here.
+/// A range of keys, with a queue of the transactions that hold or wait for its locks, in order of
+/// arrival. The first `ready` transactions in the queue are not blocked in this cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Cell {
     queue: VecDeque<LockRequest>,

@@ -9,8 +9,8 @@ thread_local! {
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])* $variant:ident = $name:literal,)*) => {
-        /// A bug that existed in a similar system, or that one of the [rules](crate#the-rules) of
-        /// this crate prevents.
+        /// A deliberate bug. It either occurred in a similar system, or breaks one of this crate's
+        /// [rules](crate#the-rules).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $($(#[doc = $doc])* $variant,)*
@@ -36,7 +36,7 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// A participant reports that it is prepared before this is durable.
+    /// A participant sends its vote before its prepared state is durable.
     VoteBeforeDurable = "vote-before-durable",
     /// The decision log answers before the decision is durable.
     DecisionBeforeDurable = "decision-before-durable",
@@ -62,8 +62,8 @@ mutants! {
     ReadsCommitUnasked = "reads-commit-unasked",
     /// The only participant of a transaction forgets its refusal after a crash.
     RefusalForgotten = "refusal-forgotten",
-    /// A commit request that arrives after the decision log has forgotten the transaction is
-    /// recorded again.
+    /// The decision log records a commit a second time, if a late request arrives after the log has
+    /// forgotten the transaction.
     RecordedAgain = "recorded-again",
     /// A coordinator reports an abort although its epoch has ended and the log could have recorded
     /// a commit.

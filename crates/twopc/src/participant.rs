@@ -16,18 +16,17 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 ///
 /// 1. `prepare` returns a vote only when the promise is durable. The participant holds every lock,
 ///    including shared ones, until `finish`.
-/// 2. Only `finish` ends a promise, never a timeout or a heuristic. If a participant has been
-///    prepared for a long time, it asks [`DecisionLog::resolve`](crate::DecisionLog::resolve) for
-///    the outcome. Or it reports the transaction in [`in_doubt`](Self::in_doubt), and the host asks
-///    the decision log.
+/// 2. Only `finish` ends a promise, never a timeout or a heuristic. A participant that stays
+///    prepared for a long time must get the outcome from the decision log. It can call
+///    [`DecisionLog::resolve`](crate::DecisionLog::resolve) itself. Or it can list the transaction
+///    in [`in_doubt`](Self::in_doubt), so that the application asks the log.
 /// 3. A participant never takes part in a transaction twice. If the transaction was committed here,
 ///    the participant refuses `prepare` and `commit_one_phase` with [`Refusal::Late`], or repeats
 ///    its first answer to `commit_one_phase`. So the participant must write the transaction's id
 ///    and the changes in the same durable step.
-/// 4. `finish` for a finished transaction, and an abort of a transaction that was never prepared,
-///    succeed and change nothing. An abort can even arrive after the commit. This happens if a
-///    participant's question arrives at the decision log after the log has removed the finished
-///    commit. The log then answers with an abort.
+/// 4. `finish` succeeds and changes nothing if the transaction is already finished. The same holds
+///    for an abort of a transaction that was never prepared. An abort can even arrive after the
+///    commit: the log removes finished commits, and answers a late `resolve` with an abort.
 pub trait Participant: Send + Sync {
     /// Takes the locks, does all work that can still be undone, and promises to carry out either
     /// outcome.
@@ -74,8 +73,8 @@ pub trait Participant: Send + Sync {
     ) -> BoxFuture<'_, Result<OnePhase, ParticipantError>>;
 
     /// Like [`commit_one_phase`](Self::commit_one_phase), but gets the coordinator's rule as an
-    /// argument. The default implementation ignores this argument. This is correct for a
-    /// participant that has its own copy of the rule, or that is only used with
+    /// argument. The default implementation ignores this argument. That is correct if the
+    /// participant has its own copy of the rule, or if the rule is always
     /// [`AllPrepared`](crate::AllPrepared).
     ///
     /// # Errors

@@ -17,10 +17,9 @@ pub struct Transaction {
     /// The participants, and the part of the transaction that each of them carries out. Each
     /// participant occurs only once.
     pub parts: Vec<(ParticipantId, Bytes)>,
-    /// The part that the [decision log](crate::DecisionLog) itself carries out (*last agent*). The
-    /// log writes the changes of this part together with the decision. With an ordinary
-    /// participant, this part would need one more round trip and one more record. Some logs refuse
-    /// such a part.
+    /// The part that the [decision log](crate::DecisionLog) itself carries out, as the *last
+    /// agent*. The log writes these changes together with the decision. Compared with an ordinary
+    /// participant, this saves one round trip and one record. Not every log supports it.
     pub own: Option<Bytes>,
     /// The data that the [`Rule`] needs to evaluate the votes, such as a tree of comparisons. Empty
     /// if the rule needs none.
@@ -29,10 +28,9 @@ pub struct Transaction {
     pub patience: Patience,
 }
 
-/// Whether an attempt to carry out a transaction waits if other transactions hold the locks that it
-/// needs. Use `None` for the first attempts. After a few refusals with
-/// [`Conflict`](Refusal::Conflict), use `InTurn`: this attempt gets its locks if it can wait long
-/// enough.
+/// Whether an attempt waits for locks that other transactions hold. Use `None` for the first
+/// attempts. After a few [`Conflict`](Refusal::Conflict) refusals, use `InTurn`, which gets the
+/// locks if it can wait long enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Patience {
@@ -63,14 +61,12 @@ pub enum Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Vote {
-    /// Data for the [`Rule`] and for the caller, such as the results of compares and reads. This
-    /// field must contain everything that the caller needs from this participant. The caller gets
-    /// its answer when the outcome is decided, and does not wait until the participant has carried
-    /// it out.
+    /// Data for the [`Rule`] and for the caller, such as the results of comparisons and reads. Put
+    /// everything here that the caller needs from this participant. The caller gets its answer as
+    /// soon as the outcome is decided, before the participant carries it out.
     pub value: Bytes,
-    /// Whether the participant only read data. Such a participant holds its locks until it gets the
-    /// outcome, and then only releases them. So the recorded decision does not list this
-    /// participant.
+    /// Whether the participant only read data. A read-only participant holds its locks until it
+    /// gets the outcome, but has nothing to write. So the recorded decision does not list it.
     pub read_only: bool,
     /// Data that the participant gets back with the outcome, such as the transaction's name in a
     /// foreign database. This data is stored with the decision, so it survives a crash of the
@@ -93,14 +89,13 @@ pub enum Refusal {
     /// The maximum number of prepared or waiting transactions is reached.
     #[error("the participant has too many transactions")]
     Full,
-    /// The participant has already finished this transaction. Or the transaction is so old that the
-    /// participant no longer knows whether it has finished it. For safety, the participant refuses
-    /// such a transaction. A participant never takes part in a transaction twice.
+    /// The participant has already finished this transaction, or the transaction is too old to
+    /// tell. In both cases the participant refuses, because it must never take part in a
+    /// transaction twice.
     #[error("the participant no longer takes part in this transaction")]
     Late,
-    /// The participant no longer knows this epoch, which is a coordinator's permission to commit
-    /// transactions. The reason is that the participant has seen too many newer epochs. The
-    /// coordinator continues in a new epoch.
+    /// The participant has forgotten the transaction's epoch, because it has seen too many newer
+    /// epochs. The coordinator then gets a new epoch from the decision log.
     #[error("the participant no longer takes part in transactions of this epoch")]
     EpochLate,
 }
@@ -138,8 +133,8 @@ pub trait Rule: Send + Sync {
     fn outcome(&self, terms: &Bytes, votes: &[Bytes]) -> Outcome;
 }
 
-/// Contains a rule, but all values of this type are equal and have the same hash. So a type that
-/// contains a rule can derive `PartialEq` and `Hash`.
+/// Wraps a `Rule`, so that a containing type can derive `PartialEq` and `Hash`. All values of this
+/// type are equal and have the same hash.
 #[derive(Clone)]
 pub(crate) struct Judge(pub(crate) Arc<dyn Rule>);
 

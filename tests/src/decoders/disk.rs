@@ -33,8 +33,7 @@ pub(super) fn membership_seeds() -> Vec<Vec<u8>> {
     configs().iter().map(|config| config.encode().to_vec()).collect()
 }
 
-/// Starts a replica and a `Host`, which runs the groups of a node. Each of them gets the bytes as
-/// its stored record. Neither may panic.
+/// Starts a replica and a `Host`, each with the bytes as its stored record. Neither may panic.
 pub(super) fn records(data: &[u8]) {
     let config = Membership::of_voters((1..=3).map(|id| (ReplicaId(id), NodeId(id))));
     let boot = Boot {

@@ -30,9 +30,8 @@ fn split(data: &[u8], part_bytes: usize) -> (Vec<Vec<u8>>, bool, Vec<u8>) {
 }
 
 /// Uses the bytes as the body of a request to the gateway. The first byte, a digit, selects the
-/// type of the messages. The result must be the same, no matter how the body is divided into parts.
-/// If the gateway accepts a message, it must be able to write the message as JSON and read the same
-/// message again.
+/// message type. The result must not depend on how the body is split into chunks. Every accepted
+/// message must survive a round trip through JSON.
 pub(super) fn requests(data: &[u8]) {
     let Some((first, body)) = data.split_first() else { return };
     let kind = MessageType::named(TYPES[usize::from(first.wrapping_sub(b'0')) % TYPES.len()])

@@ -1,10 +1,13 @@
 //! Defines the fuzz targets for all decoders of bytes from the network, the disk or an operator.
 //!
-//! A [`Target`] panics if its decoder panics or violates a rule. For example, the result must have
-//! the same bytes when it is encoded again, two replicas must get the same result, and a log must
-//! never return data that was not written. `fuzz/` runs each target with libFuzzer. The test
-//! `decoders` runs each target on its seeds and on mutations of them, so that the normal test run
-//! covers the targets too.
+//! A [`Target`] panics if its decoder panics or violates a rule. Examples of rules:
+//!
+//! - Encoding a decoded value gives the original bytes.
+//! - Two replicas get the same result.
+//! - A log never returns data that was not written.
+//!
+//! `fuzz/` runs each target with libFuzzer. The test `decoders` runs each target on its seeds and
+//! on mutations of them, so that the normal test run covers the targets too.
 
 mod disk;
 mod etcd;
@@ -162,8 +165,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The next piece of the bytes. Before each piece, there is one byte with the length of the
-    /// piece.
+    /// The next byte string of the input. It has a one-byte length prefix.
     fn piece(&mut self) -> &'a [u8] {
         let length = usize::from(self.byte()).min(self.bytes.len());
         let (piece, rest) = self.bytes.split_at(length);

@@ -198,9 +198,9 @@ fn boot(seed: u64) -> Raft {
     Raft::new(boot, Settings::default()).expect("a first boot")
 }
 
-/// Steps two cores with the same inputs: messages from the bytes, clock changes, proposals and
-/// completed writes. The cores must not panic or return `StepError::Broken`. A refused message must
-/// change nothing. Both cores must behave in the same way.
+/// Feeds the same inputs to two Raft engines: messages from the bytes, clock changes, proposals and
+/// completed writes. The engines must behave the same, and must not panic or return
+/// `StepError::Broken`. A refused message must change nothing.
 pub(super) fn raft(data: &[u8]) {
     let (mut core, mut twin) = (boot(1), boot(1));
     let mut source = Source::new(data);
@@ -257,9 +257,8 @@ pub(super) fn raft(data: &[u8]) {
 
 fn message(source: &mut Source<'_>, action: u8) -> Message {
     let from = ReplicaId(source.number());
-    // Protobuf fields never begin with a byte below 8. So if a piece begins with a byte below 8,
-    // this test converts the piece to `Head::Numbers`: the first byte is the kind of the head, and
-    // each further byte is one number.
+    // A protobuf field never begins with a byte below 8, so such a byte can select `Head::Numbers`.
+    // The first byte is the kind of the head, and each further byte is one number.
     let head = match source.piece() {
         [kind @ 1..8, numbers @ ..] => Head::Numbers(
             *kind,
@@ -280,8 +279,8 @@ fn message(source: &mut Source<'_>, action: u8) -> Message {
     message
 }
 
-/// Returns one input for each kind of message, and one input with all kinds. In another input, the
-/// core becomes the leader and proposes a command.
+/// Returns the seeds: one for each kind of message, one with all kinds, and one in which the engine
+/// becomes the leader and proposes a command.
 pub(super) fn raft_seeds() -> Vec<Vec<u8>> {
     // Each message has term 1, version 1, and a body with a few small fields.
     let kinds = 3..16_u8;

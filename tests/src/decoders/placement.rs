@@ -10,8 +10,8 @@ use conclave_hashring::{
 
 use super::Source;
 
-/// Decodes the bytes as a table. Then decodes them again with a valid checksum, to test the code
-/// that runs after the check of the checksum.
+/// Decodes the bytes as a table. Then decodes them again with a valid checksum, to reach the code
+/// after the checksum check.
 pub(super) fn table(data: &[u8]) {
     judge(data);
     judge(&sealed(data));
@@ -50,9 +50,11 @@ pub(super) fn ring_seeds() -> Vec<Vec<u8>> {
     [seeds, vec![ring.encode()]].concat()
 }
 
-/// If the decoder accepts the bytes, the encoding of the table must be the same bytes. No slot can
-/// have the same node twice, or too many replicas. If all steps of a plan for the table succeed,
-/// every slot must have all its replicas.
+/// Decodes the bytes as a table. If that succeeds, checks these rules:
+///
+/// - Encoding the table gives the same bytes.
+/// - No slot has the same node twice, or too many replicas.
+/// - After all steps of a plan have succeeded, every slot has all its replicas.
 fn judge(data: &[u8]) {
     let Ok(table) = Table::decode(data) else { return };
     assert_eq!(table.encode(), data, "one encoding for each table");
@@ -91,9 +93,8 @@ pub(super) fn table_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Reads descriptions of several clusters from the bytes. Plans and carries out the changes that
-/// adapt one table to each of these clusters in turn. Also builds every kind of lookup structure,
-/// and a keyspace.
+/// Reads several cluster descriptions from the bytes. Adapts one table to each cluster in turn, by
+/// making a plan and carrying it out. Also builds every kind of lookup structure, and a keyspace.
 pub(super) fn cluster(data: &[u8]) {
     let mut from = Source::new(data);
     let rows = [1, 2, 5, 16, 33, 64][usize::from(from.byte() % 6)];
@@ -192,8 +193,8 @@ fn carry_out(table: &mut Table, cluster: &Cluster, plan: &Plan) {
     let zone = |id: &NodeId| takers[id].zone.as_ref().unwrap_or(&takers[id].name);
     let mut sizes: BTreeMap<&String, usize> = BTreeMap::new();
     takers.keys().for_each(|id| *sizes.entry(zone(id)).or_default() += 1);
-    // The maximum number of replicas of one slot in a zone. The limit is 1 if there are enough
-    // zones. If there are too few zones, it is the lowest number that leaves room for all replicas.
+    // How many replicas of one slot may share a zone. This is the lowest limit that leaves room for
+    // all replicas, so it is 1 if there are enough zones.
     let holds = |limit: usize| sizes.values().map(|size| limit.min(*size)).sum::<usize>();
     let limit =
         (1..).find(|limit| holds(*limit) >= usize::from(table.replicas())).expect("enough nodes");

@@ -339,7 +339,8 @@ pub(super) fn history(data: &[u8]) {
         &mut Vec::new(),
     );
     if let Some(job) = machine.checkpoint(meta(slot + 1)) {
-        // Ignore an error: the data can be damaged, and a node with damaged data must halt.
+        // Ignore an error. The data can be damaged, and an error is the correct result for damaged
+        // data.
         let _ = job.run();
     }
 }

@@ -4,8 +4,8 @@ use std::{fs, sync::LazyLock, time::Duration};
 
 use conclave_node::tokens::{Jwt, JwtSettings, SimpleToken};
 
-/// The user and the auth revision in the only token that this module signs. So the decoder must
-/// refuse every other signed token.
+/// The user and the auth revision of the only token that this module signs. The decoder must not
+/// accept a signed token with any other values.
 const USER: (&str, u64) = ("ann", 7);
 
 static JWT: LazyLock<Jwt> = LazyLock::new(|| {
@@ -21,8 +21,8 @@ static JWT: LazyLock<Jwt> = LazyLock::new(|| {
     .expect("a secret")
 });
 
-/// Uses the bytes as a token. If the bytes are a simple token, the text of this token must be the
-/// same bytes. If they are a signed token, the token must identify the user for whom it was signed.
+/// Parses the bytes as a token. A simple token must print as the same bytes. A signed token must
+/// name the user for whom it was signed.
 pub(super) fn tokens(data: &[u8]) {
     if let Some(token) = SimpleToken::parse(data) {
         assert_eq!(token.to_string().as_bytes(), data);

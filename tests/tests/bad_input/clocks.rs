@@ -99,7 +99,7 @@ async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()>
         Ok(told.contains("the clock of another member differs") && told.contains("86400s ahead"))
     })
     .await?;
-    // The clock of every member jumps in both directions, and one of these members is the leader.
+    // Make the clock of every member jump forwards and backwards. This includes the leader's clock.
     for seconds in [DAY_SECONDS, -DAY_SECONDS] {
         for member in &running {
             fs::write(&member.clock, seconds.to_string())?;

@@ -2,8 +2,8 @@
 //! never read. The answers must match etcd's, and the node must free all resources of these
 //! clients.
 //!
-//! If `CONCLAVE_BIN` is the path of etcd, the answers are the same. But etcd does not limit the
-//! memory for a client that does not read.
+//! Set `CONCLAVE_BIN` to the path of etcd to check that it gives the same answers. Unlike Conclave,
+//! etcd does not limit the memory for a client that never reads.
 
 use std::time::{Duration, Instant};
 
@@ -264,8 +264,8 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     let mut solo = Solo::start(directory.path())?;
     let channel = solo.channel(Duration::from_secs(600))?;
     overwrite(&solo, 3 * MEGABYTES).await?;
-    // After these writes, the node has reached its usual maximum of memory, which includes the data
-    // between two checkpoints. If the maximum grows from here on, the watch is the reason.
+    // Measure the baseline. These writes have brought the node to its usual peak of memory,
+    // including the data between two checkpoints. Any further growth comes from the watch.
     let before = solo.peak_resident_bytes()?;
     let mut silent = Watches::open(&channel, 0, 0).await?;
     ensure!(silent.told().await? == "0: created", "it watches");
@@ -301,8 +301,8 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     }
     drop(streams);
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    // Wait until the disconnected clients have left the queue. Then revoke their leases, because
-    // these leases would expire only later.
+    // Wait until the disconnected clients have left the queue. Then revoke their leases, instead of
+    // waiting for them to expire.
     while solo.client()?.range(in_line.clone()).await?.into_inner().count > 1 {
         ensure!(began.elapsed() < PATIENCE, "a cancelled call still waits");
     }

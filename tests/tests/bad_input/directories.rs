@@ -106,8 +106,8 @@ async fn the_log_can_have_a_separate_directory() -> Result<()> {
     written.check(&mut solo.client()?).await?;
     solo.kill()?;
 
-    // The directory `fast` contains the log of the node `solo`. Another node must refuse this log,
-    // and `solo` must refuse to start without it.
+    // The directory `fast` contains the log of the node `solo`. Another node must refuse to use
+    // this log. `solo` must refuse to start without this log.
     let told = start_on(other.path(), &["--name=n1", &flag(&fast)[0]])?.line;
     ensure!(told.contains("is not empty") && told.contains("give an empty --wal-dir"), "{told}");
     let told = refused_with(&solo, &disks.path().join("empty"))?;

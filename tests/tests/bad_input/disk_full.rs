@@ -81,10 +81,12 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Puts `part` of the data directory (the log or the state) on a small disk. Fills this disk with
-/// up to `values_max` values, and then with another file if necessary. The node must refuse new
-/// data, but reads, deletions and a restart must still succeed. After the disk is enlarged, the
-/// node must accept new data again, without a restart.
+/// Tests a full disk for `part` of the data directory: the log or the state.
+///
+/// 1. Moves `part` to a small disk.
+/// 2. Fills the disk with up to `values_max` values, and then with another file if necessary.
+/// 3. Checks that the node refuses new data, but that reads, deletions and a restart succeed.
+/// 4. Enlarges the disk. The node must accept new data again, without a restart.
 async fn fill(part: &str, mebibytes: u64, values_max: u64) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut solo = Solo::start(directory.path())?;
@@ -195,8 +197,8 @@ async fn a_node_without_a_quota_waits_for_space() -> Result<()> {
     Ok(())
 }
 
-/// Only one of three members still has enough space. Without a quorum, this member must refuse new
-/// data too, instead of letting its clients wait.
+/// Two of three members have full disks, so no quorum can store new data. The third member must
+/// refuse new data too, instead of letting its clients wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_full_disks_on_most_members_waits_for_space() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;

@@ -89,7 +89,7 @@ const KEYS: usize = 40;
 /// checkpoints.
 const REVISIONS: i64 = 64;
 
-/// The value that all keys get in the change with the number `revision`, counted from zero.
+/// The value that every key gets in change number `revision`, counted from zero.
 fn value(revision: i64) -> String {
     format!("{revision:016384}")
 }
@@ -105,8 +105,8 @@ async fn put_all(kv: &mut Client, value: &str) -> Result<i64> {
     Ok(kv.txn(request).await?.into_inner().header.context("no header")?.revision)
 }
 
-/// Time that the node runs between two checks of its state. This time is shorter than the interval
-/// between two checkpoints that remove data.
+/// How long the node runs between two checks of its state. This is shorter than the interval
+/// between the checkpoints that remove compacted data.
 const STEP: Duration = Duration::from_millis(300);
 
 /// Whether the state on the disk contains compacted data that the node has not removed yet. The

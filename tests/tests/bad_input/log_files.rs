@@ -148,8 +148,8 @@ async fn a_missing_log_is_reported() -> Result<()> {
     };
     refused()?;
     ensure!(!log.exists(), "a refused start began a new log");
-    // Even without the state, the file `PEERS` shows that this member has run. So this member may
-    // have made promises, such as votes.
+    // Even without the state directory, the file `PEERS` shows that this member has run before. So
+    // the member may have made promises, such as votes.
     fs::rename(&state, &state_aside)?;
     fs::write(&peers, "{}")?;
     refused()?;

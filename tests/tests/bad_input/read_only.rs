@@ -96,7 +96,8 @@ async fn a_disk_that_becomes_read_only_ends_the_node_and_loses_nothing() -> Resu
     let Some(disk) = Mounted::new("-oloop,errors=remount-ro", &image, &data_dir)? else {
         return Ok(());
     };
-    // A sync that is already running when the disk fails gets another error than later writes.
+    // Wait until the second segment is prepared, so that no sync is running when the disk fails. A
+    // running sync would get a different error than later writes.
     let mut solo = start_with_two_segments(directory.path()).await?;
     let written = Written::keys(&mut solo.client()?, 200).await?;
     let from = solo.log_text().len();

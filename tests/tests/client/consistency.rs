@@ -7,8 +7,7 @@ use conclave_client::Consistency;
 
 use crate::servers::{Servers, until};
 
-/// Each member answers a session with everything that the session has written, even if the write
-/// went to another member.
+/// A session reads its own writes at every member, even if a write went to another member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_reads_its_own_writes_at_every_member() -> Result<()> {
     let servers = Servers::three()?;
@@ -24,8 +23,8 @@ async fn a_session_reads_its_own_writes_at_every_member() -> Result<()> {
     Ok(())
 }
 
-/// Without a majority, a member still answers stale reads. It also answers the reads of a session
-/// if the session has seen no newer revision than the member.
+/// A member without a majority still answers stale reads. It also answers session reads, unless the
+/// session has seen a newer revision than the member has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn weaker_reads_need_no_leader() -> Result<()> {
     let servers = Servers::three()?;

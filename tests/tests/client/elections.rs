@@ -54,7 +54,8 @@ async fn a_leader_can_proclaim_and_resign() -> Result<()> {
     Ok(())
 }
 
-/// The election service and the client use the same keys and proclamations.
+/// The server's election service and the Rust client's elections use the same keys and the same
+/// leader values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_election_service_and_the_client_compete() -> Result<()> {
     let servers = Servers::one()?;

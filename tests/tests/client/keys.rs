@@ -64,9 +64,8 @@ async fn a_transaction_runs_one_of_its_branches() -> Result<()> {
         .otherwise(Delete::new("a"));
     let answer = client.txn(txn.clone()).await?;
     assert!(answer.succeeded);
-    // The condition of the inner transaction is checked against the state before the outer
-    // transaction. But the operation of the inner transaction sees the result of the outer
-    // transaction's first operation.
+    // The inner transaction's condition sees the state from before the outer transaction. But its
+    // operation sees the result of the outer transaction's first operation.
     let OpAnswer::Txn(within) = &answer.answers[1] else { panic!("{answer:?}") };
     assert!(!within.succeeded);
     assert_eq!(within.found(0)?.kvs[0].value, "1");
@@ -102,8 +101,8 @@ async fn every_software_transaction_takes_effect_once() -> Result<()> {
     let client = servers.client()?;
     let counting = (0..8).map(|_| {
         let client = client.clone();
-        // `spawn` accepts only futures that can move to another thread. So this code compiles only
-        // if the future of a software transaction can move to another thread.
+        // `spawn` requires `Send`. So this call checks at compile time that the future of a
+        // software transaction is `Send`.
         tokio::spawn(async move {
             for _ in 0..10 {
                 let count = async |tx: &mut Stm| {

@@ -37,8 +37,8 @@ async fn until_clean(stores: &[Client]) -> Result<()> {
     Ok(())
 }
 
-/// Four locks in three stores, and clients that acquire some of them in different orders. No lock
-/// has two holders, and each call gets its locks.
+/// Clients acquire subsets of four locks from three stores, in different orders. No lock may have
+/// two holders, and every call must get its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_that_share_locks_exclude_each_other_without_a_deadlock() -> Result<()> {
     let servers = Servers::one()?;
@@ -88,7 +88,8 @@ async fn a_waiting_call_keeps_its_places_in_all_queues() -> Result<()> {
     let both = [b.clone(), a.clone(), b.clone()];
     let second = tokio::spawn(async move { lock_all(&both).await });
     until_keys(&stores[0], "m/a/", 2).await?;
-    // The lock `b` is free, but the waiting call is before this client in the queue of `b`.
+    // Nobody holds `b`, but `try_lock` fails, because the waiting call is first in the queue of
+    // `b`.
     ensure!(b.try_lock().await?.is_none());
     let third = tokio::spawn(async move { b.lock().await });
     until_keys(&stores[stores.len() - 1], "m/b/", 2).await?;

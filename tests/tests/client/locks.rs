@@ -124,8 +124,8 @@ async fn deleting_the_key_of_a_lock_ends_the_lock() -> Result<()> {
     Ok(())
 }
 
-/// As in etcd, the lock service deletes any key that a client names. Then the next client in the
-/// queue gets the lock. The previous holder is notified about the loss and can no longer write.
+/// As in etcd, any client can unlock any key through the lock service. The next client in the queue
+/// then gets the lock. The previous holder learns about the loss and can no longer write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_learns_that_another_client_unlocked_its_key() -> Result<()> {
     let servers = Servers::one()?;
@@ -328,8 +328,8 @@ async fn the_lock_service_and_the_client_exclude_each_other() -> Result<()> {
     Ok(())
 }
 
-/// The server of a lock's holder is suspended. The holder must know about the loss of the lock
-/// before another client gets the lock.
+/// The test suspends the server to which the lock's holder is connected. The holder must notice
+/// that it has lost the lock before another client gets it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_knows_of_the_loss_before_another_client_gets_the_lock() -> Result<()> {
     let servers = Servers::three()?;

@@ -47,9 +47,9 @@ pub(crate) async fn status(servers: &Servers, server: usize) -> Result<StatusRes
     Ok(maintenance.status(StatusRequest::default()).await?.into_inner())
 }
 
-/// In total, the client writes six times as much data as the quota allows. It often compacts the
-/// history. After a compaction, the client writes nothing until each member has freed the space. So
-/// the members must free the space without a new command.
+/// The client writes six times the quota in total, and often compacts the history. After each
+/// compaction, it stops writing until every member has freed the space. This shows that the members
+/// free space without a further command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
     let servers = Servers::with_flags(3, &quota())?;
@@ -88,8 +88,8 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
     Ok(())
 }
 
-/// The first alarm of a store needs an answer from every member. So the leader asks all members
-/// before the store is full.
+/// Alarms need a higher feature level, and raising the level needs an answer from every member. So
+/// the leader raises the level before the store is full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -> Result<()> {
     let mut servers = Servers::with_flags(3, &quota())?;
@@ -115,10 +115,13 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
     Ok(())
 }
 
-/// A member is down while the store grows far above the default quota. Until this member returns,
-/// the leader cannot raise the alarm. The other members restart in the meantime. The default quota
-/// does not apply to a large store from a version without quotas, and the restarted members must
-/// not mistake this store for such a store.
+/// A large store from a version without quotas is exempt from the default quota. This test checks
+/// that a new store is not mistaken for such an old store:
+///
+/// 1. One member is down, so the leader cannot raise the alarm.
+/// 2. The store grows far above the default quota.
+/// 3. The other members restart.
+/// 4. The missing member returns, and the quota must take effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_default_quota_has_an_effect_as_soon_as_the_missing_member_returns() -> Result<()> {
     let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;

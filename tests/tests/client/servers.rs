@@ -58,9 +58,10 @@ impl Servers {
     ) -> Result<Self> {
         let (dir, program, ports) = (tempfile::tempdir()?, program()?, Ports::free(count)?);
         let is_conclave = program.file_stem().is_some_and(|name| name != "etcd");
-        // With peer port 0, the operating system chooses the port of a single server. A server that
-        // creates a cluster alone usually first waits a while for connections of other members. But
-        // no other member can know this port, so the server starts without this wait.
+        // Give a single server peer port 0, so that the operating system chooses the port. This
+        // also makes the start faster. A server that creates a cluster alone usually waits a while
+        // for connections from other members. With port 0, nobody can know its port, so it skips
+        // the wait.
         let scheme = if certificates.is_some() { "https" } else { "http" };
         let alone = format!("--listen-peer-urls={scheme}://127.0.0.1:0");
         let flags = [flags, if count == 1 { std::slice::from_ref(&alone) } else { &[] }].concat();

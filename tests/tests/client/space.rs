@@ -22,8 +22,8 @@ const PARTS: usize = 64;
 const KEYS: usize = 128;
 const VALUE_BYTES: usize = 4 << 10;
 const WRITTEN_BYTES: i64 = (PARTS * KEYS * VALUE_BYTES) as i64;
-/// Minimum number of writes, and also of reads, that the server must answer while it merges its
-/// data. A server that blocks clients during the merge answers none of these requests.
+/// Minimum number of writes, and of reads, that the server must answer during the defragmentation.
+/// A server that blocked its clients would answer none.
 const SERVED_MIN: usize = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,17 +52,17 @@ fn value(part: usize) -> Vec<u8> {
     vec![part as u8; VALUE_BYTES]
 }
 
-/// The numbers of the files with the state of the only server. A merge of all data writes files
-/// with higher numbers, and then removes the earlier files.
+/// The file numbers of the single server's state tables. A defragmentation writes files with higher
+/// numbers, and then removes the older files.
 fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
     let directory = servers.data_dir(0).join("state/group-1/generation-0/tables");
     let files = fs::read_dir(directory)?;
     files.map(|file| Ok(file?.file_name().to_string_lossy().parse::<u64>()?)).collect()
 }
 
-/// In etcd, `Defragment` returns only after all data was rewritten, and until then, requests wait.
-/// Conclave instead merges the data in the background. This test measures no time: it counts the
-/// requests that are answered during the merge.
+/// In etcd, `Defragment` blocks all requests until it has rewritten all data. Conclave merges the
+/// data in the background instead. This test measures no time: it counts the requests that are
+/// answered during the merge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_read_and_write_during_a_defragmentation() -> Result<()> {
     let servers = Servers::one()?;

@@ -69,8 +69,8 @@ async fn a_client_connects_with_its_certificate() -> Result<()> {
     // second client does not trust the server's certificate.
     let config = Config { request_timeout: Duration::from_secs(1), ..servers.config() };
     for refused in [Client::secured(config.clone(), &office.anonymous()), Client::new(config)] {
-        // Skip the second client if it cannot be created, because this machine has no list of
-        // trusted certificate authorities.
+        // The second client cannot be created on a machine without a list of trusted certificate
+        // authorities. In that case, skip it.
         let refused = match refused {
             Err(ConfigError::Tls(_)) => continue,
             other => other?,
@@ -117,8 +117,8 @@ async fn etcdctl_connects_with_its_certificate() -> Result<()> {
     Ok(())
 }
 
-/// Each new connection costs the members a handshake with expensive signatures, on the client ports
-/// and on the peer ports. The heartbeats run on a separate thread, so the leader must not change.
+/// Each new connection to a client port or peer port costs an expensive TLS handshake. Heartbeats
+/// run on a separate thread, so this load must not cause a change of leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
     let office = Office::open()?;

@@ -84,8 +84,7 @@ async fn each_refused_user_gets_one_clear_error() -> Result<()> {
     Ok(())
 }
 
-/// A client can change a user through one member and then use another member. The other member must
-/// already know the change.
+/// A change of a user through one member must be visible at once on every other member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_are_the_same_at_every_member_at_once() -> Result<()> {
     let servers = Servers::three()?;

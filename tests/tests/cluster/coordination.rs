@@ -1,6 +1,6 @@
-//! Tests locks, elections and watches while members are killed, paused and disconnected. Only the
-//! owner of a lock or an election must be able to write with the owner's token. Every watcher must
-//! receive each revision once, in order and complete.
+//! Tests locks, elections and watches while members are killed, paused and disconnected. A write
+//! with a fencing token may succeed only while its client owns the lock or the leadership. Every
+//! watcher must receive each revision once, in order and complete.
 
 use std::{
     sync::{
@@ -35,8 +35,8 @@ use super::{
     pause, small_steps, watchers,
 };
 
-/// Time to live of a session. If an owner's member is disconnected or killed, this time passes
-/// before another client becomes the owner.
+/// Time to live of a session. If an owner loses its connection to the cluster, another client can
+/// take over after this time.
 const TTL: Duration = Duration::from_secs(2);
 
 /// A service of etcd in which one client at a time owns a name: as the holder of a lock, or as an

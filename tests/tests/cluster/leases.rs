@@ -57,8 +57,8 @@ pub(super) async fn insist<T>(
     unreachable!("there are members")
 }
 
-/// Grants a lease and puts a key with this lease. If an attempt fails, the next attempt accepts a
-/// lease or key that already exists.
+/// Grants a lease and puts a key with this lease. A retry accepts a lease or key that a failed
+/// attempt has already created.
 async fn begin_lease(channels: &[Channel], id: i64) -> Result<Instant> {
     let ttl = i64::try_from(TTL.as_secs())?;
     insist(channels, async |channel| {
@@ -142,8 +142,8 @@ fn watch(
                 ..RangeRequest::default()
             };
             if let Ok(seen) = KvClient::new(channel.clone()).range(all).await {
-                // The member has read the keys before this time. So if the answer lacks a key, the
-                // key's lease had ended before this time.
+                // Take the time after the read. If the answer lacks a key, the key's lease ended
+                // before `seen_by`.
                 let seen_by = Instant::now();
                 looks += 1;
                 for (id, until) in promised {
@@ -192,8 +192,8 @@ async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     pause(4.0).await;
     trial.restart_ended()?;
     pause(2.0).await;
-    // When the paused leader resumes, all leases have expired according to its clock. But another
-    // leader manages the leases by then.
+    // When the paused leader resumes, its own clock says that all leases have expired. It must not
+    // end them, because another leader has taken over.
     let leader = trial.leader().await?;
     trial.cluster.servers()[leader].pause()?;
     pause(6.0).await;

@@ -21,7 +21,7 @@ async fn a_member_that_moved_is_found_and_published_without_a_command() -> Resul
     for flag in ["--listen-peer-urls", "--initial-advertise-peer-urls"] {
         trial.cluster.servers_mut()[node].add_flag(&format!("{flag}={peer}"));
     }
-    // Clients get both the new name and the new address.
+    // The member list must show both the new name and the new client address.
     let client = "http://127.0.0.1:1";
     for flag in ["--name=moved", &format!("--advertise-client-urls={client}")] {
         trial.cluster.servers_mut()[node].add_flag(flag);

@@ -61,8 +61,8 @@ async fn the_survivor_of_a_lost_quorum_serves_all_and_grows_back_to_three() -> R
         let request =
             MemberAddRequest { peer_ur_ls: vec![Trial::peer_url(ports)], is_learner: false };
         let limit = Instant::now() + 20 * ELECTION;
-        // The survivor refuses another member until the survivor knows the name of the member that
-        // was added last.
+        // Retry, because the survivor refuses to add a member until the previously added member has
+        // reported its name.
         while let Err(refused) = ClusterClient::new(channel()?).member_add(request.clone()).await {
             ensure!(is_not_started(&refused) && Instant::now() < limit, "{refused}");
             pause(0.1).await;
@@ -116,8 +116,9 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_that_was_killed_halfway_ends_at_the_next_start() -> Result<()> {
     let (mut trial, written, former) = lost().await?;
-    // A recovery first writes the identity file and then the log. The test creates the state
-    // between the two writes: only the identity file records that the member has left its cluster.
+    // Imitate a crash in the middle of a recovery. A recovery first writes the identity file and
+    // then the log. After this crash, only the identity file says that the member has left its
+    // cluster.
     let identity = trial.data_dir(2).join("IDENTITY");
     let text = fs::read_to_string(&identity)?;
     let (before, next) = (format!("\"cluster_id\": \"{former:x}\""), "\"cluster_id\": \"abc\"");

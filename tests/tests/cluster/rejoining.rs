@@ -8,8 +8,8 @@ use conclave_tests::trial::{ELECTION, Setup, Trial};
 
 use super::{pause, small_steps, start_load, until};
 
-/// Kills a node and stores its data directory under the name `out`. The node then gets the
-/// directory that was stored under the name `into`, or an empty directory.
+/// Kills a node and swaps its data directory. Saves the current directory under the name `out`.
+/// Gives the node the directory saved as `into`, or an empty one if `into` is `None`.
 fn change_disk(trial: &mut Trial, node: usize, out: &str, into: Option<&str>) -> Result<()> {
     trial.cluster.servers_mut()[node].kill()?;
     let data = trial.data_dir(node);
@@ -59,7 +59,7 @@ async fn a_leader_that_lost_its_disk_rejoins_and_its_old_disk_does_not() -> Resu
     let id = trial.member_id(node).await?;
     ensure!(id != former, "the member returned with its old id");
 
-    // After this kill, a new leader needs the vote of the new replica.
+    // Kill the leader, so that the next election needs the vote of the rejoined member.
     let other = trial.leader().await?;
     trial.cluster.servers_mut()[other].kill()?;
     load.next_write(10 * ELECTION).await?;

@@ -39,8 +39,8 @@ const STORES: usize = 50;
 const DRAINED: usize = 1;
 /// Number of writes that each store must acknowledge before the next failure.
 const STEP: usize = 3;
-/// Pause of a writer between two writes, in seconds. Without this pause, the writers of all stores
-/// would use all cores, and the nodes would need minutes for the moves.
+/// Pause between two writes of a writer, in seconds. Without the pause, the writers would use all
+/// CPU cores, and moving the replicas would take minutes.
 const PACE: f64 = 0.2;
 /// Maximum time until clients notice a change.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -211,8 +211,8 @@ async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
     }
 }
 
-/// Runs `conclave store`. If the outcome is unknown, the command runs again. In that case, the
-/// error `done` means that an earlier attempt was successful.
+/// Runs `conclave store`, and retries if the outcome is unknown. On a retry, an error with the text
+/// `done` counts as success, because it shows that an earlier attempt worked.
 fn administer(trial: &Trial, arguments: &[&str], done: &str) -> Result<()> {
     let endpoints = trial.endpoints().join(",");
     let limit = Instant::now() + PATIENCE;

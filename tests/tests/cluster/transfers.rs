@@ -26,8 +26,8 @@ use tokio::{task::JoinHandle, time::timeout};
 
 use super::{pause, until};
 
-/// The stores with their engines. The second store has the higher id, so its log decides the
-/// transactions.
+/// The stores with their engines. The store with the highest id records the outcome of a
+/// transaction; here this is the second store.
 const STORES: [(&str, &str); 2] = [("eu", "raft"), ("us", "paxos")];
 /// Number of accounts in each store.
 const ACCOUNTS: u64 = 10;
@@ -47,8 +47,7 @@ struct Bank {
     stores: [Client; 2],
     acknowledged: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
-    /// The tasks that transfer money. Each of them returns the keys of the receipts of its
-    /// acknowledged transfers.
+    /// The tasks that transfer money. Each returns the receipt keys of its acknowledged transfers.
     tellers: Vec<JoinHandle<Result<Vec<String>>>>,
     /// The task that reads all accounts again and again. It returns the number of these reads.
     auditor: JoinHandle<Result<usize>>,
@@ -58,8 +57,8 @@ fn balance(kv: &KeyValue) -> Result<i64> {
     Ok(std::str::from_utf8(&kv.value)?.parse()?)
 }
 
-/// The outcome of a transaction. `None` means that the client does not know the outcome, or that
-/// the transaction can be repeated.
+/// The result of a transaction. `None` if the outcome is unknown, or if the transaction failed and
+/// can be retried.
 fn outcome<T>(result: Result<T, MultiTxnError>) -> Result<Option<T>> {
     match result {
         Ok(answer) => Ok(Some(answer)),

@@ -108,7 +108,8 @@ async fn a_rolling_upgrade_and_the_way_back_lose_nothing() -> Result<()> {
     mixed.trial.check(load).await
 }
 
-/// The first role and the first alarm each change the data directories to a newer format.
+/// Creating the first role upgrades the data directories to a newer format. Raising the first alarm
+/// does too.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of the released version"]
 async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<()> {
@@ -117,9 +118,9 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     let (new, released) = (program()?, mixed.released.clone());
     let role = || AuthRoleAddRequest { name: "reader".to_owned() };
     for node in 0..3 {
-        // The last node does not get this flag, because this node later returns to the released
-        // version, which refuses the flag. The quota still applies: only the leader enforces it,
-        // and the last node is not the leader directly after its restart.
+        // Do not give this flag to the last node. That node later returns to the released version,
+        // which refuses the flag. The quota still applies: only the leader enforces it, and the
+        // last node has just restarted, so it is not the leader.
         if node < 2 {
             mixed.trial.cluster.servers_mut()[node].add_flag("--quota-backend-bytes=16777216");
         }

@@ -37,7 +37,7 @@ async fn the_decision_log_on_a_conclave_node_conforms() -> Result<()> {
     Ok(())
 }
 
-/// The coordinator must not retry a refused decision forever. So the decision becomes an abort.
+/// If the cluster refuses a decision, the coordinator must abort instead of retrying forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decision_that_the_cluster_refuses_becomes_an_abort() -> Result<()> {
     let dir = tempfile::tempdir()?;

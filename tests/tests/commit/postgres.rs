@@ -18,9 +18,8 @@ use xtask::postgres::{Postgres as Server, programs};
 
 const LEFT: ParticipantId = ParticipantId(1);
 const RIGHT: ParticipantId = ParticipantId(2);
-/// A table with a deferred constraint, which PostgreSQL checks only when a transaction is prepared
-/// or committed. So a test can create a branch of a distributed transaction that violates the
-/// constraint and cannot be prepared.
+/// A table with a deferred constraint. PostgreSQL checks such a constraint only at `PREPARE` or
+/// `COMMIT`. Tests violate it to make `PREPARE` fail.
 const TABLE: &str = "CREATE TABLE seen (id int PRIMARY KEY, other int REFERENCES seen DEFERRABLE INITIALLY DEFERRED)";
 
 struct Databases {
@@ -205,8 +204,8 @@ async fn a_committed_branch_is_distinguished_from_an_unprepared_one(
     let branch = left.begin().await?;
     branch.batch_execute(&insert(7)).await?;
     let receipt = left.prepare(txn(4), branch.part(), Patience::None).await?.receipt;
-    // The second call imitates a new coordinator. This coordinator does not know whether the failed
-    // coordinator has already committed this branch of the distributed transaction.
+    // The second call imitates a new coordinator, which does not know that the branch is already
+    // committed.
     for _ in 0..2 {
         left.finish(txn(4), commit.clone(), receipt.clone()).await?;
     }
@@ -417,9 +416,10 @@ async fn a_canceled_wait_for_a_standby_is_no_confirmation(databases: &Databases)
         let early = tokio::time::timeout(Duration::from_millis(500), &mut vote).await;
         ensure!(early.is_err(), "the call returned before the standby confirmed it: {early:?}");
         standby.wait_for("").await?;
-        // There are two valid results: the participant has undone the prepared transaction and
-        // votes against the commit, or it has waited for the standby again and votes for the
-        // commit.
+        // Two results are valid:
+        //
+        // - The participant has rolled back the prepared transaction, and votes no.
+        // - The participant has waited for the standby again, and votes yes.
         if vote.await.is_ok() {
             postgres.finish(txn(sequence), Outcome::Abort, Bytes::new()).await?;
         }
@@ -482,8 +482,8 @@ async fn told(client: &Client, ask: &str) -> Result<Option<String>> {
 
 const BACKEND: &str = "SELECT pg_backend_pid()";
 
-/// Commits a branch of a distributed transaction, so that the next branch uses the same connection.
-/// If the branch were only dropped, its connection would become free too late.
+/// Commits a branch, so that the next branch reuses its connection. Dropping the branch would free
+/// the connection too late.
 async fn end(postgres: &Postgres, branch: Branch, sequence: &mut u64) -> Result<()> {
     *sequence += 1;
     let (terms, part) = (Bytes::new(), branch.part());
@@ -494,8 +494,8 @@ async fn end(postgres: &Postgres, branch: Branch, sequence: &mut u64) -> Result<
 async fn changes_of_a_session_end_with_their_branch(databases: &Databases) -> Result<()> {
     let postgres = Postgres::new("session", LEFT, config(&databases.server, "postgres")?)?;
     databases.look[0].batch_execute("CREATE SCHEMA hidden").await?;
-    // Each element has a statement that changes the session, a query that shows the change, and
-    // whether a transaction with the change can be prepared.
+    // Each case has three fields: a statement that changes the session, a query that shows the
+    // change, and whether PostgreSQL can prepare a transaction with this change.
     let changes = [
         ("SET search_path TO hidden", "SHOW search_path", true),
         ("SET statement_timeout = 77777", "SHOW statement_timeout", true),
@@ -550,9 +550,8 @@ async fn changes_of_a_session_end_with_their_branch(databases: &Databases) -> Re
             end(&postgres, next, &mut sequence).await?;
         }
     }
-    // After the commit of a branch, a program can still begin a transaction block of its own in the
-    // branch's session. If the branch is dropped inside this block, the next branch must not be
-    // affected.
+    // After a branch has committed, the application can still run `BEGIN` on the branch's session.
+    // If it then drops the branch, the open transaction must not affect the next branch.
     let branch = postgres.begin().await?;
     postgres.commit_one_phase(txn(99), Bytes::new(), branch.part(), Patience::None).await?;
     branch.batch_execute("BEGIN; SET search_path TO hidden").await?;

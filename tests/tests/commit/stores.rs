@@ -60,7 +60,7 @@ async fn the_decision_log_changes_stores_only_if_all_conditions_hold() -> Result
         let own = log.own_part(changes);
         manager.commit(Transaction { own: Some(own.part()), ..Transaction::default() }).await
     };
-    // The log cleans up by itself, because no participant has to carry out these commits.
+    // The log removes these commits by itself, because they have no participants to wait for.
     let mut revision = Revision(0);
     for _ in 0..250 {
         commit(revision, "1").await?;
@@ -168,8 +168,8 @@ async fn money_moves_between_stores_and_postgres_or_not_at_all() -> Result<()> {
         match round % 3 {
             0 => {
                 drop(bank.tellers.remove(0));
-                // A teller is a process that transfers money. The other teller finishes the
-                // transactions of the killed teller.
+                // A teller is a process that transfers money. The surviving teller finishes the
+                // transactions of the killed one.
                 bank.progress().await?;
                 bank.start_teller(&format!("teller-{}", round + 3))?;
             }

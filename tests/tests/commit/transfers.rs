@@ -28,9 +28,12 @@ use xtask::{
     workspace,
 };
 
-/// Maximum time that a transaction stays prepared while its server is running. This includes 2 s to
-/// wait for votes, 3 s until a prepared participant asks for the outcome, an election in the
-/// Conclave cluster, and 2 s for a slow machine.
+/// Maximum time that a transaction stays prepared while its server is running. This time covers:
+///
+/// - 2 s of waiting for votes;
+/// - 3 s until a prepared participant asks for the outcome;
+/// - an election in the Conclave cluster;
+/// - 2 s of margin for a slow machine.
 const PREPARED_MAX: Duration = Duration::from_secs(10);
 const SECONDS: u64 = 12;
 const TELLERS: [&str; 2] = ["teller-1", "teller-2"];
@@ -199,8 +202,8 @@ impl Bank {
         Ok(())
     }
 
-    /// Waits until no transaction is left that was already prepared at the time of this call. The
-    /// caller has just killed a process, and the remaining processes must finish its transactions.
+    /// Waits until all currently prepared transactions have ended. Call this after killing a
+    /// process: the remaining processes must finish its transactions.
     async fn wait_for_killed(&self) -> Result<()> {
         let began = Instant::now();
         for database in &self.databases {

@@ -1,4 +1,5 @@
-//! Tests logins and permissions in the console, and its other addresses: with TLS, and for metrics.
+//! Tests logins and permissions in the console. Also tests the console over TLS and on the metrics
+//! port.
 
 use std::fs;
 use std::sync::Arc;
@@ -94,7 +95,7 @@ fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
     create_users(&site)?;
     site.node.login("root", "root's")?.call("lease/grant", &json!({"TTL": "600"}))?;
     site.open("cluster")?;
-    // A user who may read only some keys sees only the panel of the back-ups.
+    // A user who may read only some keys can see only one panel: the back-ups.
     log_in(&site, "ann", "ann's")?;
     site.page.until("document.querySelectorAll('.panel .notice').length === 3")?;
     site.page.until("pick('.empty', 'No member makes scheduled back-ups.')")?;
@@ -115,7 +116,7 @@ fn the_console_works_behind_tls() -> Result<()> {
     fs::write(files.path().join("ca.pem"), authority.certificate())?;
     fs::write(files.path().join("server.pem"), server.certificate)?;
     fs::write(files.path().join("server.key"), server.key)?;
-    // Without an authority for clients, the browser needs no certificate.
+    // Set no trusted CA, so that the server does not ask the browser for a client certificate.
     let flags = ["--trusted-ca-file=".to_owned()];
     let start = || Nodes::start_with(1, &flags, Some(files.path())).map(Arc::new);
     let Some(site) = Site::of(start)? else { return Ok(()) };

@@ -108,7 +108,8 @@ fn the_picture_shows_replicas_that_arrive_and_leave() -> Result<()> {
     site.node.call("stores/create", &json!({"name": "moving"}))?;
     site.open("cluster")?;
     site.page.until("pick('.picture .leads')")?;
-    // A real move of an empty store ends before the page asks again.
+    // Fake a move in the server's answer. A real move of an empty store would end before the page
+    // polls again.
     site.intercept(
         "console/placement",
         "const answer = await (await send()).json(); const [store] = answer.stores; \
@@ -126,13 +127,15 @@ fn the_picture_shows_replicas_that_arrive_and_leave() -> Result<()> {
 #[test]
 fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     let Some(site) = Site::own(3)? else { return Ok(()) };
-    // After this call, all nodes can get replicas. So each further store gets another node.
+    // Once this store exists, every node can get replicas. So each of the next stores is placed on
+    // a different node.
     site.node.call("stores/create", &json!({"name": "everywhere", "replica_count": 3}))?;
     let mut stores = Vec::new();
     for name in ["a", "b", "c"] {
         stores.push((name, create_single(&site, name)?));
     }
-    // The newer of two stores decides. It must not be on the node that serves the page.
+    // The newer of two stores records the outcome of a transaction. The test pauses that store's
+    // node, so choose one that does not serve the page.
     let (waiting, waits_on) = stores[0];
     let is_elsewhere = |(_, node): &&(&str, usize)| ![0, waits_on].contains(node);
     let &(deciding, node) = stores.iter().find(is_elsewhere).context("three nodes are used")?;
@@ -145,11 +148,12 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     site.open("cluster")?;
     log_in(&site, "root", "root's")?;
     site.page.until("pick('.empty', 'None. Transactions')")?;
-    // A coordinator that was idle for a minute needs the deciding store before it can prepare. So
-    // run a transaction directly before the pause.
+    // Run a transaction directly before the pause. After a minute without work, a coordinator
+    // cannot prepare until it has contacted the deciding store, which will be paused.
     site.node.call("transactions/txn", &txn)?;
     site.nodes.servers().servers()[node].pause()?;
-    // An attempt can fail before it prepares, because the paused node can lead other groups.
+    // Retry in a loop. The paused node may also lead other groups, so an attempt can fail before it
+    // prepares.
     site.page.run(&format!(
         "void (async () => {{ while (!window.isSeen) await fetch('/v3/transactions/txn', \
          {{ method: 'POST', body: JSON.stringify({txn}) }}); }})()"
@@ -158,7 +162,8 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
         r#"pick('td[data-title="Decided by"]', '{deciding}') && pick('td', '<locked>')"#
     ))?;
     site.page.until(&format!("pick('.panel p', '▲ No answer from n{}')", node + 1))?;
-    // A reader of the store `default` sees the transaction, but not the key of another store.
+    // `eve` can read only the store `default`. She sees the transaction, but not its key, which is
+    // in another store.
     site.page.click("#user button", "Log out")?;
     log_in(&site, "eve", "eve's")?;
     site.page.until(r#"text('td[data-title="First key"]') === '–'"#)?;

@@ -8,7 +8,7 @@ use xtask::gateway::encoded as base64;
 
 use crate::site::{Site, encoded};
 
-/// Number of rows above the visible ones that the list keeps in the document.
+/// Number of hidden rows that the list keeps in the DOM above the visible rows.
 const MARGIN: u32 = 8;
 
 /// Keys with unusual characters, each with the text that the page shows for it.
@@ -61,8 +61,8 @@ fn put_numbered(site: &Site, prefix: &str, numbers: Range<u32>) -> Result<()> {
     site.node.call("kv/txn", &json!({"success": numbers.map(put).collect::<Vec<_>>()})).map(drop)
 }
 
-/// Scrolls down from a row in steps of three rows. Checks that each step creates only the three
-/// rows that appear, and that the document has only a screenful of rows.
+/// Scrolls down from row `from`, three rows at a time. Checks that each step creates only three new
+/// rows, and that the DOM holds only about one screen of rows.
 fn check_scrolling(site: &Site, from: u32) -> Result<()> {
     let counts = site.page.run(&format!(
         "const list = pick('.rows'); const height = pick('.row').offsetHeight; \
@@ -112,7 +112,7 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     }
     site.open("now")?;
     site.page.until("pick('.headline')")?;
-    // An attempt that fails is repeated, so only answers count.
+    // Count only successful answers, because the console retries a failed request.
     site.intercept(
         "console/keys",
         "const answer = await send(); window.pages = (window.pages ?? 0) + answer.ok; \
@@ -126,12 +126,12 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     ensure!(pages()? == 1);
     site.page.run("pick('.row a').focus()")?;
     site.page.press("End")?;
-    // On a busy machine, all pages together can take longer than one wait allows.
+    // Wait in steps of ten pages. On a busy machine, a single wait for all pages could time out.
     for loaded in (10..=100).step_by(10) {
         site.page.until(&format!("window.pages >= {loaded}"))?;
     }
     site.page.until("document.activeElement.innerText === '099999'")?;
-    // With all keys in the page, a step takes no more work than before.
+    // All keys are loaded now. Scrolling must take no more work than before.
     check_scrolling(&site, 70_000)?;
     ensure!(pages()? == 100, "each page is loaded once");
     site.page.run("document.querySelector('.rows').scrollTop = 50_000 * 34")?;
@@ -150,7 +150,7 @@ fn folders_show_what_they_contain() -> Result<()> {
     }
     site.open("keys?prefix=tree/")?;
     site.page.until("text('.row.folder')?.replace(/\\s+/g, ' ') === 'pods/ 4 keys'")?;
-    // Without a mouse: `/` goes to the search, and the arrow keys go to the rows.
+    // Use only the keyboard: `/` focuses the search field, and the arrow keys move to the rows.
     site.page.press("/")?;
     site.page.until("document.activeElement === pick('input[type=search]')")?;
     site.page.press("ArrowDown")?;
@@ -222,7 +222,7 @@ fn values_of_a_megabyte_are_complete() -> Result<()> {
         let shown = site.page.run("return pick('pre.value').textContent")?;
         ensure!(shown == **value, "the page does not show the whole value of {key}");
     }
-    // The page shows the only difference of two long lines, not the whole lines.
+    // Two long lines differ in one place. The page shows only that place, not the whole lines.
     site.node.put("large/line", format!("{line}!"))?;
     site.open(&format!("keys?key={}&as=changes", encoded("large/line")))?;
     site.page.until("text('.change.added mark') === '!'")?;
@@ -258,7 +258,8 @@ fn the_history_shows_what_each_revision_changed() -> Result<()> {
 #[test]
 fn each_revision_of_a_long_history_is_compared_with_the_one_before_it() -> Result<()> {
     let Some(site) = Site::own(1)? else { return Ok(()) };
-    // The value is the revision. The page loads the newest 50 changes: those from 12 on.
+    // Each value equals its revision. The page loads only the newest 50 changes, revisions 12 to
+    // 61.
     for revision in 2..=61 {
         site.node.put("key", revision.to_string())?;
     }
@@ -277,7 +278,7 @@ fn each_revision_of_a_long_history_is_compared_with_the_one_before_it() -> Resul
     ensure!(copied.starts_with("Revision\tValue\tTime\n61\t2 B\t"), "{copied}");
     ensure!(copied.lines().count() == 52 && copied.ends_with("has not loaded"), "{copied}");
 
-    // The compaction keeps the value of revision 61, although this revision is older.
+    // A compaction at revision 62 keeps revision 61, because it is still the key's current value.
     site.node.put("other", "")?;
     site.node.call("kv/compaction", &json!({"revision": "62"}))?;
     site.node.put("key", "63")?;

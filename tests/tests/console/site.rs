@@ -85,7 +85,8 @@ impl Site {
         Self::of(|| Nodes::start(nodes).map(Arc::new))
     }
 
-    /// Opens a page of the first of these nodes. Returns `None` if the test must be skipped.
+    /// Gets a cluster from `nodes`, and opens the console of its first node. Returns `None` if the
+    /// test must be skipped.
     pub(crate) fn of(nodes: impl FnOnce() -> Result<Arc<Nodes>>) -> Result<Option<Self>> {
         if browser::program().is_none() {
             skipped::record("the console was not tested, because Chromium is not installed");
@@ -103,9 +104,12 @@ impl Site {
         self.page.open(&format!("http://127.0.0.1:{}/console/#/{view}", self.port))
     }
 
-    /// Lets `script` answer the page's calls of a method, for example `kv/txn`. The script is the
-    /// body of an asynchronous function. `send()` sends the call to the node, and `count` is the
-    /// number of the call, from 1 on. `refuse(code, message)` makes an error with a code of gRPC.
+    /// Intercepts the page's calls of `method`, for example `kv/txn`, and lets `script` answer
+    /// them. The script is the body of an async function, and can use:
+    ///
+    /// - `send()`, which sends the call to the node;
+    /// - `count`, the number of the call, starting at 1;
+    /// - `refuse(code, message)`, which makes an error with a gRPC code.
     pub(crate) fn intercept(&self, method: &str, script: &str) -> Result<()> {
         self.page.run(&format!(
             "const original = window.fetch; let count = 0; \

@@ -40,7 +40,8 @@ fn a_write_whose_answer_is_lost_happens_once() -> Result<()> {
     )?;
     site.page.click("button", "Review the change")?;
     site.page.click("dialog button", "Write")?;
-    // Without its request id, the second attempt would find a changed key, and report a conflict.
+    // The retry succeeds because it has the same request id. Without the id, it would find the key
+    // changed and report a conflict.
     site.page.until("!pick('dialog') && text('pre.value') === 'new'")?;
     let stored = site.node.call("kv/range", &json!({"key": base64("lost/answer")}))?;
     ensure!(stored["kvs"][0]["version"] == "2", "{stored}");
@@ -60,8 +61,7 @@ fn the_page_explains_a_missing_leader_and_recovers() -> Result<()> {
         "pick('.problems .badge', '✕ Critical') && text('.headline')?.includes('no leader')",
     )?;
     ensure!(site.text(".problems")?.contains("Start at least 1 of these members"));
-    // The console still shows the data of the node that serves it, and says that this data can be
-    // old.
+    // The console still shows the data of its own node, with a warning that the data can be old.
     site.open("keys?key=key")?;
     site.page.until("text('#connection')?.endsWith('What you see can be old.')")?;
     site.page.until("text('pre.value') === 'value' && pick('.row a', 'key')")?;

@@ -77,7 +77,7 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
     cluster.wait_ready(Duration::from_secs(30))?;
     // The metrics for the durations of a method exist only after the first call of this method.
     connect(&cluster.endpoints()[0])?.put(PutRequest::default()).await.unwrap_err();
-    // The metrics of single stores exist only if there are such stores.
+    // Per-store metrics exist only after a store was created.
     let endpoint = format!("--endpoints={}", cluster.endpoints()[0]);
     let created = Command::new(&program).args(["store", "create", "a", &endpoint]).status()?;
     assert!(created.success());

@@ -29,8 +29,8 @@ fn restore_until(data_dir: &Path, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts a restore that the operating system kills while the restore creates the log. This happens
-/// on every machine, because the log exceeds a limit for the size of files.
+/// Starts a restore and interrupts it while it creates the log. The log exceeds a file size limit,
+/// so the operating system always kills the process at this point.
 fn restore_until_log(data_dir: &Path) -> Result<()> {
     let status = Command::new("sh")
         .args(["-c", "ulimit -c 0 && ulimit -f 1000 && exec \"$0\" \"$@\""])
@@ -80,8 +80,8 @@ async fn a_killed_restore_leaves_a_directory_that_says_how_to_continue() -> Resu
     Ok(())
 }
 
-/// Waits until a member logs that it refuses another member. Returns the ids of two clusters from
-/// this log line: the cluster of the other member, and the member's own cluster.
+/// Waits until `member` logs that it refuses a member of another cluster. Returns the two cluster
+/// ids from that line: the other cluster's id, then its own.
 async fn clusters(member: &Solo) -> Result<[String; 2]> {
     let begun = Instant::now();
     loop {

@@ -81,8 +81,8 @@ fn newest_segment(solo: &Solo) -> Result<u32> {
     numbers.max().context("no segment")
 }
 
-/// With many idle connections, the node must still serve its existing client, create segments and
-/// checkpoints, accept a new client, and restart.
+/// Opens many idle connections. The node must still be able to serve its existing client, create
+/// segments and checkpoints, accept a new client, and restart.
 async fn serves_on(hard: u64, says: &[Says]) -> Result<()> {
     open_files::raise_limit()?;
     let directory = tempfile::tempdir()?;
@@ -136,8 +136,8 @@ async fn a_node_serves_with_idle_connections_beyond_the_hard_limit() -> Result<(
     serves_on(SOFT, &Says::ALL).await
 }
 
-/// A quorum needs two of the three members, and one member stays down. So the restarted member must
-/// connect to the member with the many idle connections.
+/// One of the three members stays down. So the restarted member can form a quorum only if it
+/// connects to the member with the many idle connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_can_connect_to_one_with_many_idle_connections() -> Result<()> {
     open_files::raise_limit()?;
@@ -160,8 +160,8 @@ async fn a_member_can_connect_to_one_with_many_idle_connections() -> Result<()> 
     Ok(())
 }
 
-/// If there are many connections, a client without requests loses its connection, and reconnects at
-/// its next request. A client with a watch keeps its connection.
+/// A node with many connections closes idle ones, and their clients reconnect at the next request.
+/// A client with a watch keeps its connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
     open_files::raise_limit()?;
@@ -185,9 +185,8 @@ async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
     );
 
     let began = Instant::now();
-    // The node closes unused connections only while it has many connections. So open many
-    // connections again and again for eight seconds. In this time, the node closes the idle
-    // client's connection.
+    // The node closes idle connections only while it has many connections. So keep opening new ones
+    // for eight seconds. In this time, the node closes the idle client's connection.
     while began.elapsed() < Duration::from_secs(8) {
         let crowd = crowd(solo.ports().client, &[Says::APreface]).await;
         solo.check_alive()?;
@@ -204,8 +203,8 @@ async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
     Ok(())
 }
 
-/// File descriptors can run out although the node reserves some of them, for example if the whole
-/// system has none left. Operations that need a file descriptor must then wait.
+/// The node reserves some file descriptors, but they can still run out, for example system-wide.
+/// Operations that need a descriptor must wait until one is free.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_survives_a_temporary_lack_of_file_descriptors() -> Result<()> {

@@ -26,13 +26,13 @@ const WAITS: &[&str] = &["tokio", "conclave-storage", "conclave-transport"];
 /// which a fresh machine lacks.
 const NEEDS_MORE_THAN_A_C_COMPILER: &[&str] = &["clang-sys", "bindgen", "protobuf-src"];
 
-/// The client must not use the server's crates. The only exception is the crate with the messages
-/// of the API.
+/// The client crate. It must not depend on the server's crates, except `MESSAGES`, which defines
+/// the API's messages.
 const CLIENT: &str = "conclave-client";
 const MESSAGES: &str = "conclave-api";
 
-/// The driver of two-phase commit must work with any participant. So this crate must depend only on
-/// the protocol, the log, the client, and their dependencies.
+/// The crate that runs two-phase commit. It must work with any participant, so it may use only the
+/// Conclave crates in `COMMIT_KNOWS`.
 const COMMIT: &str = "conclave-commit";
 const COMMIT_KNOWS: &[&str] =
     &[COMMIT, "conclave-twopc", "conclave-storage", "conclave-consensus", CLIENT, MESSAGES];
@@ -50,8 +50,8 @@ const EMBED_KNOWS: &[&str] = &[
     "conclave-transport",
 ];
 
-/// The simulator depends on the other published crates, so they must not depend on the simulator.
-/// Cargo cannot publish crates that depend on each other.
+/// The simulator's crate. No other published crate may depend on it. The simulator depends on those
+/// crates, and Cargo cannot publish a dependency cycle.
 const SIMULATOR: &str = "conclave-sim";
 
 /// Package `from` must not depend on package `to`, directly or through other packages.

@@ -27,8 +27,8 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// The lines that make `thiserror` return a cause from `source()`. Leaves out transparent variants,
-/// because their text is the text of the cause.
+/// Finds the lines that make `thiserror` return a cause from `source()`. Skips transparent
+/// variants, which show the cause only once.
 fn sources(text: &str) -> Vec<usize> {
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
     let (mut is_error, mut is_transparent) = (false, false);

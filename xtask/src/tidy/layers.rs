@@ -67,14 +67,14 @@ fn upward(file: &str, source: &str, allowed: &[&str]) -> Vec<String> {
     found
 }
 
-/// The path from the module in this file up to the root of the crate, such as `super::super::`.
+/// The relative path from the module in `file` to the crate root, such as `super::super::`.
 fn to_root(file: &str) -> String {
     let path = file.strip_prefix(SOURCES).unwrap_or(file);
     "super::".repeat(path.split('/').filter(|part| *part != "mod.rs").count())
 }
 
-/// Returns the first name of a path. If `path` begins with a brace, returns the first names of all
-/// paths in the braces.
+/// The first segment of a Rust path. For a group such as `{a::b, c}`, returns the first segment of
+/// each path: `a` and `c`.
 fn heads(path: &str) -> Vec<&str> {
     let Some(group) = path.strip_prefix('{') else { return vec![name(path)] };
     let (mut heads, mut depth, mut begins) = (Vec::new(), 0, true);

@@ -22,9 +22,8 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a folder has the test with this name. The name is `file::test`, or only `file` for all
-/// tests of a file. `test` is the name of a function, or of a story (a test that is written as a
-/// text file) in the file's list of stories.
+/// Whether `folder` contains the test `name`. The name is `file::test`, or `file` for all tests of
+/// a file. `test` names a function, or a story (a test in a text file) that `file` lists.
 fn has_test(folder: &Path, name: &str) -> bool {
     let (file, test) = name.split_once("::").unwrap_or((name, ""));
     let suite = std::fs::read_to_string(folder.join(file).with_extension("rs"));

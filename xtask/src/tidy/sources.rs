@@ -29,8 +29,8 @@ const DETERMINISTIC: &[&str] = &[
     "crates/hashring/src/",
     "crates/catalog/src/",
 ];
-/// Names of the standard library that deterministic code must not use. The check `edges` cannot
-/// find them, because it sees only dependencies on other crates.
+/// Standard library items that deterministic code must not use. The `edges` check cannot find them,
+/// because it sees only dependencies between crates.
 const NOT_DETERMINISTIC: &[&str] =
     &["Instant", "SystemTime", "std::thread", "std::fs", "std::net", "std::env"];
 /// Folders with code that only tests use. This code may use the names in `NOT_DETERMINISTIC`.
@@ -46,8 +46,9 @@ const COMMENT_COLUMNS: usize = 100;
 const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
 const CONSOLE: &str = "crates/node/console/";
-/// Names that turn text into markup or code, or load something from another server. Keys and values
-/// can contain anything, so the page must show them only as text.
+/// Strings that the console's files must not contain. They turn text into markup or code, or load
+/// from another server. Keys and values can contain anything, so the page must show them only as
+/// text.
 const NOT_TEXT: &[&str] = &[
     "innerHTML",
     "outerHTML",
@@ -119,8 +120,8 @@ pub(super) fn tracked_files() -> Result<Vec<String>> {
 fn machine_paths(file: &str, text: &str, findings: &mut Vec<String>) {
     for (number, line) in text.lines().enumerate() {
         for needle in MACHINE_PATHS {
-            // If the text is in the middle of a longer path or address, such as `a/home/b` or
-            // `host/work/`, it does not name a folder of this machine.
+            // Ignore a match in the middle of a longer path or URL, such as `a/home/b` or
+            // `host/work/`. It does not name a folder of this machine.
             let names_a_folder = line.match_indices(needle).any(|(at, _)| {
                 line[..at]
                     .chars()

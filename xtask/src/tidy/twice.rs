@@ -33,8 +33,7 @@ fn tree(package: &str) -> Result<String> {
 /// The crates that both trees contain with different features.
 fn twice<'a>(one: &'a str, other: &'a str) -> BTreeSet<&'a str> {
     let crates = |tree: &'a str| -> BTreeSet<(&'a str, &'a str)> {
-        // cargo adds a mark after the features if the tree has already shown the crate. This code
-        // ignores the mark.
+        // cargo appends `(*)` to a crate that the tree has already shown. Ignore this mark.
         let fields = tree.lines().filter_map(|line| line.split_once('|'));
         fields.filter_map(|(name, rest)| Some((name, rest.split_once('|')?.0))).collect()
     };

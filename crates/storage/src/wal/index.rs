@@ -44,8 +44,8 @@ impl Chunk {
     }
 }
 
-/// For each segment, the number and the size of the entries that the log still needs. The first
-/// element is the oldest segment.
+/// For each segment, oldest first: the number and total size of the entries that the log still
+/// needs.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     oldest: u32,
@@ -162,7 +162,7 @@ impl GroupLog {
         })
     }
 
-    /// Adds an entry. Has no effect if its slot is already cut.
+    /// Adds an entry. Ignores an entry whose slot is below `self.first`, the start of the log.
     pub(super) fn put(&mut self, slot: Slot, place: RecordLocation, usage: &mut Usage) {
         if slot < self.first {
             return;
@@ -214,9 +214,9 @@ impl GroupLog {
         }
     }
 
-    /// Makes the log begin right after the snapshot's last slot. `kept` says whether the later
-    /// entries stay. The log stores `kept` in the record of the reset, so that a replay has the
-    /// same result.
+    /// Makes the log begin right after the snapshot's last slot. The entries after that slot stay
+    /// only if `kept` is true. The log also writes `kept` to disk, so that a replay has the same
+    /// result.
     pub(super) fn reset(&mut self, meta: SnapshotMeta, kept: bool, usage: &mut Usage) {
         let first = meta.slot.next();
         if kept {

@@ -10,8 +10,8 @@
 //!   the *active* segment, which is the last one in use. The next segment is *prepared* in advance.
 //! * *frame*: the encoded form of one element of a batch. A frame is written atomically. The *LSN*
 //!   (log sequence number) numbers the frames of the whole log (module `frame`).
-//! * *record*: one operation in a frame (module `record`). *The records of the groups* are special:
-//!   each of them contains the state of one group's log, without its entries.
+//! * *record*: one operation in a frame (module `record`). A *state record* contains the state of
+//!   one group's log, without its entries.
 //! * *live* entry: an entry that was not overwritten, truncated or cut. The *floor* is the oldest
 //!   segment that is still needed.
 //! * *damage*: synced bytes have changed. *Torn tail*: the remains of unsynced frames at the end of
@@ -22,20 +22,20 @@
 //! 1. A segment is used only after its header and its name are durable (module `segment`).
 //! 2. A segment is used only after the previous segment is completely synced. So a torn tail is
 //!    always in one segment.
-//! 3. Each segment except the first starts with the records of all groups. So older segments are
-//!    needed only for their entries. If the record of a destroyed log is missing at the start of a
-//!    segment, this log was [forgotten](crate::LogStore::forget). If a new replica of this group
-//!    starts later, its new log begins with an empty state, which replaces all older records of the
-//!    group. A power cut can remove some of the records at the start of the active segment. In that
-//!    case, the log writes all these records again before it records a higher floor.
+//! 3. Each segment except the first starts with the state records of all groups. So older segments
+//!    are needed only for their entries. If a segment starts without the record of a destroyed log,
+//!    the destroyed log was [forgotten](crate::LogStore::forget). A later replica of the same group
+//!    begins with an empty state, which replaces the group's older records. A power cut can remove
+//!    some state records from the start of the active segment. In that case, the log writes all
+//!    state records again before it records a higher floor.
 //! 4. Segments are removed in order, and only after a *synced* frame has recorded a higher floor.
 //!    So a missing segment number always means damage.
-//! 5. Suppose that the boot finds no valid frame with LSN *p* where it expects this frame. If the
-//!    header of a later frame has `durable_upto >= p`, frame *p* was synced. In that case, the log
-//!    is damaged, and the boot fails. If no later frame has such a header, the torn tail starts
-//!    here. The boot overwrites it with zeros, so that its frames cannot become valid when their
-//!    LSNs are used again (module `recovery`). Damage in the last synced batch looks like a torn
-//!    tail and is removed too. [`WalStats::tail_bytes_cut`] counts all removed bytes.
+//! 5. Suppose that the boot expects frame *p* (by LSN), but finds no valid frame. If the header of
+//!    a later frame has `durable_upto >= p`, frame *p* was synced. In that case, the log is
+//!    damaged, and the boot fails. Without this proof, the torn tail starts at frame *p*. The boot
+//!    overwrites the torn tail with zeros, so that its frames cannot become valid when the log
+//!    reuses their LSNs (module `recovery`). Damage in the last synced batch looks like a torn tail
+//!    and is removed too. [`WalStats::tail_bytes_cut`] counts all removed bytes.
 //! 6. All data that is returned after a boot is durable. A frame is known to be durable if the
 //!    `durable_upto` of a later frame includes it. The boot writes and syncs all other frames
 //!    again, for two reasons. If the process crashed but the operating system did not, a frame can
@@ -61,13 +61,13 @@
 //!
 //! A group that rarely writes must not keep old segments in use. So the log copies old data at each
 //! *rotation*, which is the switch to the next segment (module `rotation`). A rotation always
-//! copies the records of all groups. It copies the oldest live entries only if more than
+//! copies the state records of all groups. It copies the oldest live entries only if more than
 //! [`WalOptions::pinned_segments_max`] segments are in use and at most half of their bytes are
 //! live. The copied entries take at most a quarter of the new segment.
 //!
-//! Groups keep old entries for followers that lag behind. If full segments take more than a quarter
-//! of the space that the log can use, the log [asks](crate::LogStore::wanted_cut) its groups to cut
-//! these entries.
+//! Groups keep old entries for followers that lag behind. Full segments should take at most a
+//! quarter of the log's usable space. Above this limit, the log [asks](crate::LogStore::wanted_cut)
+//! its groups to cut these entries.
 
 mod append;
 mod frame;
@@ -133,11 +133,11 @@ impl Default for WalOptions {
 /// The thread that prepares the next segment and removes old segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preparation {
-    /// A separate thread of the log, which works in advance. The switch to the next segment then
-    /// needs only one sync.
+    /// A background thread, which prepares segments in advance. With this thread, the switch to the
+    /// next segment needs only one sync.
     Background,
-    /// The thread that appends and syncs. The switch to the next segment is then slower, but the
-    /// order of all disk operations is deterministic.
+    /// The thread that appends and syncs. The switch to the next segment is slower than with
+    /// `Background`, but the order of all disk operations is deterministic.
     Inline,
 }
 
@@ -165,9 +165,9 @@ pub struct WalStats {
     pub segments_recycled: u64,
     /// Number of entries that were copied to a newer segment, so that old segments can be removed.
     pub entries_copied: u64,
-    /// Number of bytes that the boot removed from the end of the log, because their frames were
-    /// incomplete. Zero after a clean stop. If this number is not zero although there was no power
-    /// failure, check the disk.
+    /// Number of bytes of incomplete frames that the boot removed from the end of the log. Zero
+    /// after a clean stop. Only a power failure should leave such bytes. If there was none, check
+    /// the disk.
     pub tail_bytes_cut: u64,
 }
 
@@ -206,11 +206,11 @@ struct State {
     next_lsn: u64,
     /// All frames up to this LSN are synced.
     durable_upto: u64,
-    /// Whether the records of some groups are missing at the start of the active segment, because a
-    /// power cut has removed them. If so, the previous segment is still needed.
+    /// Whether a power cut has removed the state records of some groups from the start of the
+    /// active segment. If true, the log still needs the previous segment.
     lacks_groups: bool,
-    /// The last recorded floor (the number of the oldest segment that is still needed), and the LSN
-    /// of its frame.
+    /// The oldest segment that is still needed, as last written to the log. `floor_lsn` is the
+    /// sequence number of the frame that contains this value.
     floor: u32,
     floor_lsn: u64,
     /// Prepared segments after the active segment, durable and empty.
@@ -219,7 +219,8 @@ struct State {
     retired: VecDeque<Arc<Segment>>,
     /// A released segment whose file will be reused for a new segment, and the file's name.
     spare: Option<(String, Arc<Segment>)>,
-    /// Whether a job is running. A job releases the lock of the state while it uses the disk.
+    /// Whether a job is running, such as the preparation of a segment. A job unlocks `State` while
+    /// it uses the disk.
     busy: bool,
     /// Encoded frames that the full disk did not accept. These frames belong at `offset`.
     unwritten: Vec<u8>,
@@ -231,8 +232,8 @@ struct State {
     stop: bool,
     failure: Option<Failure>,
     stats: WalStats,
-    /// The records that the mutant `MetaAfterEntries` writes too late. A mutant is a deliberate bug
-    /// that the tests must find.
+    /// The records that `Mutant::MetaAfterEntries` writes too late. This deliberate bug checks that
+    /// the tests notice the wrong order.
     #[cfg(feature = "mutants")]
     late: Vec<(GroupId, bytes::Bytes)>,
 }
@@ -279,10 +280,12 @@ impl Wal {
     /// log is durable.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] if synced bytes have changed, [`LogError::Foreign`] if the disk has
-    /// files that do not belong to this log, [`LogError::Misuse`] for options out of range,
-    /// [`LogError::Full`] and [`LogError::Io`]. If the log cannot be read, this function does not
-    /// change the disk.
+    /// - [`LogError::Damaged`] if synced bytes have changed.
+    /// - [`LogError::Foreign`] if the disk has files that do not belong to this log.
+    /// - [`LogError::Misuse`] if an option is out of range.
+    /// - [`LogError::Full`] or [`LogError::Io`] if a disk operation fails.
+    ///
+    /// If the log cannot be read, this function does not change the disk.
     pub fn open(disk: Arc<dyn Disk>, options: WalOptions) -> Result<Self, LogError> {
         if !(segment::SEGMENT_BYTES_MIN..=segment::SEGMENT_BYTES_MAX)
             .contains(&options.segment_bytes)

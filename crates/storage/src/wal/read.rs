@@ -1,9 +1,9 @@
 //! Reads entries. A reader locks the log's state only to find the locations of the entries. Then it
 //! reads the bytes without the lock.
 //!
-//! Adjacent records are read together. A reader holds a reference to each segment that it reads. If
-//! the log releases such a segment during the read, the log removes the file and does not reuse it.
-//! So the content does not change during the read.
+//! Adjacent records are read together. A reader holds a reference to each segment that it reads.
+//! The log never reuses the file of a segment that is being read, but only removes it. So the bytes
+//! cannot change during a read.
 
 use std::{collections::VecDeque, sync::Arc};
 

@@ -2,9 +2,11 @@
 //! and byte strings with their length first. If this encoding changes, the version in the segment's
 //! header must change too.
 //!
-//! Records store *results*. For example, a reset records whether the later entries were kept,
-//! because the entry that decided this can be missing at a replay. A decoder never allocates memory
-//! for a length that it has not verified.
+//! A record stores the *result* of an operation. For example, a reset keeps or drops the later
+//! entries, depending on one existing entry. That entry can be gone when the log is replayed, so
+//! the record stores the decision.
+//!
+//! A decoder never allocates memory for a length that it has not verified.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -22,9 +24,9 @@ const STATE: u8 = 6;
 const FLOOR: u8 = 7;
 
 const VARINT_BYTES_MAX: usize = 10;
-/// Maximum length of a put without its payload: tag, kind, node and seven varints.
+/// Maximum length of a `PUT` record without its payload: tag, kind, node and seven varints.
 const PUT_BYTES_MAX: usize = 10 + 7 * VARINT_BYTES_MAX;
-/// Length of an encoded configuration without its members, and length of each encoded member. See
+/// An encoded membership takes `CONFIG_BYTES`, plus `MEMBER_BYTES` for each member. See
 /// [`Membership::encode`].
 const CONFIG_BYTES: usize = 10;
 const MEMBER_BYTES: usize = 17;
@@ -40,8 +42,8 @@ pub(super) enum Record<'a> {
         meta: SnapshotMeta,
         kept: bool,
     },
-    /// The state of a group's log without its entries. This record replaces all earlier records of
-    /// the group, except the records of live entries.
+    /// The state of a group's log without its entries. This record replaces the group's earlier
+    /// records, but the group's entries stay.
     State {
         meta: &'a [u8],
         first: Slot,
@@ -123,7 +125,8 @@ pub(super) fn encode_put(out: &mut Vec<u8>, ballot: Ballot, entry: &Entry) {
     out.push(entry.kind.code());
     put_varint(out, entry.slot.0);
     put_ballot(out, ballot);
-    // A node id is a hash, and its varint would usually be longer than these eight bytes.
+    // Write the node id as eight fixed bytes. The id is a hash, so a varint would usually be
+    // longer.
     out.extend_from_slice(&entry.id.node.0.to_le_bytes());
     put_varint(out, entry.id.sequence);
     put_bytes(out, &entry.payload);
@@ -396,7 +399,7 @@ mod tests {
         }
         assert!(Reader::new(&[99]).next().is_err());
         assert!(Reader::new(&[0; 8]).next().is_err(), "a frame is padded by less than eight bytes");
-        // The decoder must refuse a length that exceeds the memory of any computer.
+        // The decoder must refuse this length, which is far too large to allocate.
         assert!(
             Reader::new(&[META, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1])
                 .next()

@@ -29,7 +29,7 @@ struct End {
     lsn: u64,
 }
 
-/// The place of the remains of frames that were never synced.
+/// A byte range in a segment with leftovers of frames that were never synced.
 #[derive(Clone, Copy, Debug)]
 struct Remains {
     segment: usize,
@@ -131,15 +131,16 @@ struct Replay {
     groups: BTreeMap<GroupId, GroupLog>,
     usage: Usage,
     floor: u32,
-    /// The groups whose records the replay has found at the start of the current segment so far.
-    /// `None` as soon as the replay has read all these records. Also `None` in the first segment,
-    /// which does not start with such records.
+    /// The groups whose state records the replay has read so far at the start of the current
+    /// segment. `None` after the last of these records. Always `None` in the first segment, which
+    /// does not start with state records.
     listed: Option<BTreeSet<GroupId>>,
     end: Option<End>,
     remains: Vec<Remains>,
-    /// The highest LSN that any frame read so far reports as synced.
+    /// The highest `durable_upto` in the frame headers that were read so far.
     durable_upto: u64,
-    /// The LSN, segment and offset of each frame that no later frame reports as synced, in order.
+    /// The frames that are not known to be synced, in order: LSN, segment and offset. A frame
+    /// leaves this queue when a later frame reports it as synced.
     unproven: VecDeque<(u64, usize, usize)>,
 }
 
@@ -234,10 +235,12 @@ impl Replay {
         }
     }
 
-    /// Call this if the expected frame is missing at `end`. Searches the rest of the segment for a
-    /// later frame that proves that the missing frame was synced. If there is such a proof, the log
-    /// is damaged. If there is no proof, the frames in the rest of the segment were never synced.
-    /// This method records their place, and [`finish`](Self::finish) overwrites them with zeros.
+    /// Decides whether the missing frame at `end` means damage. Searches the rest of the segment
+    /// for later frames:
+    ///
+    /// - If a later frame reports the missing frame as synced, the log is damaged.
+    /// - If none does, the later frames were never synced. This method records their byte range,
+    ///   and [`finish`](Self::finish) overwrites the range with zeros.
     fn judge(
         &mut self,
         segments: &[Arc<Segment>],
@@ -254,10 +257,12 @@ impl Replay {
             let damage =
                 (damage || Mutant::TornTailIsDamage.is_on()) && !Mutant::DamageIsTornTail.is_on();
             if damage {
-                // Find the place of the missing frame, for the error. The place is `end` if the
-                // next segment starts with a valid frame, or if the frame that proves the damage is
-                // still in the same segment. In all other cases, the missing frame was the first
-                // frame of the next segment.
+                // Choose the position that the error reports. Report `end` in two cases:
+                //
+                // - The later frame is in the same segment as `end`.
+                // - The next segment starts with a valid frame.
+                //
+                // In all other cases, the missing frame was the first frame of the next segment.
                 let begins = at == end.segment + 1 && frame::at(bytes, from, stamp).is_some();
                 let (segment, damaged_at) = if at == end.segment || begins {
                     (end.segment, end.offset)
@@ -297,9 +302,9 @@ impl Replay {
                     return Err("a floor above entries that are live");
                 }
                 self.floor = self.floor.max(floor);
-                // In each segment, the records of all groups come before the first *floor* (the
-                // number of the oldest segment that is still needed). So if the record of a
-                // destroyed log is missing there, this log was forgotten.
+                // A segment starts with the state records of all groups, followed by a `Floor`
+                // record. So `listed` is now complete. If a destroyed group is not in `listed`,
+                // `forget` has removed the group.
                 if let Some(listed) = self.listed.take() {
                     self.groups
                         .retain(|group, log| listed.contains(group) || !is_destroyed(&log.state()));

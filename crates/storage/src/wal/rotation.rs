@@ -29,14 +29,13 @@ use crate::LogError;
 /// Interval at which the worker thread checks the free space of the disk. After a failure, the
 /// thread also waits this long before the next attempt.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Limit for the total size of the records of all groups in a new segment: the size of the segment,
-/// divided by this number.
+/// The state records of all groups may take at most `1 / STATES_SHARE` of a new segment.
 const STATES_SHARE: u64 = 4;
-/// Limit for the copied entries in a new segment: the size of the segment, divided by this number.
+/// Copied entries may take at most `1 / COPIED_SHARE` of a new segment.
 const COPIED_SHARE: u64 = 4;
 
-/// Limit for the total size of the full segments. The limit is the space that the log can use (the
-/// size of its files plus the free space), divided by this number.
+/// The full segments should take at most `1 / FULL_SEGMENTS_SHARE` of the usable space. The usable
+/// space is the size of the log's files plus the free space.
 const FULL_SEGMENTS_SHARE: u64 = 4;
 
 /// The jobs that prepare and remove segments.
@@ -93,8 +92,8 @@ impl Shared {
         }
     }
 
-    /// If there is no worker thread, does its regular work here: measures the free space, and tries
-    /// again to prepare a segment if the last attempt has failed.
+    /// Measures the free space, and retries a failed preparation of a segment. Does nothing if the
+    /// log has a worker thread, which does both regularly.
     pub(super) fn look_for_space(&self, state: &mut MutexGuard<'_, State>) -> Result<(), LogError> {
         if self.options.preparation == Preparation::Background {
             return Ok(());
@@ -109,9 +108,9 @@ impl Shared {
         }
     }
 
-    /// Writes the records of all groups again after a power cut has removed some of them from the
-    /// start of the active segment. If the segment has too little room, the next rotation writes
-    /// the records.
+    /// Writes the state records of all groups again. This is needed if a power cut has removed some
+    /// of them from the active segment. If the segment has too little room, the next rotation
+    /// writes the records.
     pub(super) fn complete_states(
         &self,
         state: &mut State,
@@ -142,9 +141,11 @@ impl Shared {
         Ok(())
     }
 
-    /// Copies live entries, which are the entries that the log still needs, out of the oldest
-    /// segments. Does this only if too many segments are in use and at most half of their bytes are
-    /// live.
+    /// Copies the entries that the log still needs from the oldest segments into the new segment.
+    /// Copies only if both conditions hold:
+    ///
+    /// - Too many segments are in use.
+    /// - At most half of their bytes are still needed.
     fn copy_laggards(&self, state: &mut State, buffer: &mut Vec<u8>) -> Result<(), LogError> {
         // All segments except the new segment, which is still empty.
         let used_bytes: u64 =
@@ -199,12 +200,12 @@ impl Shared {
         Ok(())
     }
 
-    /// The slot below which a group should cut its log. `None` if the full segments stay within
-    /// their limit. When all groups have cut their logs, the log can release its oldest segments
-    /// until the limit is met.
+    /// The slot below which `group` should delete its entries, to free disk space. `None` if the
+    /// full segments are within their limit (`FULL_SEGMENTS_SHARE`). After all groups have deleted
+    /// these entries, the log can release enough old segments to meet the limit.
     pub(super) fn wanted_cut(&self, group: GroupId) -> Option<Slot> {
-        // Measure only the log's own disk. The state may be on another disk, where a shorter log
-        // frees no space.
+        // Measure only the log's own disk. The state store may be on another disk, and a shorter
+        // log frees no space there.
         let free_bytes = self.disk.own_space()?.free_bytes;
         let state = self.state.lock();
         let mut left_bytes = (state.size_bytes() + free_bytes) / FULL_SEGMENTS_SHARE;
@@ -218,9 +219,9 @@ impl Shared {
         Some(last.next())
     }
 
-    /// Releases the segments that are older than the floor, which is the oldest segment that is
-    /// still needed. Does this only if the floor is durable. If there is no worker thread, this
-    /// method also removes or reuses their files.
+    /// Releases all segments below `state.floor`, the oldest segment that is still needed. Does
+    /// nothing until the record of this floor is durable. Without a worker thread, also removes or
+    /// reuses the released files.
     pub(super) fn retire(&self, state: &mut MutexGuard<'_, State>) -> Result<(), LogError> {
         let durable = state.durable_upto >= state.floor_lsn;
         #[cfg(feature = "mutants")]
@@ -298,9 +299,9 @@ impl Shared {
         }
     }
 
-    /// Measures whether the disk still has its reserve of free space. If the reserve was missing,
-    /// the log treats it as restored only when the free space exceeds the reserve by a quarter.
-    /// Without this margin, the result could change with every write.
+    /// Checks whether the disk still has its reserve of free space. After the free space has fallen
+    /// below the reserve, it must rise to 125 % of the reserve to pass again. Without this margin,
+    /// the result could change with every write.
     pub(super) fn measure(&self, state: &mut MutexGuard<'_, State>) {
         let space = MutexGuard::unlocked(state, || self.disk.space());
         let is_low = state.is_low;
@@ -365,8 +366,8 @@ impl Shared {
                 None => self.disk.remove(&segment.name()),
             }
             .map_err(|error| LogError::from_io(operation, error))?;
-            // Sync after each segment. With a single sync at the end, a power cut could undo some
-            // of the removals and leave a gap in the numbers of the segments.
+            // Sync after each removal or rename. With a single sync at the end, a power cut could
+            // undo only some of them. That would leave a gap in the segment numbers.
             self.disk.sync_names().map_err(|error| LogError::of_sync(operation, error))
         });
         if let Err(error) = recycled {

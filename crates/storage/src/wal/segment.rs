@@ -90,11 +90,12 @@ pub(super) fn is_failed_sync(error: &LogError) -> bool {
     matches!(error, LogError::Io { operation: SYNC, .. })
 }
 
-/// Creates a durable segment from a spare file or a new file. After an error, this removes the
-/// file, because on a full disk the file would take space that other writers need.
+/// Creates a durable segment from a spare file or a new file. After an error, removes the file, so
+/// that it does not waste space on a full disk.
 ///
 /// # Errors
-/// [`is_failed_sync`] recognizes a failed sync. After other errors, another attempt can succeed.
+/// A failed sync is fatal; test for it with [`is_failed_sync`]. After any other error, a retry can
+/// succeed.
 pub(super) fn create(
     disk: &dyn Disk,
     stamp: Stamp,
@@ -103,8 +104,7 @@ pub(super) fn create(
 ) -> Result<Segment, LogError> {
     let failed_sync = |error| LogError::of_sync(SYNC, error);
     let failed = |error: io::Error| match Errno::from_io_error(&error) {
-        // Treat this error like a failed sync. It can come from a sync, because `Disk::create` also
-        // syncs while it fills the new file.
+        // Treat `EIO` like a failed sync, because `Disk::create` syncs while it fills the new file.
         Some(Errno::IO) => failed_sync(error),
         _ => LogError::from_io("preparation of a segment", error),
     };
@@ -113,8 +113,8 @@ pub(super) fn create(
         None => {
             let name = temporary_name(stamp.segment);
             let created = match disk.create(&name, size_bytes) {
-                // An earlier attempt failed and left this file, because the full disk refused to
-                // remove it.
+                // This file is left from a failed attempt. The disk was full at that time and
+                // refused to remove the file.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     disk.remove(&name).and_then(|()| disk.create(&name, size_bytes))
                 }

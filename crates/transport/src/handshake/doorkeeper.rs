@@ -1,6 +1,5 @@
-//! The interface through which a program that uses this transport takes part in the handshake. The
-//! program decides which nodes can connect. It also provides the answers for *enquiring* nodes,
-//! which ask for information about the cluster.
+//! Lets the application take part in the handshake. The application decides which nodes can
+//! connect. It also answers *enquiries*: requests for information about the cluster.
 
 use std::{io, pin::Pin, sync::Arc};
 
@@ -12,23 +11,22 @@ use crate::{ClusterId, Stream};
 /// Decides which nodes can connect. The transport itself checks their cluster and their protocol
 /// version.
 pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
-    /// Whether `node` still uses the data directory that is known for it. `incarnation` is the id
-    /// of the node's current data directory, or zero if the node sent no id. If no directory is
-    /// known for the node yet, this function stores the id durably and returns true.
+    /// Whether `node` still has the same data directory as before. `incarnation` is the id of the
+    /// node's current data directory, or zero if the node sent no id. If no id is stored for the
+    /// node yet, stores this id durably and returns true.
     ///
     /// A node stores its promises, such as votes, in its data directory. A node that returns with
     /// another directory could break its promises, so it must be refused. Both nodes of a
-    /// connection call this function during the handshake, on a thread that is allowed to wait for
-    /// a disk.
+    /// connection call this function during the handshake, on a thread that may block on disk I/O.
     ///
     /// # Errors
     /// If the id cannot be stored. In that case, the connection is closed, and the dialing node
     /// tries again.
     fn recognises(&self, node: NodeId, incarnation: u64) -> io::Result<bool>;
 
-    /// Whether to answer a node of this cluster that dials this node. This check comes before
-    /// [`recognises`](Self::recognises). If this method returns false, the connection is closed
-    /// without an answer.
+    /// Whether this node answers a connection from `node`, which belongs to the same cluster. If
+    /// false, the transport closes the connection without an answer. This check comes before
+    /// [`recognises`](Self::recognises).
     fn admits(&self, _node: NodeId) -> bool {
         true
     }
@@ -39,10 +37,11 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
         VERSION_MIN
     }
 
-    /// Called with the [lowest version](Self::version_min) that another node accepts, so that this
-    /// node can raise its own lowest version. The transport calls this for every connection between
-    /// nodes, before it delivers a packet of the other node. Like [`recognises`](Self::recognises),
-    /// this method is allowed to wait for a disk. By default, it does nothing.
+    /// Lets this node raise its [lowest accepted version](Self::version_min). The argument is the
+    /// lowest version that the other node accepts. The transport calls this for every connection
+    /// between nodes, before it delivers a packet of the other node. Like
+    /// [`recognises`](Self::recognises), this method may block on disk I/O. By default, it does
+    /// nothing.
     ///
     /// # Errors
     /// If the new version cannot be stored. The connection is closed, and the dialing node tries
@@ -51,25 +50,27 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
         Ok(())
     }
 
-    /// Whether this node has left `cluster` and now belongs to another cluster. If so, this node
+    /// Whether this node has left `cluster` and now belongs to another cluster. If true, this node
     /// refuses the nodes of `cluster` with [`Refusal::Removed`](crate::Refusal::Removed).
     fn has_left(&self, _cluster: ClusterId) -> bool {
         false
     }
 
-    /// Whether this node knows a data directory of `node` that has another id than `incarnation`.
-    /// The transport calls this method for enquiring nodes, instead of
-    /// [`recognises`](Self::recognises). This method must store nothing, because an enquiring node
+    /// Whether this node has stored an id for the data directory of `node`, and that id differs
+    /// from `incarnation`.
+    ///
+    /// For an enquiry (a request for information), the transport calls this method instead of
+    /// [`recognises`](Self::recognises). This method must store nothing, because the asking node
     /// might not belong to the cluster.
     fn knows_otherwise(&self, node: NodeId, incarnation: u64) -> bool;
 
-    /// The information about the cluster that enquiring nodes get. The program that uses this
-    /// transport chooses the encoding. At most 4 MiB.
+    /// The information about the cluster that this node sends to a node that asks for it. At most 4
+    /// MiB. The application chooses the encoding.
     fn about(&self) -> bytes::Bytes;
 
-    /// The answer to a question from a node that knows the cluster's id. At most 4 MiB. The
-    /// implementation can wait for the answer, but must limit the time. The default is the same
-    /// information as [`about`](Self::about).
+    /// Answers a question from a node that knows the cluster's id. The answer has at most 4 MiB.
+    /// The returned future may take time, but must have its own timeout. By default, returns
+    /// [`about`](Self::about).
     fn answer(&self, _question: bytes::Bytes) -> AnswerFuture<'_> {
         Box::pin(std::future::ready(self.about()))
     }
@@ -106,9 +107,8 @@ impl Doorkeeper for OpenDoor {
     }
 }
 
-/// Asks the doorkeeper whether it recognises `node`. If so, tells the doorkeeper the lowest version
-/// that `node` accepts. The doorkeeper runs on another thread, so that its waits for a disk do not
-/// block other tasks.
+/// Calls `Doorkeeper::recognises` for `node`, and on success `Doorkeeper::raise_version_min`. Both
+/// calls can block on disk I/O, so they run on another thread.
 pub(super) async fn recognises(
     door: &Arc<dyn Doorkeeper>,
     node: NodeId,

@@ -29,8 +29,8 @@ pub struct Enquiry {
     pub node: NodeId,
     /// The cluster of the enquiring node.
     pub cluster: ClusterId,
-    /// The id of the enquiring node's data directory. The other node refuses the enquiry if it
-    /// knows a different data directory of the enquiring node.
+    /// The id of the asking node's data directory. The receiver refuses the enquiry if it has
+    /// stored a different id for this node.
     pub incarnation: u64,
     /// A question for the other node's [doorkeeper](crate::Doorkeeper::answer). At most 512 bytes.
     /// A question is answered only if `cluster` is correct. Without a question, the reply is

@@ -8,25 +8,26 @@
 //! other node replies with a word that contains an `Answer`. The answer accepts the connection, or
 //! gives the reason for a refusal.
 //!
-//! An *enquiry* is a connection that only serves to ask about the other node's cluster. The `Hello`
-//! of an enquiry names no receiver. It also names no cluster if the dialing node does not belong to
-//! a cluster yet. The other node replies with an `Answer` that contains its identity. In a second
-//! word, the other node sends information about the cluster, which comes from its [`Doorkeeper`].
-//! Then the other node closes the connection. So a new node needs only one address to find its
-//! cluster. If the enquiring node knows the cluster's id, it can also send a question. In that
-//! case, the second word contains the answer of the [`Doorkeeper`].
+//! An *enquiry* is a connection that only asks about the other node's cluster. With an enquiry, a
+//! new node needs only one address to find its cluster. The steps are:
+//!
+//! 1. The dialing node sends a `Hello` without a receiver id. If the node has no cluster yet, it
+//!    also omits the cluster id. If it knows the cluster id, it can add a question.
+//! 2. The other node sends an `Answer` with its identity.
+//! 3. The other node sends a second word from its [`Doorkeeper`]: the answer to the question, or
+//!    general information about the cluster. Then it closes the connection.
 //!
 //! Both nodes send the ids of their data directories, and each node checks the id of the other
-//! node. A node that has lost its data directory remembers no other node, so the other nodes must
+//! node. A node cannot notice that it has lost its own data directory, so the other nodes must
 //! detect the loss.
 //!
-//! The dialing node also sends its own addresses. The receiver uses them if it has no configured
-//! address of the dialing node that works. This happens if a node has moved to another address, or
-//! if the receiver was offline for a long time and does not know a new leader yet.
+//! The dialing node also sends its own addresses. The receiver uses them if no configured address
+//! reaches the dialing node. This happens if a node has moved to another address, or if the
+//! receiver was offline for a long time and does not know a new leader yet.
 //!
 //! The layout of a word never changes. The messages are protobuf and can gain fields. Both nodes
-//! check the cluster and the node id, because an address can belong to another machine now. The
-//! nodes use the highest protocol version that both support.
+//! check the cluster and the node id, because an address can pass to another machine. The nodes use
+//! the highest protocol version that both support.
 
 mod doorkeeper;
 mod enquiry;
@@ -79,8 +80,8 @@ pub(crate) struct Identity<'a> {
 pub(crate) struct Purpose(u32);
 
 impl Purpose {
-    /// Opens a [tunnel](crate::TcpTransport::tunnel). Versions without tunnels do not know this
-    /// number, and close the connection.
+    /// Opens a [tunnel](crate::TcpTransport::tunnel). An older peer without tunnel support does not
+    /// know this number, and closes the connection.
     pub(crate) const TUNNEL: Self = Self(2);
 }
 
@@ -102,13 +103,12 @@ pub(crate) struct Agreed {
 /// The result of the handshake on an accepted connection.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// A peer, the [`Lane`] of the connection, and the addresses at which other nodes reach the
-    /// peer.
+    /// A peer has connected. The fields are its id, the [`Lane`] of the connection, and its
+    /// advertised addresses.
     Peer(NodeId, Lane, Vec<String>),
     /// A request for general information about the cluster. This node has already answered it.
     Enquiry,
-    /// A question for the program in which this node runs. The question is not answered yet: the
-    /// caller must send the answer with [`tell`].
+    /// A question for the application. The caller must send the answer with [`tell`].
     Question(bytes::Bytes),
     /// A tunnel, which the [`Doorkeeper`] must serve.
     Tunnel(NodeId),
@@ -139,8 +139,9 @@ pub(crate) async fn introduce(
     let here = NodeId(answer.node);
     let refusal = Refusal::in_answer(&answer, &hello);
     if matches!(refusal, None | Some(Refusal::Other(_))) {
-        // Check the other node even if it has accepted the connection. If it has refused with an
-        // unknown code, this check can find the reason.
+        // Check the other node's cluster and versions in two cases. If it has accepted the
+        // connection, this node must still agree. If it has refused with an unknown code, the check
+        // may reveal the reason.
         check(own, answer.cluster, (answer.version_min, answer.version_max))?;
     }
     if let Some(refusal) = refusal {
@@ -243,7 +244,7 @@ async fn judge(
     if recognised { Ok(()) } else { Err(Refusal::Replaced(from).into()) }
 }
 
-/// The first addresses, up to a total of `ADDRESS_BYTES_MAX` bytes.
+/// The longest prefix of `addresses` that fits into `ADDRESS_BYTES_MAX` bytes.
 fn fitting(addresses: &[String]) -> Vec<String> {
     let mut bytes = 0;
     let fits = |address: &&String| {

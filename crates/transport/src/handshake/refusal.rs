@@ -58,9 +58,10 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the code of this refusal in an [`Answer`], and the kind of its log messages. A code
-    /// never changes, and 0 means that the connection is accepted. Messages of the same kind share
-    /// a rate limit.
+    /// Returns two values for this refusal:
+    ///
+    /// - Its code in an [`Answer`]. Codes never change, and 0 means "accepted".
+    /// - Its kind in the log. Log messages of the same kind share a rate limit.
     fn code_and_kind(self) -> (u32, &'static str) {
         match self {
             Self::Version { .. } => (1, "version"),

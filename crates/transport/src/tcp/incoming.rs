@@ -28,12 +28,12 @@ const READ_BYTES: usize = 64 << 10;
 /// Minimum free space in the read buffer before each read. If there is less free space, the buffer
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
-/// While a long frame arrives, the read buffer can always grow by this number of bytes. If the
-/// buffer already contains more bytes, it can double its size. So a peer must send much data before
-/// this node uses much memory for this peer.
+/// Limit for one growth step of the read buffer while a long frame arrives. A buffer that already
+/// holds more bytes may double instead. So a peer cannot make this node allocate much memory
+/// without sending much data.
 const GROW_BYTES: usize = 1 << 20;
 
-/// Maximum time that a new connection waits for the end of the connection that it replaces.
+/// Maximum time that a new connection waits for the replaced connection to close.
 const CLOSE_LIMIT: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example if the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -61,9 +61,8 @@ pub(super) async fn listen(
                 tokio::spawn(serve(alive.clone(), visit, connection, stop.clone(), place));
             }
             Err(error) => {
-                // Report the error and try again after a pause. If the process has no free file
-                // descriptor, another connection can end during the pause and release its
-                // descriptor.
+                // Report the error and retry after a pause. If the process is out of file
+                // descriptors, another connection may free one during the pause.
                 if let Some(left_out) = shared.notices.admit("accept") {
                     warn!(%error, left_out, "cannot accept peer connections");
                 }
@@ -73,8 +72,8 @@ pub(super) async fn listen(
     }
 }
 
-/// Returns a permit for a new connection. If no permit is free, closes the oldest unidentified
-/// connection and waits for the permit of that connection.
+/// Returns a permit for a new connection. If no permit is free, closes the oldest connection that
+/// is still in its handshake, and waits for the freed permit.
 async fn place(shared: &Shared, from: Origin) -> Option<OwnedSemaphorePermit> {
     if let Ok(place) = Arc::clone(&shared.places).try_acquire_owned() {
         return Some(place);
@@ -205,9 +204,8 @@ impl Visit {
         ended
     }
 
-    /// Lets the [`Doorkeeper`](crate::Doorkeeper::serve_tunnel) serve a *tunnel*, which is a stream
-    /// that another node has opened for a protocol of its own. If the other node is removed, the
-    /// tunnel ends.
+    /// Passes a tunnel to the [`Doorkeeper`](crate::Doorkeeper::serve_tunnel). A tunnel is a raw
+    /// stream for the application's own protocol. The tunnel ends if `node` is removed.
     async fn serve_tunnel(&self, node: NodeId, stream: Box<dyn Stream>) -> Result<(), Ended> {
         self.entry.identified();
         let mut removed = self.shared.removed.subscribe();
@@ -270,8 +268,8 @@ pub(super) struct LaneReaders(Mutex<BTreeMap<(NodeId, Lane), Arc<LaneReader>>>);
 
 #[derive(Debug)]
 struct LaneReader {
-    /// The number of the last *claim*. Before a connection reads the lane, it makes a claim. When a
-    /// later claim exists, the connection stops.
+    /// The number of the newest *claim*. Each new connection claims the lane by incrementing this
+    /// number. A connection stops when it sees a higher number than its own.
     claims: watch::Sender<u64>,
     /// A connection holds this lock while it reads.
     turn: tokio::sync::Mutex<()>,
@@ -292,8 +290,8 @@ impl LaneReaders {
         (number, Arc::clone(reader))
     }
 
-    /// Releases a lane, which is one of the two streams of packets from a node. Removes the lane's
-    /// entry if no other connection reads the lane or waits for it.
+    /// Ends one connection's use of `lane`. Removes the lane from the map if no other connection
+    /// reads the lane or waits for it.
     fn release(&self, node: NodeId, lane: Lane, reader: Arc<LaneReader>) {
         let mut readers = self.0.lock();
         drop(reader);

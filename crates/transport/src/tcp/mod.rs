@@ -48,9 +48,9 @@ use removed::Removed;
 use sockets::Listener;
 use unidentified::Unidentified;
 
-/// Maximum number of peers without a configured address. Such a peer advertises its addresses when
-/// it connects, and this node then sends its packets to these addresses. Beyond the maximum, this
-/// node can receive packets from further peers, but cannot answer them.
+/// Maximum number of peers that are known only by the addresses that they advertise when they
+/// connect. Beyond this limit, this node still receives packets from further peers, but cannot
+/// answer them.
 const INTRODUCED_MAX: usize = 64;
 
 /// Settings of a [`TcpTransport`].
@@ -70,9 +70,9 @@ pub struct TcpOptions {
     pub consensus_queue: QueueBounds,
     /// Limits of the queue for each peer on the bulk lane.
     pub bulk_queue: QueueBounds,
-    /// Maximum number of accepted connections, including those of unidentified clients. Default
-    /// 256. At the limit, a new connection replaces the oldest unidentified connection. If all
-    /// connections belong to peers, the new connection is closed.
+    /// Maximum number of accepted connections, including those that are still in their handshake.
+    /// Default 256. At the limit, a new connection replaces the oldest connection that is still in
+    /// its handshake. If there is none, the new connection is closed.
     pub inbound_max: usize,
     /// The addresses at which other nodes reach this node, each `host:port`. This node sends these
     /// addresses to every node that it dials. The dialed node uses them if it knows no other
@@ -82,9 +82,11 @@ pub struct TcpOptions {
     /// encryption, the handshake of the encryption. Default 1 s.
     pub dial_timeout: Duration,
     /// Maximum time for the transport's own handshake, which begins when the stream is open.
-    /// Default 2 s. On an accepted connection, the [`acceptor`](Self::acceptor) first opens the
-    /// stream, for example with a TLS handshake. The maximum time for this earlier step is the
-    /// longer one of `handshake_timeout` and [`dial_timeout`](Self::dial_timeout).
+    /// Default 2 s.
+    ///
+    /// Before that, the [`acceptor`](Self::acceptor) opens an accepted stream, for example with a
+    /// TLS handshake. Its timeout is `handshake_timeout` or [`dial_timeout`](Self::dial_timeout),
+    /// whichever is longer.
     pub handshake_timeout: Duration,
     /// Maximum time of a write before the connection is closed. Default 5 s.
     pub write_timeout: Duration,
@@ -226,10 +228,11 @@ impl Shared {
         self.peers.read().get(&node).cloned()
     }
 
-    /// Handles the addresses that a connected node advertises. If no addresses are configured for
-    /// that node, this node uses the advertised addresses as long as the connection lasts. If
-    /// addresses are configured, this node tries the advertised addresses after the configured
-    /// addresses.
+    /// Handles the `addresses` that `node` advertises when it connects.
+    ///
+    /// - If `node` has no configured addresses, uses the advertised ones while the connection
+    ///   lasts.
+    /// - If `node` has configured addresses, tries the advertised ones after them.
     fn introduced(self: &Arc<Self>, alive: &Alive, node: NodeId, addresses: &[String]) {
         if addresses.is_empty() {
             return;
@@ -276,9 +279,10 @@ impl Shared {
     }
 }
 
-/// Shows that a task still runs. Each task holds a clone, and [`TcpTransport::shutdown`] waits
-/// until all clones are dropped. A task must take the clone as its first argument. Rust drops the
-/// first argument last, after everything else that the task owns.
+/// A guard that shows that a task still runs. Each task holds a clone, and
+/// [`TcpTransport::shutdown`] waits until all clones are dropped. Pass the clone as the task's
+/// first argument. Rust drops the first argument last, so the guard outlives all other data of the
+/// task.
 type Alive = mpsc::Sender<()>;
 
 /// A [`Transport`] over TCP. All methods can be called from any thread.
@@ -391,9 +395,8 @@ impl TcpTransport {
     /// finds the node, and resolves names each time. A call with this node's own id or without
     /// addresses has no effect.
     ///
-    /// Nodes that were never added with this method can also connect to this node. The transport
-    /// then sends packets to the addresses that such a node advertises, as long as the node stays
-    /// connected.
+    /// A node that was never added can also connect to this node. While it stays connected, the
+    /// transport sends packets to its advertised addresses.
     pub fn set_peer(&self, node: NodeId, addresses: &[impl AsRef<str>]) {
         let Some(alive) = self.alive.lock().clone() else { return };
         if node == self.shared.options.node || addresses.is_empty() {
@@ -421,10 +424,9 @@ impl TcpTransport {
         self.shared.readers.stop(node);
     }
 
-    /// Opens a stream of bytes to a peer. The program that uses this transport can send data in any
-    /// protocol on this stream. The peer's [`Doorkeeper`](Doorkeeper::serve_tunnel) serves the
-    /// stream. Both nodes first check each other's identity, as they do for packets. The stream
-    /// uses the runtime of the caller.
+    /// Opens a stream of bytes to a peer. The application can use any protocol on this stream. The
+    /// peer's [`Doorkeeper`](Doorkeeper::serve_tunnel) serves the stream. Both nodes first check
+    /// each other's identity, as they do for packets. The stream uses the runtime of the caller.
     ///
     /// # Errors
     /// If the node is unknown, or if no connection is possible. If the peer does not support
@@ -465,9 +467,8 @@ impl TcpTransport {
 
     fn halt(&self) {
         *self.alive.lock() = None;
-        // Set this flag before the loop below removes the peers. So if another thread adds a peer
-        // at the same time, either `add` sees the flag and adds nothing, or the loop removes this
-        // peer too.
+        // Set this flag before the loop below removes the peers. This order handles a concurrent
+        // `add`: either `add` sees the flag and does nothing, or the loop removes the new peer.
         self.shared.stopped.store(true, Ordering::Relaxed);
         self.stop.send_replace(true);
         self.listeners.lock().clear();

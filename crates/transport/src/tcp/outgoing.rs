@@ -74,8 +74,7 @@ struct Waiting {
 struct Condition {
     connected_since: Option<SystemTime>,
     last_failure: Option<Failure>,
-    /// The last failure that was logged. `None` if no failure was logged since the lane was last
-    /// connected.
+    /// The last logged failure. A successful connection resets it to `None`.
     told: Option<String>,
 }
 
@@ -107,9 +106,9 @@ impl Peer {
         });
     }
 
-    /// Handles the addresses that the peer advertises. If at least one lane to the peer is not
-    /// connected, this node also dials these addresses, after the configured addresses. So this
-    /// node can find a peer that has moved, even before the configuration changes.
+    /// Handles the addresses that the peer advertises. If a lane to the peer is disconnected, adds
+    /// them to the addresses to dial, after the configured ones. This finds a peer that has moved,
+    /// even before the configuration changes.
     pub(super) fn is_also_at(&self, said: &[String]) {
         if self.links.iter().all(|link| link.condition.lock().connected_since.is_some()) {
             return;
@@ -220,8 +219,8 @@ impl Link {
         info!(peer = %format_args!("{:x}", node.0), %lane, address, "connected to peer");
     }
 
-    /// Stores the failure and logs a warning. If the same failure repeats while the lane is not
-    /// connected, only the first message is a warning.
+    /// Stores the failure and logs a warning. A repeat of the same failure is not logged as a
+    /// warning, until the lane has connected again.
     fn failed(&self, node: NodeId, lane: Lane, address: &str, why: String) {
         self.counters.failures.add(1);
         let mut condition = self.condition.lock();
@@ -363,8 +362,8 @@ async fn write(
     loop {
         link.take(&mut batch);
         if batch.is_empty() {
-            // The peer sends nothing on this connection. So this read returns as soon as the peer
-            // closes the connection.
+            // The peer never sends on this connection. So this read returns only when the
+            // connection closes.
             let mut byte = [0];
             tokio::select! {
                 biased;
@@ -431,8 +430,8 @@ impl Backoff {
     }
 
     fn next(&mut self) -> Duration {
-        // The random numbers only spread the dials of many nodes after a common failure. So a
-        // simple xorshift generator is enough.
+        // The jitter only keeps nodes from all redialing at the same moment after a failure. A
+        // simple xorshift generator is good enough for that.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use conclave_consensus::NodeId;
 
-/// Maximum number of removed nodes that this node remembers. When a remembered node connects, this
-/// node tells it about the removal. Beyond the maximum, this node forgets the earliest removal.
+/// Maximum number of removed nodes to remember. If one of them connects, it is told that it was
+/// removed. At the limit, the oldest removal is forgotten.
 const REMOVED_MAX: usize = 1024;
 
 /// The nodes that were removed last, in the order of their removal.

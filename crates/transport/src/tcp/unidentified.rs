@@ -1,9 +1,8 @@
 //! Tracks accepted connections that have not yet identified themselves as peers.
 //!
-//! Foreign clients could use all permitted connections without sending anything. To prevent this, a
-//! new connection replaces the oldest unidentified connection when the maximum number of
-//! connections is reached. So a peer can always connect immediately, even if there are many foreign
-//! clients.
+//! Clients that are not peers could take all permitted connections and send nothing. To prevent
+//! this, a new connection at the limit replaces the oldest unidentified connection. So a peer can
+//! always connect immediately.
 
 use std::{collections::BTreeMap, sync::Arc};
 

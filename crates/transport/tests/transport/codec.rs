@@ -245,8 +245,8 @@ fn elements_are_bounded_before_anything_is_allocated() {
     assert_eq!(decoded(3, &[0x12, 0].repeat(count)), too_many);
     assert_eq!(decoded(4, &[0x12, 0].repeat(count)), too_many);
     assert_eq!(decoded(4, &[0x12, 0].repeat(count - 1)), Ok(HEADER_BYTES));
-    // The frame has exactly the maximum length. But in the check of the length, each entry counts
-    // as at least `ELEMENT_BYTES_MIN` bytes. So the message has too many entries.
+    // The frame's bytes fit the limit exactly. But the decoder counts each entry as at least
+    // `ELEMENT_BYTES_MIN` bytes, so it finds too many entries.
     let bytes = encoded(&[append(1..1000, &Bytes::new())]);
     let decoded = Decoder::new(bytes.len()).decode(&mut bytes.clone(), &mut Vec::new());
     assert!(matches!(decoded, Err(FrameError::Message(_))), "{decoded:?}");

@@ -17,7 +17,7 @@ use crate::{
     inbox::PATIENCE,
 };
 
-/// First sends the id of the node that opened the tunnel, and then returns each received byte.
+/// Sends the id of the node that opened the tunnel, and then echoes every received byte.
 #[derive(Debug)]
 struct Echo;
 

@@ -37,8 +37,8 @@ impl Coordinator {
                 path: path.clone(),
                 votes: running.votes().chain(own).collect(),
             },
-            // The log also took part in this transaction, and its answer contains its own vote. So
-            // the log itself has evaluated the votes, and they are the cause of this abort.
+            // The log took part in this transaction, because its answer contains its own vote. In
+            // that case, the log chose the abort from the votes. So report the votes as the cause.
             (Outcome::Abort, Some(own)) => {
                 Answer::Aborted(Cause::Votes(running.votes().chain([own]).collect()))
             }
@@ -51,9 +51,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Called if the log made no decision, or did not answer. The transaction counts as aborted
-    /// only if it is certain that no earlier request to the log has recorded a commit or will
-    /// record one.
+    /// Called if the log refused to decide, or did not answer. Reports an abort only if no earlier
+    /// request to the log can have recorded a commit, now or later.
     pub(super) fn undecided(
         &mut self,
         now: Duration,
@@ -64,8 +63,8 @@ impl Coordinator {
         let Phase::Deciding { outcome, uncertain, .. } = &mut running.phase else {
             return Err(StepError::Past(txn));
         };
-        // The log will not answer the last request. So the coordinator can repeat the request
-        // without waiting for an answer.
+        // No answer to the last request will come any more. So schedule the retry after the normal
+        // pause, without the extra wait of `decide_resend_after`.
         let due = running.due.min(now + self.config.pause(running.attempts));
         self.due.remove(&(running.due, txn));
         self.due.insert((due, txn));
@@ -82,8 +81,8 @@ impl Coordinator {
         if !*uncertain {
             self.abort(now, txn, Cause::Log(why));
         } else if ended {
-            // The log may have recorded a commit. Another coordinator may then have completed the
-            // transaction and removed it from the log. So the outcome stays unknown.
+            // The log may have recorded a commit, which another coordinator has since completed and
+            // removed from the log. So the outcome stays unknown.
             self.answer(txn, Answer::Unknown);
             self.remove(txn);
         } else if *outcome != Some(Outcome::Abort) {
@@ -95,8 +94,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// From now on, asks the log to record an abort. If an earlier request has recorded a commit,
-    /// the commit is final.
+    /// Changes the proposal to an abort. If an earlier request has already recorded a commit, the
+    /// commit remains final.
     pub(super) fn record_abort(&mut self, now: Duration, txn: TxnId, cause: Cause) {
         let outcome = Some(Outcome::Abort);
         self.enter_phase(now, txn, Phase::Deciding { outcome, uncertain: true, cause });

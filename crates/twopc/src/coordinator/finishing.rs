@@ -84,9 +84,8 @@ impl Coordinator {
         self.effects.push(Effect::Forget { txns, floor });
     }
 
-    /// Called when all allowed attempts for a transaction are used up and the last one got no
-    /// answer. Drops the transaction, but not while the coordinator collects votes or waits for the
-    /// log. Returns whether the transaction was dropped.
+    /// Called when the last allowed attempt got no answer. Drops the transaction and returns true.
+    /// In the phases `Voting` and `Deciding`, keeps the transaction and returns false.
     pub(super) fn give_up(&mut self, txn: TxnId) -> bool {
         match self.running.get(&txn).map(|running| &running.phase) {
             Some(Phase::Alone) => self.answer(txn, Answer::Unknown),

@@ -37,19 +37,23 @@ pub struct CoordinatorConfig {
     pub resend_after: Duration,
     /// Maximum pause between repeated requests. Default 10 s.
     pub resend_after_max: Duration,
-    /// Minimum pause before the coordinator repeats an unanswered [`Effect::Decide`]. If the log
-    /// has its own part in the transaction, it may wait for locks before it answers. Choose a pause
-    /// that is longer than this wait usually takes. If the program that runs the coordinator
-    /// notices that a request was lost, it should report this with [`Input::Undecided`]. The
-    /// coordinator then repeats the request earlier. Default 0, so that only `resend_after` counts.
+    /// Minimum pause before the coordinator repeats an unanswered [`Effect::Decide`]. Default 0, so
+    /// that only `resend_after` applies.
+    ///
+    /// A log that takes part in the transaction may wait for locks before it answers. Choose a
+    /// pause that is longer than the usual wait. If the application notices a lost request, it
+    /// should send [`Input::Undecided`], which triggers an earlier retry.
     pub decide_resend_after: Duration,
-    /// Maximum number of attempts to send the same request to a participant. This limit applies
-    /// when the coordinator tells the outcome, and when the transaction has only one participant,
-    /// which decides by itself. After the last attempt, the coordinator gives up. When the
-    /// participant is reachable again, the participant itself asks the decision log for the
-    /// outcome. The log also lists the commit in
+    /// Maximum number of attempts to send the same request to a participant. Default 8. The limit
+    /// applies to two requests:
+    ///
+    /// - the request that tells the outcome;
+    /// - the one-phase commit of a transaction with a single participant.
+    ///
+    /// After the last attempt, the coordinator gives up. A prepared participant later asks the
+    /// decision log for the outcome. The log also lists the commit in
     /// [`DecisionLog::unfinished`](crate::DecisionLog::unfinished), so that the coordinator can
-    /// continue later. Default 8.
+    /// resume it.
     pub attempts_max: u32,
     /// Maximum number of transactions in progress. A transaction is in progress until all
     /// participants have confirmed its outcome. At this limit, the coordinator refuses new
@@ -94,7 +98,7 @@ pub enum Input {
     Tick,
     /// The decision log assigned an epoch. Answers [`Effect::OpenEpoch`].
     Epoch(Epoch),
-    /// A participant answered, or the host knows that the participant will not answer.
+    /// A participant has answered, or the application reports that no answer will come.
     Reply {
         /// The participant.
         from: ParticipantId,
@@ -119,9 +123,9 @@ pub enum Input {
         /// decision.
         why: Option<LogRefusal>,
     },
-    /// The caller cancels the transaction. The coordinator aborts the transaction if this is still
-    /// possible. The decision log can also carry out a part of the transaction. If that part may
-    /// still wait for locks, the coordinator asks the log to record an abort.
+    /// The caller cancels the transaction. The coordinator aborts it if this is still possible. If
+    /// the decision log takes part in the transaction and may still wait for locks, the coordinator
+    /// asks the log to record an abort.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
     /// coordinator sends their outcome to the participants. If the coordinator has no room for some
@@ -129,9 +133,9 @@ pub enum Input {
     Adopt(Vec<Unfinished>),
 }
 
-/// What the *host*, the program that runs a coordinator, must do for it. If a request or its answer
-/// is lost, the coordinator repeats the request. So the host can get the same request several
-/// times. The host recognizes a repeated request by the transaction's id.
+/// An action that the *host* must carry out. The host is the program that runs the coordinator. The
+/// coordinator repeats a request that gets no answer, so the host can see duplicates. It can
+/// recognise them by the transaction's id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
     /// Call [`DecisionLog::open`](crate::DecisionLog::open) and answer with [`Input::Epoch`]. No
@@ -179,8 +183,8 @@ pub enum Effect {
 pub enum Answer {
     /// Every participant carries out the transaction.
     Committed {
-        /// The *path* that the [`Rule`] chose from the votes, for example the `then` branch or the
-        /// `else` branch of an etcd transaction.
+        /// The branch of the transaction that the [`Rule`] chose from the votes, for example `then`
+        /// or `else` in an etcd transaction.
         path: Bytes,
         /// The values of the votes, in the order of [`Transaction::parts`]. The value of the
         /// coordinator's own part is last.
@@ -188,9 +192,11 @@ pub enum Answer {
     },
     /// No participant changed anything.
     Aborted(Cause),
-    /// The coordinator cannot find out the outcome of the transaction. There are three possible
-    /// reasons: the transaction's only participant does not answer, this participant has forgotten
-    /// the transaction, or the epoch ended while the log did not answer.
+    /// The coordinator cannot find out the outcome, for one of these reasons:
+    ///
+    /// - The transaction's only participant does not answer.
+    /// - The only participant has forgotten the transaction.
+    /// - The coordinator's epoch ended while a request to the log was unanswered.
     Unknown,
 }
 
@@ -205,8 +211,8 @@ pub enum Cause {
         /// Why the participant refused.
         why: Refusal,
     },
-    /// The [`Rule`] chose an abort because of these votes. If the log evaluated the rule, the vote
-    /// of its own part is last.
+    /// The [`Rule`] chose an abort because of these votes. If the decision log took part in the
+    /// transaction, its vote is last.
     #[error("the votes lead to an abort")]
     Votes(Vec<Bytes>),
     /// At least one participant did not vote in time.
@@ -215,8 +221,8 @@ pub enum Cause {
     /// The caller cancelled the transaction.
     #[error("the caller cancelled the transaction")]
     Cancelled,
-    /// A blocked participant asked the log for the outcome before the coordinator proposed an
-    /// outcome. So the log recorded an abort.
+    /// The log recorded an abort, because a blocked participant asked for the outcome before the
+    /// coordinator had proposed one.
     #[error("a blocked participant asked for the outcome before the decision")]
     Resolved,
     /// The log refused to decide.
@@ -295,9 +301,9 @@ pub struct CoordinatorStatus {
     pub in_flight: usize,
     /// Number of transactions in progress that have no decision yet.
     pub undecided: usize,
-    /// Number of commits that the coordinator gave up, because a participant did not acknowledge
-    /// them after [`attempts_max`](CoordinatorConfig::attempts_max) attempts. The coordinator takes
-    /// them over again with [`Input::Adopt`].
+    /// Number of commits that the coordinator stopped delivering after
+    /// [`attempts_max`](CoordinatorConfig::attempts_max) unanswered attempts. [`Input::Adopt`]
+    /// resumes their delivery.
     pub left: u64,
 }
 
@@ -376,8 +382,8 @@ pub struct Coordinator {
     epoch_due: Option<Duration>,
     sequence: u64,
     running: BTreeMap<TxnId, Running>,
-    /// Transactions that the coordinator can still ask the log to commit. The lowest of these
-    /// transactions in an epoch is the [floor](Proposal::floor) of the epoch.
+    /// Transactions that may still get a commit request to the log. In each epoch, the lowest of
+    /// them is the [floor](Proposal::floor).
     undecided: BTreeSet<TxnId>,
     due: BTreeSet<(Duration, TxnId)>,
     forget: Vec<TxnId>,
@@ -537,8 +543,8 @@ impl Coordinator {
         self.effects.push(Effect::OpenEpoch);
     }
 
-    /// Called when the transaction's epoch has ended. Asks for a new epoch, unless the coordinator
-    /// already has another epoch.
+    /// Handles the end of the epoch of `txn`. Asks the log for a new epoch, unless the coordinator
+    /// has already left the ended one.
     fn lose_epoch(&mut self, now: Duration, txn: TxnId) {
         if self.epoch == Some(txn.epoch) {
             self.open_epoch(now);
@@ -553,8 +559,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The floor of an epoch: the lowest transaction of this epoch that the coordinator can still
-    /// ask the log to decide.
+    /// The lowest transaction of `epoch` for which the coordinator may still ask the log for a
+    /// decision.
     fn floor(&self, epoch: Epoch) -> TxnId {
         let undecided = self.undecided.range(TxnId { epoch, sequence: 0 }..).next();
         let next = TxnId { epoch, sequence: self.sequence + 1 };
@@ -568,8 +574,8 @@ impl Coordinator {
         if running.attempts >= self.config.attempts_max && self.give_up(txn) {
             return;
         }
-        // Only requests to the log contain the floor, the lowest transaction that the coordinator
-        // can still ask the log to decide. Other requests ignore this value.
+        // Only requests to the log need `floor`, so compute it only while deciding. In other
+        // phases, `txn` is an unused placeholder.
         let floor = if is_deciding { self.floor(txn.epoch) } else { txn };
         let Some(running) = self.running.get_mut(&txn) else { return };
         running.attempts += 1;

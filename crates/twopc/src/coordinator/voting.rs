@@ -98,8 +98,8 @@ impl Coordinator {
         let member = &mut running.members[place];
         member.state = MemberState::Free;
         let by = member.id;
-        // If the participant decides alone, its refusal of a late request does not prove an abort.
-        // The participant may have committed the transaction and then forgotten it.
+        // In a one-phase commit, `Late` or `EpochLate` does not prove an abort. The participant may
+        // have committed the transaction and then forgotten it.
         let forgot =
             matches!(why, Refusal::Late | Refusal::EpochLate) && running.phase == Phase::Alone;
         if why == Refusal::EpochLate {

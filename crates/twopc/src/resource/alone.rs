@@ -8,8 +8,8 @@ use crate::Mutant;
 use crate::{OnePhase, Outcome, Refusal, Reply, TxnId, Vote};
 
 impl ResourceManager {
-    /// Decides a transaction that has only this participant. A refusal is stored too. Without this
-    /// record, the participant could refuse a request, crash, and then carry out the repeated
+    /// Decides a transaction that has only this participant. Also stores a refusal. Without that
+    /// record, the participant could refuse a request, crash, and accept a retry of the same
     /// request.
     pub(super) fn decide_alone(
         &mut self,

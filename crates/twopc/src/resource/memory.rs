@@ -38,8 +38,8 @@ struct EpochMemory {
 pub(super) struct Memory {
     remembered_max: usize,
     epochs_max: usize,
-    /// The oldest epoch of each log whose transactions the participant accepts. A log is missing
-    /// here if the participant still remembers all of its epochs.
+    /// For each log, the oldest epoch that the participant still accepts. A log has no entry until
+    /// the participant forgets one of its epochs.
     epochs_from: BTreeMap<u32, Epoch>,
     epochs: BTreeMap<Epoch, EpochMemory>,
     remembered: usize,
@@ -112,8 +112,8 @@ impl Memory {
         self.bound();
     }
 
-    /// Forgets all epochs of the same log below this one, and refuses their transactions from now
-    /// on.
+    /// Forgets all epochs below `epoch` that come from the same log. From now on, their
+    /// transactions are refused.
     pub(super) fn forget_below(&mut self, epoch: Epoch) {
         let from = self.epochs_from.entry(epoch.log()).or_insert(epoch);
         *from = epoch.max(*from);

@@ -36,11 +36,12 @@ use memory::{Memory, Past};
 /// The limits and timeouts of a participant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ResourceManagerConfig {
-    /// Time after which a prepared participant asks the decision log for the outcome. Each later
-    /// pause between two questions is twice as long as the pause before it. `resolve_after` must be
-    /// well above the coordinators' [`vote_timeout`](crate::CoordinatorConfig::vote_timeout),
-    /// because the decision log aborts an undecided transaction when a participant asks for its
-    /// outcome. Default 10 s.
+    /// Time after which a prepared participant asks the decision log for the outcome. The pause
+    /// doubles after each request. Default 10 s.
+    ///
+    /// Set this well above the coordinators'
+    /// [`vote_timeout`](crate::CoordinatorConfig::vote_timeout), because such a request makes the
+    /// log abort an undecided transaction.
     pub resolve_after: Duration,
     /// Maximum pause between two questions to the decision log about the same transaction. Default
     /// 60 s.
@@ -48,15 +49,16 @@ pub struct ResourceManagerConfig {
     /// Maximum number of transactions that are in progress or prepared. At this limit, the
     /// participant refuses new transactions. Default 100,000.
     pub in_flight_max: usize,
-    /// Maximum number of finished transactions that the participant remembers. It refuses these
-    /// transactions if they arrive again. Above this limit, the participant selects the
-    /// [epoch](Epoch) with the most remembered transactions, and forgets the older half of these
-    /// transactions. From then on, it refuses this epoch's transactions up to the newest forgotten
-    /// transaction. Default 1,000,000.
+    /// Maximum number of finished transactions that the participant remembers, in order to refuse
+    /// duplicates. Default 1,000,000.
+    ///
+    /// Above this limit, the participant takes the [epoch](Epoch) with the most remembered
+    /// transactions, and forgets their older half. From then on, it refuses every id of that epoch
+    /// up to the newest forgotten id.
     pub remembered_max: usize,
-    /// Maximum number of epochs of each log for which the participant remembers transactions. The
-    /// participant refuses transactions of older epochs of the same log. So the memory of the
-    /// participant also grows with the number of logs. Default 10,000.
+    /// Maximum number of epochs per decision log for which the participant remembers transactions.
+    /// Transactions of older epochs are refused. The limit is per log, so memory use grows with the
+    /// number of logs. Default 10,000.
     pub epochs_max: usize,
 }
 
@@ -151,8 +153,8 @@ pub enum Deferred {
     Commit {
         /// The transaction.
         txn: TxnId,
-        /// The path that the rule chose from the votes, for example one of two branches of the
-        /// transaction. See [`Outcome::Commit`].
+        /// The branch of the transaction that the rule chose from the votes, for example `then` or
+        /// `else`. See [`Outcome::Commit`].
         path: Bytes,
     },
 }
@@ -162,8 +164,8 @@ pub enum Deferred {
 pub type Settled = Deferred;
 
 /// A record of the participant's log. After a restart, these records restore the participant. The
-/// host can also use them to rebuild its store: for each commit, the host carries out the part that
-/// the `Prepared` or `Alone` record of the transaction contains.
+/// application can also rebuild its store from them: for each commit, it applies the `part` from
+/// the transaction's `Prepared` or `Alone` record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ResourceRecord {
@@ -205,8 +207,7 @@ pub enum ResourceRecord {
         /// participant.
         alone: Vec<(u64, Result<OnePhase, Refusal>)>,
     },
-    /// The participant refuses transactions of all epochs below this epoch, if the same log has
-    /// assigned them.
+    /// The participant refuses transactions of older epochs from the same log.
     EpochsFrom(Epoch),
 }
 
@@ -236,8 +237,8 @@ pub struct ResourceStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Working {
     part: Bytes,
-    /// The data for the rule ([`Transaction::terms`](crate::Transaction::terms)), if this is the
-    /// only participant.
+    /// `Some` if this is the transaction's only participant. The value is the input for the rule
+    /// ([`Transaction::terms`](crate::Transaction::terms)).
     alone: Option<Bytes>,
 }
 
@@ -451,7 +452,7 @@ impl ResourceManager {
         Ok(())
     }
 
-    /// Carries out an outcome. Returns the answer for the sender of the outcome.
+    /// Carries out an outcome, and returns the reply for its sender.
     fn finish(&mut self, txn: TxnId, outcome: Outcome) -> Reply {
         let committed = outcome != Outcome::Abort;
         if self.working.remove(&txn).is_some() {

@@ -342,9 +342,9 @@ fn the_coordinators_own_part_is_decided_with_the_record() {
     );
 }
 
-/// Returns a coordinator and a transaction that waits for the decision of the log. The log has its
-/// own part in this transaction, and the only other participant is prepared. If a request to the
-/// log is lost, the host tells the coordinator.
+/// Returns a coordinator, and a transaction that waits for the log's decision. The log takes part
+/// in the transaction, and the only other participant is prepared. The configuration assumes that
+/// lost requests are reported to the coordinator.
 fn last_agent() -> (Coordinator, TxnId) {
     let config =
         CoordinatorConfig { decide_resend_after: 10 * SECOND, ..CoordinatorConfig::default() };

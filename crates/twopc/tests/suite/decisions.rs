@@ -1,6 +1,8 @@
-//! Tests the rules of the decision log. The first decision is final. A coordinator cannot commit
-//! after the end of its epoch, which is its permission to record decisions. Removed transactions do
-//! not return.
+//! Tests the rules of the decision log:
+//!
+//! - The first decision is final.
+//! - A coordinator cannot commit after its epoch has ended.
+//! - A removed transaction is never recorded again.
 
 use bytes::Bytes;
 use conclave_twopc::{
@@ -177,9 +179,8 @@ fn requests_beyond_the_limits_are_refused() {
     assert!(decisions.open(b"one").is_ok(), "a restarted owner replaces its earlier epoch");
 }
 
-/// An *epoch* is a coordinator's permission to record decisions. The new epoch of a coordinator
-/// ends its previous epoch. After that, the log lists the unfinished commits of the previous epoch,
-/// so that a coordinator can finish them.
+/// A restarted coordinator gets a new epoch, which ends its previous epoch. Only then does the log
+/// list the previous epoch's unfinished commits, so that a coordinator can finish them.
 #[test]
 fn a_restarted_owner_gets_an_epoch_although_the_log_is_full() {
     let mut decisions = Decisions::new(DecisionsConfig {
@@ -230,8 +231,8 @@ fn a_log_does_not_decide_for_another_log() {
     assert_eq!(first.resolve(txn).unwrap().answer.outcome, Outcome::Abort);
 }
 
-/// Only a commit waits until its participants confirm it. If an abort waited too, it would stay in
-/// the log although nobody needs it.
+/// The log keeps only commits until the participants confirm them. Nobody needs a stored abort for
+/// that long.
 #[test]
 fn a_proposed_abort_has_no_listeners() {
     let mut log = Log::new();
@@ -254,8 +255,8 @@ fn a_host_can_list_the_commits_of_live_coordinators() {
     assert_eq!(log.decisions.commits(txn(1, 1), 9), all[1..]);
 }
 
-/// If a log replays the records from `Decisions::records`, it gets the same state. If it replays
-/// all records that were ever written, it gets the same decisions.
+/// A replay of `Decisions::records` gives the same state. A replay of all records that were ever
+/// written gives the same decisions.
 #[test]
 fn replayed_records_restore_the_same_state() {
     let mut random = 1_u64;
@@ -281,9 +282,8 @@ fn replayed_records_restore_the_same_state() {
             assert_eq!(short, log.decisions, "after {step} steps");
         }
     }
-    // Some requests make the log remove decisions without writing a record of this. So the
-    // replayed log may still contain decisions that the first log has removed. But it contains
-    // every commit of the first log.
+    // The original log removes some decisions without writing a record. So the replayed log may
+    // have extra decisions. But it must have every commit of the original log.
     let mut whole = Decisions::new(DecisionsConfig::default());
     log.disk.iter().for_each(|record| whole.replay(record));
     for sequence in 1..200 {

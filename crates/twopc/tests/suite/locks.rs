@@ -49,9 +49,8 @@ fn a_first_attempt_gets_all_locks_or_is_refused() {
     assert!(table.is_empty() && table == LockTable::new(1_000, 100).after(3), "no cut is left");
 }
 
-/// A table counts its transactions, and two tables are equal only if their counts are equal. So
-/// before a test compares a new table with a used table, it runs empty transactions on the new
-/// table.
+/// Equality of tables includes their transaction counter. So before a test compares a new table
+/// with a used one, it advances the new table's counter with empty transactions.
 trait After {
     fn after(self, transactions: u64) -> Self;
 }

@@ -1,6 +1,6 @@
-//! Tests damage of synced bytes. The log must report the segment and the offset. Only damage in the
-//! last synced batch is removed, because it looks like a batch that was not completely written (a
-//! *torn tail*).
+//! Tests that change synced bytes. The log must report the segment and the offset of the damage.
+//! The exception is the last synced batch: damage there looks like an incomplete write, so the log
+//! removes it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Writes a log with several segments. Returns the workload, the log's files, and the number of
-/// elements of which a later frame says that they were synced.
+/// batch elements that are provably synced. The proof is the `durable_upto` of a later frame.
 fn written(workload: Workload) -> (Workload, BTreeMap<String, Vec<u8>>, usize) {
     let disk = FaultDisk::default();
     let log = open(&disk).unwrap();
@@ -187,9 +187,9 @@ fn damage_in_a_first_frame_is_reported_in_its_own_segment() {
     }
 }
 
-/// The floor is the number of the oldest segment that is still needed, so all live entries are in
-/// this segment or in newer ones. No version of the log records a higher floor. If a log accepted
-/// such a floor, it would remove live entries.
+/// The floor is the oldest segment that is still needed. A correct log never records a floor above
+/// a segment with live entries. If the boot accepted such a floor, the log would delete these
+/// entries.
 #[test]
 fn a_floor_above_live_entries_is_reported_as_damage() {
     let group = conclave_consensus::GroupId(1);

@@ -1,6 +1,6 @@
-//! Cuts the power while a group's log is destroyed and forgotten, and while a new replica of the
-//! group starts a new log. The old content must never come back, because the old replica has
-//! forgotten its promises. The content of the new log must stay.
+//! Cuts the power at each step of this sequence: a group's log is destroyed, then forgotten, then
+//! started again by a new replica. The old log must never come back, because the old replica has
+//! forgotten its promises. The new log must survive.
 
 use bytes::Bytes;
 use conclave_consensus::{Entry, GroupId, LogOp, LogState, Slot};
@@ -26,8 +26,8 @@ enum Step {
     Nothing,
     Lives,
     Destroyed,
-    /// The log has forgotten that the group's log was destroyed. This becomes durable only with the
-    /// next segment, so after a restart, the group can be listed as destroyed again.
+    /// `forget` has removed the destroyed group. The removal becomes durable only when the next
+    /// segment begins. After an earlier restart, the log can list the group as destroyed again.
     Forgotten,
     Returned,
 }
@@ -38,8 +38,8 @@ struct Progress {
     step: Step,
 }
 
-/// The operations with which a replica of [`GOES`] begins its log. The group has several replicas
-/// one after the other, and `number` is the number of the replica.
+/// The first log operations of a new replica of the group [`GOES`]. The test creates several
+/// replicas in turn, and `number` tells them apart.
 fn life(number: u64) -> Vec<LogOp> {
     let promise = LogOp::Meta(Bytes::from(format!("promise {number}")));
     vec![promise, put(1, number, 40), put(2, number, 40)]
@@ -115,7 +115,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
                 log.append(&[(GOES, life(3))]).unwrap();
                 log.sync().unwrap();
             }
-            // At first, the old segments still exist. The later rounds replace them.
+            // With 0 more rounds, the old segments still exist. After 20 rounds, new segments have
+            // replaced them.
             for rounds in [0, 20] {
                 let last = log.state(STAYS).last.0;
                 for slot in last + 1..=last + rounds {
@@ -140,8 +141,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
     assert!(outcomes_without_trace > 100, "{outcomes_without_trace}");
 }
 
-/// `forget` never removes a group whose log is not destroyed, even if a segment does not list this
-/// group.
+/// `forget` removes a group only if the group's log is destroyed. This also holds when a segment
+/// does not list the group.
 #[test]
 fn only_a_destroyed_log_can_be_forgotten() {
     let disk = FaultDisk::default();

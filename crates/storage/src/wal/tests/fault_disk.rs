@@ -68,7 +68,7 @@ struct Model {
     state_free_bytes: Option<u64>,
     /// Whether even writes into existing files fail.
     refuses_writes: bool,
-    /// The next sync of a file fails if the file's name ends with this text.
+    /// Injects a failure into the next sync of a file whose name ends with this suffix.
     fail_next_sync: Option<&'static str>,
     /// The error of the failed sync.
     sync_error: Option<io::ErrorKind>,
@@ -152,8 +152,8 @@ impl FaultDisk {
         self.0.lock().unwrap().state_free_bytes = Some(bytes);
     }
 
-    /// Sets whether the disk behaves like a full copy-on-write file system: it accepts only a part
-    /// of each write, even into existing files, and neither renames nor removes a file.
+    /// Simulates a full copy-on-write file system if `refuses` is true. The disk accepts only a
+    /// part of each write, even into existing files. It also refuses to rename or remove files.
     pub(super) fn refuse_writes(&self, refuses: bool) {
         self.0.lock().unwrap().refuses_writes = refuses;
     }
@@ -168,7 +168,7 @@ impl FaultDisk {
         self.fail_next_sync_of("");
     }
 
-    /// Lets the next sync of a file fail if the file's name ends with `ending`.
+    /// Injects a failure into the next sync of a file whose name ends with `ending`.
     pub(super) fn fail_next_sync_of(&self, ending: &'static str) {
         self.0.lock().unwrap().fail_next_sync = Some(ending);
     }
@@ -239,8 +239,8 @@ impl FaultDisk {
         Self(Arc::new(Mutex::new(model)))
     }
 
-    /// Runs an operation. If the power is cut during an operation, this operation can take effect,
-    /// but it makes nothing durable. Later operations have no effect.
+    /// Runs an operation. An operation that the power cut interrupts can take effect, but makes
+    /// nothing durable. Operations after the power cut have no effect.
     fn run<T>(&self, operation: impl FnOnce(&mut Model) -> io::Result<T>) -> io::Result<T> {
         let mut model = self.0.lock().unwrap();
         let number = model.operations;
@@ -258,7 +258,8 @@ impl FaultDisk {
 }
 
 impl Model {
-    /// Whether the power is cut during the current operation, so that it makes nothing durable.
+    /// Whether the power cut interrupts the current operation. An interrupted operation makes
+    /// nothing durable.
     fn is_cut(&self) -> bool {
         self.cut_at.is_some_and(|cut_at| self.operations > cut_at)
     }

@@ -22,8 +22,8 @@ fn workload(entries: u64) -> Workload {
     Workload::of((1..=entries).map(|slot| (vec![(GROUP, vec![put(slot, 1, 100)])], true)).collect())
 }
 
-/// Appends and syncs one element (a group of atomic operations) after the other until the disk is
-/// full. Returns the number of synced elements.
+/// Appends and syncs `elements` one at a time, until the disk is full. Returns the number of synced
+/// elements.
 fn fill(log: &Wal, elements: &[Element]) -> usize {
     for (at, element) in elements.iter().enumerate() {
         let appended = log.try_append(std::slice::from_ref(element)).unwrap();
@@ -117,8 +117,8 @@ fn open_without_reserve(elements: &[Element]) -> (Wal, usize) {
 fn a_cut_makes_room_on_a_full_disk() {
     let (log, held) = open_without_reserve(&workload(3_000).elements());
     let cut = (GROUP, vec![LogOp::CutBelow(Slot(held as u64))]);
-    // The test never calls `sync`, because no client of a node waits for this `CutBelow`. So
-    // `try_append` must sync the log itself to release segments.
+    // The test does not call `sync` here. A real node would not either, because no client waits for
+    // a `CutBelow`. So `try_append` itself must sync, or no segment is released.
     assert_eq!(log.try_append(&[cut]).unwrap().elements, 1);
     until(|| log.try_append(&[]).unwrap().has_reserve);
 }
@@ -148,8 +148,8 @@ fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
         log.sync().unwrap();
         disk.refuse_writes(true);
         let begun = refused_at + log.try_append(&elements[refused_at..]).unwrap().elements;
-        // The log accepts elements of the batch whose bytes the disk refuses, and keeps these bytes
-        // in memory. But if the log first needs another segment, it accepts no element.
+        // When the disk refuses a write, the log still accepts the elements and keeps their bytes
+        // in memory. But if the log first needs a new segment, it accepts no element.
         kept += usize::from(begun > refused_at);
         for _ in 0..2 {
             assert_eq!(matches!(log.sync(), Err(LogError::Full)), begun > refused_at);
@@ -221,8 +221,8 @@ fn a_node_can_record_its_start_on_a_full_disk() {
     let log = open_larger(&disk);
     until(|| !log.try_append(&[]).unwrap().has_reserve);
     let held = fill(&log, &elements);
-    // Append the smallest possible operations, one at a time, until the log refuses them. They must
-    // leave enough space for the records that the node writes at its next starts.
+    // Fill the log with the smallest possible operations, until it refuses them. The log must still
+    // have space for the records that the node writes at its next starts.
     while log.try_append(&[(GROUP, vec![LogOp::CutBelow(Slot(1))])]).unwrap().elements == 1 {}
     for start in 0..3 {
         let log = open_larger(&disk);

@@ -57,8 +57,8 @@ fn a_power_cut_loses_no_synced_entry() {
             let what = (cut_at, outcome);
             let disk = disk.after_power_cut(outcome);
             let held = reopen(&workload, &disk, synced, begun, &what);
-            // The log must accept further elements. The incomplete data that it has removed from
-            // its end must not come back.
+            // The log must accept more elements. The boot has removed incomplete data from the end
+            // of the log, and that data must not come back.
             let log = open(&disk).unwrap();
             assert_eq!(
                 workload.position(&log, held, held),
@@ -68,8 +68,8 @@ fn a_power_cut_loses_no_synced_entry() {
             let elements = workload.elements();
             let rest = &elements[held..];
             if let [next, ..] = rest {
-                // Append only one element. Exactly where the new frame ends, there can be an old
-                // frame with the next sequence number. This old frame must not become valid again.
+                // Append only one element. An old frame with the next sequence number can begin
+                // exactly where the new frame ends. The old frame must not become valid again.
                 log.append(std::slice::from_ref(next)).unwrap();
                 log.sync().unwrap();
                 reopen(&workload, &disk.after_power_cut(Outcome::Lost), held + 1, held + 1, &what);
@@ -189,8 +189,9 @@ fn a_torn_tail_is_counted() {
     assert_eq!(open(&disk.after_power_cut(Outcome::Lost)).unwrap().stats().tail_bytes_cut, 0);
 }
 
-/// The records of many groups take several sectors of a new segment. If the power is cut, some of
-/// these sectors can be missing. In that case, the log still needs the previous segment.
+/// A new segment starts with the state records of all groups. With many groups, these records span
+/// several sectors, and a power cut can lose some sectors. In that case, the log still needs the
+/// previous segment.
 #[test]
 fn a_power_cut_during_a_rotation_loses_no_promise() {
     const BUSY: GroupId = GroupId(1);

@@ -19,8 +19,8 @@ use crate::{
 const BUSY: GroupId = GroupId(1);
 const IDLE: GroupId = GroupId(2);
 
-/// Writes entries of the same size. After each write, cuts all entries that are more than `kept`
-/// slots older.
+/// Writes entries of equal size. After each write, removes the entries that are more than `kept`
+/// slots behind the new entry.
 fn write(log: &Wal, slots: std::ops::Range<u64>, kept: u64) {
     for slot in slots {
         let cut = LogOp::CutBelow(Slot(slot.saturating_sub(kept)));
@@ -137,9 +137,8 @@ fn old_entries_stay_if_only_the_disk_of_the_state_is_full() {
     assert_eq!(log.wanted_cut(BUSY), None);
 }
 
-/// All frames have the same size. So the last new frame in a recycled segment is followed by an
-/// intact frame of the segment's earlier use. Only the segment's number shows that this frame is
-/// old.
+/// All frames have the same size. So in a reused segment, an intact old frame directly follows the
+/// last new frame. The log can recognise the old frame only by its segment number.
 #[test]
 fn old_frames_in_a_reused_segment_are_ignored() {
     let disk = FaultDisk::default();
