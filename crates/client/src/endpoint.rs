@@ -35,8 +35,8 @@ pub(crate) struct Choice {
 }
 
 impl Endpoints {
-    /// Creates `count` healthy endpoints, but at least one. `seed` selects the endpoint for the
-    /// first request. With random seeds, the clients spread over the servers.
+    /// Creates `count.max(1)` healthy endpoints. `seed` selects the endpoint for the first request.
+    /// With random seeds, the clients spread over the servers.
     pub(crate) fn new(
         count: usize,
         backoff_min: Duration,

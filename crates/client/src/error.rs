@@ -46,8 +46,8 @@ pub enum Error {
         /// The last endpoint's error.
         last: Option<Box<Status>>,
     },
-    /// The server applied the request, but the answer was lost. The server cannot resend the
-    /// answer, because it was too large to keep. Do not send the request again.
+    /// The server applied the request, but the answer was lost. The answer was too large to keep,
+    /// so the server cannot resend it. Do not send the request again.
     #[error("the request was applied, but its answer was lost: {0}")]
     AnswerLost(String),
     /// The server's answer lacks a required field. The server or a proxy is faulty.
@@ -69,8 +69,8 @@ impl Error {
         self.is_transient() || matches!(self, Self::OutcomeUnknown { .. } | Self::AnswerLost(_))
     }
 
-    /// The reason alone, in the words of the server or of the operating system, for example
-    /// "Connection refused".
+    /// Only the reason for the error, in the words of the server or of the operating system, for
+    /// example "Connection refused".
     #[must_use]
     pub fn reason(&self) -> String {
         match self {
@@ -94,8 +94,8 @@ fn because(last: &Option<Box<Status>>) -> String {
     last.as_deref().map_or_else(String::new, |last| format!(": {}", reason_of(last)))
 }
 
-/// The server's message. If there was no answer, returns the root cause of the failure, because the
-/// errors that wrap it contain only internal names.
+/// Returns the server's message. If there was no answer, returns the root cause of the failure. The
+/// outer errors are of no use, because they contain only internal names.
 fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {
@@ -115,14 +115,14 @@ pub enum ConfigError {
     /// An endpoint is not a valid address.
     #[error("`{0}` is not a valid endpoint: use `http://host:port` or `https://host:port`")]
     Endpoint(String),
-    /// TLS is not possible: an endpoint requires it although the feature `tls` is off, or a
-    /// certificate or key is unusable. Contains the reason.
+    /// The client cannot use TLS. Either an endpoint requires TLS while the feature `tls` is off,
+    /// or a certificate or key is unusable. Contains the reason.
     #[error("{0}")]
     Tls(String),
     /// No store can have this name.
     #[error("`{0}` is not a valid name of a store")]
     Store(String),
-    /// A time in the configuration is zero. Contains the name of the setting.
+    /// A duration in the configuration is zero. Contains the name of the setting.
     #[error("{0} must not be zero")]
     Zero(&'static str),
 }

@@ -350,8 +350,8 @@ pub(crate) fn revision_of(header: Option<ResponseHeader>) -> Result<Revision, Er
         .ok_or(Error::Malformed("an answer without a header"))
 }
 
-/// Converts the answer to a read. The caller provides the revision, because the answer to a read
-/// inside a transaction can lack the header.
+/// Converts the answer of a read into `Found`. The caller provides the revision, because the answer
+/// can lack its header if the read was part of a transaction.
 pub(crate) fn found(answer: RangeResponse, revision: Revision) -> Found {
     let kvs = answer.kvs.into_iter().map(Into::into).collect();
     Found { revision, kvs, more: answer.more, count: answer.count }

@@ -86,8 +86,8 @@ impl Login {
     /// check the password only once.
     ///
     /// # Errors
-    /// The authentication failed, so the request was not sent. The error is the server's answer to
-    /// the authentication.
+    /// Fails if the authentication fails. The request is then not sent. The error is the server's
+    /// answer to the authentication.
     pub(crate) async fn sign<T>(
         &self,
         way: &Channel,
@@ -106,7 +106,7 @@ impl Login {
         Ok(token)
     }
 
-    /// Whether a server refused a request because of its token. In that case, call
+    /// Whether a server refused a request because of the request's token. In that case, call
     /// [`renew`](Self::renew) and repeat the request.
     pub(crate) fn is_refusal(&self, message: &str) -> bool {
         let of_token =

@@ -17,8 +17,8 @@ use crate::{
 /// A transaction over several stores of a cluster. It has one *part* for each store.
 ///
 /// If all conditions of all parts hold, each store runs the operations from [`Txn::then`]. If not,
-/// each store runs the operations from [`Txn::otherwise`]. Other requests see either all changes of
-/// a store or none. All stores apply multi-store transactions in the same order.
+/// each store runs the operations from [`Txn::otherwise`]. Within one store, other requests see
+/// either all of the changes or none. All stores apply multi-store transactions in the same order.
 ///
 /// A transaction with one store is an ordinary transaction, so it also works with etcd. By default,
 /// a server accepts at most 32 stores.
@@ -99,7 +99,7 @@ impl MultiTxn {
     /// or the plain client for its default store. A second call for the same store and user extends
     /// the existing part.
     ///
-    /// The first handle's timeout limits the whole transaction.
+    /// The timeout of the first `store` that you add applies to the whole transaction.
     pub fn part(mut self, store: &Client, txn: Txn) -> Self {
         match self.parts.iter_mut().find(|(other, _)| other.is_like(store)) {
             Some((_, part)) => part.append(txn),
@@ -115,8 +115,8 @@ impl MultiTxn {
         guard.still_held().fold(self, add)
     }
 
-    /// Runs the transaction. If the transaction writes, has several stores, and ends with an
-    /// unknown outcome, the client does not retry it.
+    /// Runs the transaction. After an unknown outcome, the client does not retry a transaction over
+    /// several stores, unless it is read-only.
     ///
     /// # Errors
     /// See [`MultiTxnError`]. If the conditions do not hold, the result is a normal answer, not an

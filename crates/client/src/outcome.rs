@@ -14,9 +14,9 @@ const APPLIED: [&str; 2] =
 /// The message of a server that no longer knows the outcome of a request.
 const FORGOTTEN: &str = "etcdserver: request is older than the outcomes kept for this client";
 
-/// The error messages for a full disk, either on the answering member or on other members. These
-/// errors do not show whether an earlier attempt was applied, because the member does not check
-/// that.
+/// The error messages for a full disk, either on the answering member or on other members. The
+/// member sends these errors without checking whether an earlier attempt was applied. So the
+/// request may still have had an effect.
 const DISK_FULL: [&str; 2] = [
     "etcdserver: no space left on the member's disk",
     "etcdserver: no space left on the disks of other members",

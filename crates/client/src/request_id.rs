@@ -1,5 +1,5 @@
-//! Ids for modifying requests. If the outcome of a request is unknown, the client repeats the
-//! request with the same id, and the servers apply it only once.
+//! Ids for write requests. If the outcome of a request is unknown, the client repeats the request
+//! with the same id, and the servers apply it only once.
 //!
 //! A request id consists of a client id and a sequence number. For each client id, a server keeps
 //! the outcomes of the 64 highest sequence numbers, and refuses lower numbers. So the unfinished
@@ -101,7 +101,8 @@ pub(crate) struct Issued<'a> {
 }
 
 impl Numbering {
-    /// Creates the ids of a client, with a random base id that no other client is likely to use.
+    /// Creates the source of a client's request ids, with a random base id that no other client is
+    /// likely to use.
     pub(crate) fn new() -> Self {
         let base = u128::from(random_bits()) << 64 | u128::from(random_bits());
         Self { lanes: Mutex::new(Lanes::new(base)), closed: Notify::new() }

@@ -188,7 +188,7 @@ impl Txn {
         self.otherwise.extend(other.otherwise);
     }
 
-    /// Whether the transaction can change nothing.
+    /// Whether the transaction contains no write, not even in a nested transaction.
     pub(crate) fn is_read_only(&self) -> bool {
         self.then.iter().chain(&self.otherwise).all(|op| match op {
             Op::Get(_) => true,

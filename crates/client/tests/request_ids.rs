@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, async_trait};
 
-/// A server that recognizes repeated requests. It refuses the first request of the client, because
-/// its disk is full. The answer to the second put is lost.
+/// A server that recognizes repeated requests. It refuses the client's first request with a "disk
+/// full" error. The answer to the second put is lost.
 #[derive(Clone, Default)]
 struct Recovering {
     questions: Arc<AtomicUsize>,

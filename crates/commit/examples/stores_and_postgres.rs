@@ -43,9 +43,8 @@ const ACCOUNTS: u64 = 50;
 /// Number of concurrent transfers.
 const TELLERS: u64 = 4;
 
-/// Creates the tables. Only the first running instance of this program inserts the accounts. In a
-/// later instance, the insert could block on rows that are locked by an unresolved prepared
-/// transaction.
+/// Creates the tables. Only the first instance of this program inserts the accounts. In a later
+/// instance, the insert could block on rows that are locked by an unresolved prepared transaction.
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
@@ -101,8 +100,8 @@ impl Bank {
                 if error.downcast_ref() == Some(&CommitError::Unknown) {
                     println!("{id}: unknown outcome; look for the transfer in the database");
                 }
-                // The transfer failed: an account was locked, was changed by another client or had
-                // too little money, or a server was unreachable. Pause before the next transfer.
+                // The transfer failed, so pause before the next one. Either a server was
+                // unreachable, or an account was locked, had changed or had too little money.
                 sleep(Duration::from_millis(20)).await;
             }
         }
@@ -170,8 +169,8 @@ async fn main() -> Result<(), Failure> {
     let client = Client::connect(conclave.split(','))?;
     let (eu, us, database) =
         tokio::try_join!(store(&client, "eu"), store(&client, "us"), database(url))?;
-    // The store `eu` takes part in every transfer. So it can also store the decisions, and no other
-    // store is needed.
+    // The store `eu` takes part in every transfer. So it can also store the decisions, and they
+    // need no separate store.
     let log = Arc::new(ConclaveLog::new(eu.clone(), "decisions/", Duration::from_secs(5)));
     let coordinator =
         CoordinatorConfig { vote_timeout: Duration::from_secs(2), ..CoordinatorConfig::default() };

@@ -20,8 +20,8 @@ pub(crate) const FORGOTTEN_MAX: usize = 256;
 /// there is no deadline.
 pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
     let config = &dispatcher.options.coordinator;
-    // Limit each sleep to the shortest timeout. If a transaction begins during the sleep, the clock
-    // then still wakes before that transaction's first deadline.
+    // Limit each sleep to the shortest timeout. A transaction can begin during the sleep, and the
+    // clock must wake before that transaction's first deadline.
     let longest = config.resend_after.min(config.vote_timeout);
     loop {
         match dispatcher.tick() {
@@ -34,11 +34,11 @@ pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
 /// Opens an epoch in the log whenever the coordinator needs one, until the manager is dropped.
 ///
 /// The first epoch uses the manager's configured name. Later epochs use the unique name
-/// `<name>/<first epoch>`. The reason is that opening an epoch ends the previous epoch of the same
-/// name. Two running managers with one name would otherwise end each other's epochs for ever.
+/// `<name>/<first epoch>`. Opening an epoch ends the previous epoch of the same name. So without
+/// the unique name, two running managers with one name would end each other's epochs for ever.
 ///
-/// No later manager uses the unique name, so this manager must end those epochs itself. After a
-/// crash, the log ends them when their lease expires or when the log is reopened.
+/// No later manager uses the unique name, so this manager must itself end the epochs with that
+/// name. After a crash, the log ends them when their lease expires or when the log is reopened.
 pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
     let (log, options) = (&dispatcher.log, &dispatcher.options);
     let (mut owner, mut first, mut last) = (options.owner.clone(), None, None);
@@ -59,8 +59,8 @@ pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
             continue;
         }
         if let Some(lost) = last {
-            // End the lost epoch in the log before opening the next one. With a new epoch, the
-            // coordinator forgets the transactions of the lost epoch. So the log must already
+            // End the lost epoch in the log before opening the next one. When the coordinator gets
+            // a new epoch, it forgets the transactions of the lost epoch. By then, the log must
             // refuse late requests to commit them.
             if !matches!(timeout(options.call_timeout, log.end(lost)).await, Ok(Ok(()))) {
                 tracing::warn!(epoch = %lost, "the decision log did not end a lost epoch");

@@ -81,7 +81,7 @@ async fn open(log: &dyn DecisionLog, owner: &[u8]) -> Epoch {
     log.open(owner).await.expect("an epoch")
 }
 
-/// All unfinished commits that the log lists for the coordinator with the epoch `own`. Reads two
+/// Asks the log for all unfinished commits, as the coordinator of the epoch `own` would. Reads two
 /// commits per page.
 async fn unfinished(log: &dyn DecisionLog, own: Epoch) -> Vec<Unfinished> {
     let (mut all, mut after) = (Vec::<Unfinished>::new(), TxnId::default());

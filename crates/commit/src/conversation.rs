@@ -119,7 +119,7 @@ impl Future for Conversation {
 
 impl Drop for Conversation {
     fn drop(&mut self) {
-        // Drop the calls before `leave`. `leave` can complete the manager's shutdown, and no call
+        // Drop the calls first, because `leave` can complete the manager's shutdown, and no call
         // may outlive the shutdown. A remaining call could keep the dispatcher alive through its
         // participant.
         mem::take(&mut self.calls);

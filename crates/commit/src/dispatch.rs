@@ -48,8 +48,8 @@ impl Drop for Registered {
     }
 }
 
-/// Transactions that all participants have finished, and the floor of the epoch. The log accepts no
-/// new commit of a transaction below the floor.
+/// A pair: the transactions that all participants have finished, and the epoch's *floor*. The log
+/// accepts no new commit of a transaction below the floor.
 pub(crate) type Forgotten = (Vec<TxnId>, TxnId);
 
 pub(crate) struct Dispatcher {
@@ -67,7 +67,8 @@ pub(crate) struct Dispatcher {
     epoch: watch::Sender<Option<Epoch>>,
     /// Signals that the manager needs a new [`Epoch`] from the log, or that the manager is closed.
     pub(crate) epoch_wanted: Notify,
-    /// Wakes the task that calls [`tick`](Self::tick), when the core has a deadline again.
+    /// Wakes the clock task when the core has a deadline again. That task calls
+    /// [`tick`](Self::tick).
     pub(crate) clock_wanted: Notify,
     /// Signals that the manager is closed and that its last transaction has ended.
     pub(crate) idle: Notify,
@@ -98,7 +99,7 @@ pub(crate) enum Phase {
 /// The link between a running transaction, its task and its caller.
 #[derive(Default)]
 struct TxnLink {
-    /// When the transaction began, and the channel to its caller. `None` after the caller got the
+    /// The transaction's start time, and the channel to its caller. `None` after the caller got the
     /// answer.
     asked: Option<(Instant, oneshot::Sender<Answer>)>,
     effects: Vec<Effect>,
@@ -306,8 +307,8 @@ impl Dispatcher {
         self.state.lock().core.is_running(txn)
     }
 
-    /// Removes the transactions that this coordinator has yet to decide from `txns`. They need no
-    /// recovery, because their coordinator is alive.
+    /// Returns `txns` without the transactions that this coordinator is still deciding. Those need
+    /// no recovery, because their coordinator is alive.
     pub(crate) fn without_undecided(&self, txns: Vec<TxnId>) -> Vec<TxnId> {
         let state = self.state.lock();
         txns.into_iter().filter(|txn| !state.core.is_undecided(*txn)).collect()
@@ -345,7 +346,7 @@ impl Dispatcher {
                     let Some(link) = links.get_mut(&txn) else { continue };
                     if let Some((began, asked)) = link.asked.take() {
                         self.metrics.answered(&answer, now - began);
-                        // Ignore the error that occurs if the caller has stopped waiting.
+                        // Sending fails if the caller has stopped waiting. Ignore that error.
                         let _ = asked.send(answer);
                     }
                     if own.as_ref().is_none_or(|(own, _)| *own != txn) {

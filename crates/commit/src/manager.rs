@@ -71,8 +71,8 @@ pub struct TransactionManager {
 }
 
 impl CommitError {
-    /// The refusal, if the transaction was aborted because a participant or the log refused its
-    /// part. After [`Refusal::Conflict`], a new attempt can succeed.
+    /// Why a participant or the log refused its part. `None` if the transaction failed for another
+    /// reason. After [`Refusal::Conflict`], a new attempt can succeed.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
@@ -94,8 +94,8 @@ impl TransactionManager {
         let (forget, forgotten) = mpsc::channel(background::FORGOTTEN_MAX);
         let mut config = options.coordinator.clone();
         // The coordinator must not resend a decision while its call to the log is still running,
-        // because the log may just be waiting for locks. So wait for at least `call_timeout`. Add
-        // `resend_after` as a margin, because the call can start slightly late.
+        // because the log may just be waiting for locks. So delay the resend by at least
+        // `call_timeout`. Add `resend_after` as a margin, because the call can start slightly late.
         let lost_after = options.call_timeout.saturating_add(config.resend_after);
         config.decide_resend_after = config.decide_resend_after.max(lost_after);
         let core = Coordinator::new(Duration::ZERO, config, Arc::clone(&rule));
@@ -126,8 +126,8 @@ impl TransactionManager {
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At
     /// that time, some participants might not have received the decision yet.
     ///
-    /// Dropping the future aborts the transaction if it is still undecided. This also applies while
-    /// the decision log is waiting for locks for its own part.
+    /// Dropping the future aborts the transaction if it is still undecided. This applies even while
+    /// the decision log waits for the locks that its own part needs.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -159,13 +159,14 @@ impl TransactionManager {
     }
 
     /// Whether this manager can still ask the log to commit `txn`. If not, the outcome is final.
-    /// Either the log has the decision, or it records an abort when someone asks for the outcome.
+    /// The log then either has the decision, or records an abort when someone asks for the outcome.
     #[must_use]
     pub fn is_undecided(&self, txn: TxnId) -> bool {
         !self.dispatcher.without_undecided(vec![txn]).contains(&txn)
     }
 
-    /// Commits a transaction. Cancels it when `given_up` completes before the outcome is decided.
+    /// Commits a transaction. Cancels it if the future `given_up` completes before the outcome is
+    /// decided.
     async fn run(
         &self,
         transaction: Transaction,

@@ -30,12 +30,12 @@ pub struct Options {
     /// If the log has its own part in a transaction, a call to the log can wait for locks. Choose a
     /// timeout that is longer than the usual wait.
     pub call_timeout: Duration,
-    /// Maximum time that a new transaction waits if the manager has no *epoch*, which is the log's
-    /// permission to record the manager's decisions. Default 5 s.
+    /// Maximum time that a new transaction waits for the manager to get an *epoch*. An epoch is the
+    /// manager's permission to record decisions in the log. Default 5 s.
     pub epoch_timeout: Duration,
-    /// Time for which a transaction can stay prepared at a participant before the manager asks the
-    /// log for its outcome. If the transaction is still undecided, the log then aborts it. So
-    /// choose a longer time than your transactions usually take. Default 2 s.
+    /// If a transaction stays prepared at a participant for this long, the manager asks the log for
+    /// its outcome. If the transaction is still undecided, the log then aborts it. So choose a
+    /// longer time than your transactions usually take. Default 2 s.
     pub in_doubt_after: Duration,
     /// Interval at which the manager asks participants for transactions *in doubt*, which are
     /// prepared but have no outcome yet. At the same interval, the manager asks the log for commits

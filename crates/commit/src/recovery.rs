@@ -38,10 +38,10 @@ pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
         rounds.tick().await;
         let status = dispatcher.status();
         // Take over commits even if this manager has no epoch. A full log assigns no new epoch
-        // until some unfinished commits are finished, so waiting for an epoch could block for ever.
+        // until some of its commits are finished. So waiting for an epoch could block for ever.
         let own = status.epoch.unwrap_or_default();
-        // The coordinator normally finishes the commits of its own epoch itself. Take them over too
-        // in two cases:
+        // The coordinator normally finishes the commits of its own epoch itself. Recovery takes
+        // over these commits in two cases:
         //
         // - The coordinator has given up on a participant.
         // - The log has missed a request to forget transactions.

@@ -9,8 +9,8 @@
 //!
 //! This module assigns replica ids in ascending order and never reuses them. So a non-member with
 //! an id below [`Membership::next_replica`] was removed, or never existed. In Raft, a later leader
-//! can truncate the entry that added a replica, but must not assign that id again. So each term has
-//! its own range of ids: see [`Membership::changed`].
+//! can truncate the entry that added a replica. That leader must not reuse the replica's id. So
+//! each term has its own range of ids: see [`Membership::changed`].
 //!
 //! Alternatively, the caller can assign the ids, so that a replica knows its id before the group
 //! adds it. See [`Membership::with_learner`].
@@ -59,7 +59,7 @@ pub enum ChangeError {
     #[error("the group would have no voter")]
     NoVoters,
     /// No valid id is available for the new replica. Either the current ballot has used all its
-    /// ids, or the id from the caller is not above all earlier ids.
+    /// ids, or the caller has assigned an id that is not above all earlier ids.
     #[error(
         "the id of the new replica is not above all earlier ids, or no id is left in this ballot"
     )]
@@ -79,14 +79,14 @@ impl Membership {
     ///
     /// The ids of new replicas start at `max(first, next_replica)`.
     ///
-    /// - Raft derives `first` from the term. A later leader can truncate the entry that added a
-    ///   replica, and could otherwise assign the same id again.
+    /// - Raft derives `first` from the term. This stops a later leader from reusing an id after it
+    ///   has truncated the entry that added the replica.
     /// - Paxos passes 0. It adds a replica only when the entry is chosen, and chosen entries are
     ///   never truncated.
     ///
     /// # Errors
-    /// See [`ChangeError`]. One request cannot both remove the member on a node and add a new
-    /// member there. Remove the old member first, and add the new member in a later request.
+    /// See [`ChangeError`]. A single request cannot replace the member on a node. Remove the old
+    /// member first, and add the new member in a later request.
     pub fn changed(
         &self,
         changes: &[MembershipChange],

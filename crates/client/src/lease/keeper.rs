@@ -25,8 +25,8 @@ use super::{
 /// it.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The state of a lease. The renewal task, the holder, and all tasks that wait for the loss share
-/// this state.
+/// The state of a lease. It is shared by the renewal task, the holder, and all tasks that wait for
+/// the loss of the lease.
 #[derive(Debug)]
 pub(crate) struct LeaseState {
     tenure: Mutex<Tenure>,

@@ -1,5 +1,5 @@
-//! Grants and renews leases that no task renews automatically. Programs that manage the leases of
-//! other clients use these calls.
+//! Grants and renews leases by hand, without a background task. These calls are for programs that
+//! manage the leases of other clients.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`]; [`EtcdError::LeaseExist`](conclave_api::errors::EtcdError::LeaseExist) if the
-    /// lease exists. Perhaps an earlier attempt of this request has created it.
+    /// lease exists. An earlier attempt of this same request may have created the lease.
     pub async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<Duration, Error> {
         let request = LeaseGrantRequest { ttl: whole_seconds(ttl), id: lease.0 };
         let call = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };

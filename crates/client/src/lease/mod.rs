@@ -63,7 +63,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`Error`]; [`EtcdError::LeaseTtlTooLarge`] above [`TTL_MAX`].
+    /// See [`Error`]; [`EtcdError::LeaseTtlTooLarge`] if `ttl` is above [`TTL_MAX`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let seconds = whole_seconds(ttl);
         // The client chooses the lease id itself. This lets it repeat a grant whose answer was
@@ -243,7 +243,7 @@ impl Lease {
         self.id
     }
 
-    /// The granted TTL. Each renewal restarts this time.
+    /// The granted TTL. After each renewal, the lease lasts this long again.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl

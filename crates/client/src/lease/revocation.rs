@@ -31,8 +31,8 @@ impl Revocation {
         Self { may_come: true, ..Self::of_lease(now + GRANT_DELAY_MAX, ttl) }
     }
 
-    /// Whether the client can stop after this attempt to revoke the lease. `attempt` says whether
-    /// the lease existed.
+    /// Whether the client can stop after this attempt to revoke the lease. `attempt` is `Ok(true)`
+    /// if the lease existed.
     pub(super) fn is_over(&mut self, now: Moment, attempt: &Result<bool, Error>) -> bool {
         now >= self.expires
             || match attempt {

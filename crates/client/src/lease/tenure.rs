@@ -158,8 +158,8 @@ mod tests {
             let (mut now, mut expires) = (500, 200 + span);
             let mut tenure = Tenure::granted(at(0), TTL);
             for (pause, there, back, answered) in rounds {
-                // Unless the client counts the lease as lost, the client's deadline must not be
-                // later than the expiry at the server.
+                // While the client believes that it holds the lease, its deadline must not be later
+                // than the expiry at the server.
                 prop_assert!(tenure.loss(at(now)).is_some() || tenure.deadline() <= at(expires));
                 let sent = now + pause;
                 prop_assert!(tenure.loss(at(sent)).is_some() || sent < expires);

@@ -1,12 +1,12 @@
 //! Acquires several mutexes together.
 //!
 //! 1. A call enters the queues of all its mutexes in one transaction, which also reads these
-//!    queues. The transactions of two calls with a shared queue conflict, so the stores run them
-//!    one after the other. The two calls therefore have the same order in all shared queues, and
-//!    cannot deadlock.
+//!    queues. If two calls share a queue, their transactions conflict, so the stores run them one
+//!    after the other. The two calls therefore have the same order in all shared queues, and cannot
+//!    deadlock.
 //! 2. A waiting call keeps its places in all queues, so no later call overtakes it.
 //! 3. The call uses one lease per store. If a lease ends while the call waits, the call fails. If a
-//!    lease ends later, all locks count as lost.
+//!    lease ends after the call has returned, all locks count as lost.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ use super::{
 /// later call overtakes a waiting call. [`Mutex::lock`] uses the same queues. But a program that
 /// holds one lock while it waits for another one can still cause a deadlock.
 ///
-/// A mutex that occurs twice is locked once. By default, a server accepts at most 64 mutexes of one
-/// store. If the future is dropped, the client leaves all queues in the background.
+/// A mutex that occurs twice in `mutexes` is locked once. By default, a server accepts at most 64
+/// mutexes of one store. If the future is dropped, the client leaves all queues in the background.
 ///
 /// ```no_run
 /// use conclave_client::{Client, Mutex, lock_all};
@@ -62,7 +62,7 @@ pub async fn lock_all(mutexes: &[Mutex]) -> Result<MultiGuard, LockError> {
         let (_, queues) = locks.enter(&leases, None).await?;
         let mut held = Vec::with_capacity(queues.len());
         // While the call waits in one queue, its keys stay in all other queues. So it is enough to
-        // wait for one queue after the other.
+        // wait in the queues one at a time.
         for (place, queue) in locks.places.iter().zip(queues) {
             let key = place.key(&leases);
             held.push(place.entry.turn(&leases[place.store], Want::Alone, &key, queue).await?);
@@ -210,8 +210,8 @@ impl Locks {
     /// Puts a key into each queue, and reads all queues in the same transaction. Returns whether
     /// this attempt put the keys.
     ///
-    /// `unchanged` is an optional earlier read of the queues. With it, the transaction puts the
-    /// keys only if no client has entered any queue since that read.
+    /// `unchanged` can hold the result of an earlier read of the queues. In that case, the
+    /// transaction puts the keys only if no client has entered any queue since that read.
     async fn enter(
         &self,
         leases: &[Lease],

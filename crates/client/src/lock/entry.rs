@@ -82,8 +82,8 @@ impl Entry {
         self.hold(lease, key, token, seen)
     }
 
-    /// Waits until the owner of a key in the queue holds the lock. Returns the owner's token, and a
-    /// revision at which the owner held the lock.
+    /// Waits until the owner of `key` holds the lock. Returns the owner's token, and a revision at
+    /// which the owner held the lock.
     pub(super) async fn turn(
         &self,
         lease: &Lease,

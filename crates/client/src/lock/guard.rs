@@ -23,7 +23,7 @@ use crate::{
 
 use super::entry::until_deleted;
 
-/// Maximum number of times that a held lock can be entered again.
+/// Maximum number of times that the holder can reenter a lock.
 pub const REENTRIES_MAX: u32 = 64;
 
 /// A fencing token. Each holder's token is greater than the token of the previous holder. The token
@@ -56,7 +56,7 @@ impl From<Error> for GuardError {
     }
 }
 
-/// The held lock was already entered again [`REENTRIES_MAX`] times.
+/// The holder has already reentered the lock [`REENTRIES_MAX`] times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the lock has already been reentered {REENTRIES_MAX} times")]
 pub struct TooManyReentries;
@@ -132,8 +132,8 @@ impl Guard {
         &self.hold.key
     }
 
-    /// The lease of the lock. Other keys that are put with this lease are deleted when the lock is
-    /// released.
+    /// The lease of the lock. If you attach other keys to this lease, releasing the lock deletes
+    /// them too.
     #[must_use]
     pub fn lease(&self) -> LeaseId {
         self.hold.lease.id()
@@ -225,8 +225,8 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // `entries` counts the guards except the first one. If this is the last guard, `entries` is
-        // already zero.
+        // `entries` is the number of guards minus one. So it is already zero if this is the last
+        // guard.
         let leave = |entries: u32| entries.checked_sub(1);
         let _ = self.hold.entries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, leave);
     }

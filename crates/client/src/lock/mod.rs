@@ -10,8 +10,8 @@
 //! 3. When enough of the watched keys are deleted, the client reads the whole queue again.
 //!
 //! Locks use only keys, leases and watches, so they work with every server of the etcd v3 API. A
-//! [`Mutex`] also excludes clients that lock the same name through etcd's lock service or its Go
-//! client.
+//! [`Mutex`] is compatible with etcd's lock service and etcd's Go client: locks with the same name
+//! exclude each other.
 //!
 //! # What a lock guarantees
 //!
@@ -85,7 +85,7 @@ pub enum LockError {
         "this client gives the semaphore {ours} permits, and another client {theirs}: use the same number"
     )]
     Capacity {
-        /// The number of permits that this client gives the semaphore.
+        /// This client's number of permits.
         ours: u32,
         /// The other client's number of permits, as stored under its key.
         theirs: String,
@@ -93,7 +93,7 @@ pub enum LockError {
     /// A request failed.
     #[error("a request for the lock failed: {0}")]
     Request(Error),
-    /// A failure of the transaction that adds this client to the queues of several locks.
+    /// The transaction that enters the queues of several locks has failed.
     #[error("the transaction for the locks failed: {0}")]
     Txn(MultiTxnError),
     /// The server ended the watch for the lock.

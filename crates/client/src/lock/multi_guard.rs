@@ -85,9 +85,8 @@ impl MultiGuard {
         self.holds.iter().map(|hold| hold.lease.deadline()).min()
     }
 
-    /// Why a lock was lost. If several locks were lost, this is the reason for the first of them in
-    /// the list. `None` if this client certainly still holds all locks. Checks the local clock and
-    /// sends no request.
+    /// Why a lock was lost. If several locks were lost, returns the reason for one of them. `None`
+    /// if this client certainly still holds all locks. Checks the local clock and sends no request.
     #[must_use]
     pub fn loss(&self) -> Option<Loss> {
         self.holds.iter().find_map(|hold| hold.lease.loss())
@@ -99,8 +98,8 @@ impl MultiGuard {
         first_loss(self.holds.iter().map(|hold| &hold.lease))
     }
 
-    /// Returns a transaction for each store. Its conditions hold only while this client still holds
-    /// all its locks in that store.
+    /// Returns a transaction for each store. The transaction's conditions are true only while this
+    /// client holds all its locks in that store.
     pub(crate) fn still_held(&self) -> impl Iterator<Item = (&Client, Txn)> {
         self.holds.iter().map(|hold| (&hold.store, hold.still_held()))
     }

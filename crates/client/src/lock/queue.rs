@@ -14,7 +14,7 @@
 //! 1. The whole queue is read at one revision. After that, only the deletion of an earlier key can
 //!    change a client's position.
 //! 2. An exclusive owner holds the lock if its key is the first. A reader holds the lock if no
-//!    exclusive key is ahead. An owner has a permit of a semaphore if fewer keys than the capacity
+//!    exclusive key is ahead. In a semaphore, an owner has a permit if fewer than `capacity` keys
 //!    are ahead.
 //! 3. A client whose key is not in the queue does not hold the lock. Usually its lease has expired.
 //! 4. The queue ignores other keys below `name/`, for example the keys of a lock `name/part`. The

@@ -77,8 +77,8 @@ pub struct Stm {
     workspace: Workspace,
 }
 
-/// The handle through which the body of [`Stm::run_boxed`] uses its transaction during one run. The
-/// body can borrow values with the lifetime `'env`.
+/// The handle to the transaction that [`Stm::run_boxed`] passes to the body for one run. The body
+/// can borrow values with the lifetime `'env`.
 #[derive(Debug)]
 pub struct Attempt<'a, 'env> {
     stm: &'a mut Stm,

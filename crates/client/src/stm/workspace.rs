@@ -93,8 +93,8 @@ impl Workspace {
         self.writes.is_empty()
     }
 
-    /// Whether the transaction would exceed the server's limits with `further` additional
-    /// conditions.
+    /// Whether the transaction would exceed the server's limits. `further` is the number of
+    /// conditions that the caller will add.
     pub(crate) fn is_too_large(&self, isolation: Isolation, further: usize) -> bool {
         self.conditions(isolation).count() + further > KEYS_MAX || self.writes.len() > KEYS_MAX
     }

@@ -64,8 +64,8 @@ impl Watch {
         Self { request, start: None }
     }
 
-    /// Lets the watch start after this revision. If this is the revision of a read, the watch
-    /// returns all changes since that read.
+    /// Lets the watch start after this revision. Pass the revision of a read to get all changes
+    /// since that read.
     #[must_use]
     pub fn after(mut self, revision: Revision) -> Self {
         self.start = Some(revision.next());
@@ -173,8 +173,8 @@ pub enum WatchError {
 }
 
 impl Client {
-    /// Creates a watch. The first call of a method of the watcher, for example
-    /// [`Watcher::established`], opens the stream.
+    /// Creates a watch. The stream opens when you first use the watcher, for example with
+    /// [`Watcher::established`].
     ///
     /// ```no_run
     /// use conclave_client::{Client, EventKind, Keys, Watch};
@@ -224,8 +224,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Waits until the server confirms the watch. The watch returns all events after the returned
-    /// revision.
+    /// Waits until the server confirms the watch. Returns the revision after which the watch
+    /// reports all events.
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -371,8 +371,8 @@ impl Watcher {
         }
     }
 
-    /// Closes the stream after the server has refused its token, and then renews the token. Closing
-    /// comes first, because the caller can drop the future during the renewal.
+    /// Closes the stream and then renews the token, which the server has refused. Closing comes
+    /// first, because the caller can drop the future during the renewal.
     async fn log_in_again(&mut self, why: &str) {
         let token = self.open.as_ref().map(|open| open.token.clone());
         self.reopen(why);
@@ -384,8 +384,8 @@ impl Watcher {
     fn reopen(&mut self, why: &str) {
         if let Some(open) = self.open.take() {
             // Set `asked` to the current time, so that this failure is recorded. `failed` ignores
-            // attempts that began before the endpoint's last failure, and a long-lived stream can
-            // be that old.
+            // attempts that began before the endpoint's last failure, and a long-lived stream may
+            // have begun before that failure.
             let attempt = Attempt { asked: crate::Moment::now(), ..open.attempt };
             self.client.shared.failed(&attempt, &why);
         }

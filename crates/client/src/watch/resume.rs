@@ -4,8 +4,8 @@
 //! 1. Each event is returned exactly once, in the order of revisions. All events of a revision are
 //!    returned together.
 //! 2. A new stream asks for everything after the last completely returned revision. A watch "from
-//!    now on" gets its start revision from the server's first response, so it cannot miss an event
-//!    before that response.
+//!    now on" gets its start revision from the server's first response. Until that response, the
+//!    watch has not started, so it cannot miss an event.
 //! 3. A fragment can end in the middle of a revision. So the events of its last revision are held
 //!    back until the next fragment arrives. If the stream ends first, they are dropped, and the
 //!    next stream sends them again.

@@ -21,7 +21,7 @@
 //!
 //! Each epoch has a *floor*, which is a sequence number. The log accepts no new commit below the
 //! floor. While the epoch is live, the log deletes only records below the floor. So a late commit
-//! request cannot write a deleted record again.
+//! request cannot recreate a deleted record.
 //!
 //! # The last agent
 //!
@@ -83,8 +83,9 @@ struct Own {
     /// The lease of the epoch's key. The client renews the lease until this value is dropped.
     lease: Lease,
     floor: u64,
-    /// Sequence numbers of the commits that all participants have carried out. Their records stay
-    /// until the floor has passed them. After that, a late request cannot commit them again.
+    /// Sequence numbers of the commits that all participants have carried out. Each record stays
+    /// until its number is below the floor. From then on, the floor stops a late request from
+    /// repeating the commit.
     finished: BTreeSet<u64>,
 }
 
@@ -114,7 +115,8 @@ impl ConclaveLog {
     ///
     /// `ttl` is the time after which the epoch of a dead coordinator ends, rounded up to whole
     /// seconds. An epoch is a session in which one coordinator may record decisions. Participants
-    /// do not have to wait for `ttl`, because other managers can abort their transactions earlier.
+    /// do not have to wait for `ttl`, because other managers can abort the dead coordinator's
+    /// transactions earlier.
     pub fn new(client: Client, prefix: impl Into<String>, ttl: Duration) -> Self {
         // Read linearizably. A stale read could miss a commit, and the log would then wrongly
         // report an abort.
@@ -173,7 +175,7 @@ impl ConclaveLog {
     }
 
     /// Records a commit if the transaction is not decided yet. If the log has its own part in the
-    /// transaction, applies those changes atomically with the record.
+    /// transaction, applies the changes of that part atomically with the record.
     async fn commit(
         &self,
         txn: TxnId,
@@ -211,8 +213,8 @@ impl ConclaveLog {
             record = record.then(Put::new(commit, value));
         }
         let has_own = changes.is_some();
-        // Put the record first, because the code below expects the results of its reads at the
-        // start of the answer.
+        // Add the record as the first part. The code below expects the results of the record's
+        // reads at the start of the answer.
         let record = MultiTxn::new().part(&self.client, record);
         let whole = changes.map_or(record.clone(), |changes| changes.add_to(record));
         let answer = match whole.run().await {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use conclave_twopc::{Decision, DecisionRecord, Epoch, Listener, Outcome, ParticipantId, TxnId};
 use prost::{Message, Oneof};
 
-/// A decision to commit. It contains the result of the transaction's `Rule` (see
+/// The record of a commit decision. It contains the result of the transaction's `Rule` (see
 /// [`Outcome::Commit`]), and the participants that must still carry out the commit.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Commit {

@@ -54,7 +54,7 @@ pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
 /// Minimum number of new records between two copies (snapshots) of the log's state. The actual
 /// threshold is `max(COPIED_AFTER, 4 * records in the last copy)`.
 const COPIED_AFTER: usize = 100_000;
-/// The `GroupId` that the decision log uses if it has a write-ahead log for itself.
+/// The `GroupId` that the decision log uses if it does not share its write-ahead log.
 const GROUP: GroupId = GroupId(1);
 
 /// A decision log on a local disk.
@@ -143,8 +143,8 @@ impl WalLog {
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, WalLogError> {
         let disk = RealDisk::open(directory.as_ref())
             .map_err(|error| WalLogError::Directory(Arc::new(error)))?;
-        // The write-ahead log uses this id to reject files of other logs. So the id must be unique,
-        // and a random number is enough.
+        // The write-ahead log uses this id to reject files of other logs. So the id must be unique.
+        // A random number achieves that.
         let log_id = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0);
         let wal = Wal::open(Arc::new(disk), WalOptions { log_id, ..WalOptions::default() })?;
         Self::over(Arc::new(wal), GROUP)
@@ -318,7 +318,7 @@ impl Shared {
     }
 
     /// Appends chunks and syncs the log. If the chunks contain a copy of the log's whole state,
-    /// deletes all entries before them.
+    /// also deletes all older entries.
     fn put(
         &self,
         next: &mut Slot,

@@ -21,12 +21,12 @@ use super::{
 
 /// Returns the transaction's id. Assigns an id if the transaction has none yet.
 const NUMBER: &str = "SELECT pg_current_xact_id()::text";
-/// Statements that run just before a branch (this database's part of a transaction) is prepared or
-/// committed.
+/// Statements that run just before a branch is prepared or committed. A branch is this database's
+/// part of a transaction.
 ///
 /// 1. Check the deferred constraints while the branch still has its own role.
 /// 2. Reset the role, so that the login user prepares the transaction. Only the same user can
-///    finish it later, and the finishing connections use the login user.
+///    finish it later, and the connections that finish transactions run as the login user.
 /// 3. Turn warnings on. The server sends a warning if its wait for a standby is cancelled.
 const BEFORE_END: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE; SET LOCAL client_min_messages = warning";
@@ -70,8 +70,8 @@ impl Session {
 
     /// Ends the open transaction block with `statement`.
     ///
-    /// Returns `false` if this was not the block that `begin` opened. That happens if the caller
-    /// has ended the original block and opened another one. Returns an error if an earlier
+    /// Returns `false` if the ended block was not the one that `begin` opened. That happens if the
+    /// caller has ended the original block and opened another one. Returns an error if an earlier
     /// statement in the block has failed.
     pub(super) async fn end(&self, statement: &str) -> Result<bool, tokio_postgres::Error> {
         // All statements are in one message: if one fails, the server skips the rest.
@@ -80,7 +80,7 @@ impl Session {
         Ok(number_in(&answer).is_ok_and(|xid| xid == self.xid))
     }
 
-    /// The counter of cancelled waits for a standby on this connection.
+    /// Counts how often the server cancelled a wait for a standby on this connection.
     pub(super) fn waits(&self) -> &Waits {
         self.connection
             .as_ref()

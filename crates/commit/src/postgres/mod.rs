@@ -36,8 +36,8 @@
 //! If `COMMIT PREPARED` finds no transaction with the given name, there are three possible reasons:
 //! the transaction was committed and the answer was lost, it was never prepared, or an operator
 //! rolled it back by hand. To tell these cases apart, the vote contains PostgreSQL's transaction
-//! id. The log stores this id with the decision and returns it with the outcome, and
-//! `pg_xact_status` reports the transaction's state.
+//! id. The log stores this id with the decision, and returns it with the outcome. `pg_xact_status`
+//! then reports the state of the transaction with this id.
 //!
 //! If the server replicates synchronously (`synchronous_standby_names`), a transaction counts as
 //! prepared or committed only after the standby has it. This is also true if the wait for the
@@ -47,9 +47,9 @@
 //!
 //! Connections are reused. When a branch has ended, the changes that it made to the session are
 //! reset: settings, the role, temporary tables, advisory locks, cursors, `LISTEN`, and statements
-//! that it prepared in SQL. The settings, the role and the session user that [`Connect`] set on a
-//! new connection stay. Custom settings such as `app.tenant` stay only if [`Connect::after_reset`]
-//! repeats them.
+//! that it prepared in SQL. The reset keeps what [`Connect`] has set on a new connection: the
+//! settings, the role and the session user. Custom settings such as `app.tenant` stay only if
+//! [`Connect::after_reset`] repeats them.
 
 mod branch;
 mod gid;
@@ -92,7 +92,7 @@ const FINISHERS_MAX: usize = 8;
 /// Settings of the connections that commit or roll back prepared transactions.
 ///
 /// - No statement timeout, because it could cancel the server's wait for a synchronous standby.
-/// - Warnings are on, so that the server reports it if something else cancels that wait.
+/// - Warnings are on, because only a warning shows that something else has cancelled that wait.
 /// - The role is reset, because only the user that prepared a transaction can finish it.
 const FINISHER_SETTINGS: &str =
     "SET statement_timeout = 0; SET client_min_messages = warning; RESET ROLE; ";
@@ -114,8 +114,8 @@ struct Shared {
     /// Open branches by number.
     branches: Mutex<HashMap<u64, Arc<Session>>>,
     next_branch: AtomicU64,
-    /// For each transaction: when the request to prepare or commit its branch began, and the result
-    /// of that request.
+    /// For each transaction, the start time and the result of the request that prepares or commits
+    /// its branch.
     endings: Mutex<HashMap<TxnId, (Instant, Ending)>>,
     /// The transactions that the database reported as prepared in its latest answer, each with its
     /// PostgreSQL transaction id.

@@ -32,8 +32,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// Maximum time to find out how a branch ended. After that, the result of the branch is reported as
 /// unknown.
 const POLLING_MAX: Duration = Duration::from_secs(60);
-/// Time after which the participant drops the result of a branch, even if no request has asked for
-/// this result.
+/// Time for which the participant keeps the result of a branch. After that, it drops the result
+/// even if no request has asked for it.
 const ENDING_KEPT: Duration = Duration::from_secs(600);
 
 /// Resolves to the result of preparing or committing a branch. The operation continues even if the
@@ -95,7 +95,7 @@ impl Shared {
     /// Rolls back a branch that is not prepared.
     async fn undo(&self, part: &Bytes) {
         if let Some(session) = self.take_branch(part) {
-            // If this fails, the end of the session rolls the branch back.
+            // If this fails, the server rolls the branch back when the session ends.
             let _ = timeout(SILENCE_MAX, session.simple_query("ROLLBACK")).await;
         }
     }
@@ -121,9 +121,9 @@ impl Shared {
             (Ok(true), End::Prepare) => Fate::Prepared(xid),
             (Ok(true), End::Commit) => Fate::Committed,
             (Ok(false), _) => {
-                // The caller had ended the branch's transaction block and opened another one. The
-                // statement may have prepared that wrong block, so roll it back. If the rollback
-                // fails, recovery aborts the block later.
+                // The caller had ended the branch's transaction block and opened another one.
+                // `session.end` may have prepared that second block, so roll it back. If the
+                // rollback fails, recovery aborts the block later.
                 let _ = self.roll_back(&gid).await;
                 Fate::Refused(Refusal::Rejected(Bytes::from_static(
                     b"the branch's transaction block was ended before",
@@ -450,8 +450,8 @@ fn refusal(error: &tokio_postgres::Error) -> Option<Refusal> {
     Some(if conflicts.contains(&code) {
         Refusal::Conflict
     } else if code.code().starts_with("53") {
-        // Codes that start with 53 report an exhausted resource. For example,
-        // `max_prepared_transactions` transactions are already prepared.
+        // Codes that start with 53 report an exhausted resource. For example, the server has
+        // reached `max_prepared_transactions`.
         Refusal::Full
     } else {
         let message = error.as_db_error().map_or("", |error| error.message());
@@ -460,8 +460,8 @@ fn refusal(error: &tokio_postgres::Error) -> Option<Refusal> {
 }
 
 /// Restores a 64-bit transaction id from its lower 32 bits, which are all that `pg_prepared_xacts`
-/// shows. `end` is the `xmax` of the current snapshot. The full id is less than 2^31 above or below
-/// `end`.
+/// shows. `end` is the `xmax` of the current snapshot. The full id differs from `end` by less than
+/// 2^31.
 fn full_xid(short: u32, end: u64) -> Xid {
     let beyond = short.wrapping_sub(end as u32) as i32;
     Xid(end.wrapping_add_signed(beyond.into()))
@@ -474,8 +474,8 @@ mod tests {
     #[test]
     fn short_transaction_ids_are_completed() {
         const EPOCH: u64 = 1 << 32;
-        // The id of a prepared transaction can be `>= end` (the snapshot's `xmax`). `xmax` passes
-        // the id only when that transaction or a later one ends.
+        // The id of a prepared transaction can be `>= end`, where `end` is the snapshot's `xmax`.
+        // This is because `xmax` rises above the id only when that transaction or a later one ends.
         assert_eq!(full_xid(700, 700), Xid(700));
         assert_eq!(full_xid(705, 3 * EPOCH + 700), Xid(3 * EPOCH + 705));
         assert_eq!(full_xid(2, 3 * EPOCH - 1), Xid(3 * EPOCH + 2));

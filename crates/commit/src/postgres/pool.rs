@@ -24,8 +24,8 @@ use super::{
 /// connection to database A and waits for B, while another holds the last connection to B and waits
 /// for A.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// A query that generates SQL to restore the settings, the session user and the role of a new
-/// connection.
+/// A query that reads the settings, the session user and the role of a new connection. It returns
+/// SQL that restores them later.
 ///
 /// - The generated SQL restores the settings first, because some settings need the rights of the
 ///   login user.
@@ -272,7 +272,7 @@ impl Connection {
         }
     }
 
-    /// The counter of cancelled waits for a standby on this connection.
+    /// Counts how often the server cancelled a wait for a standby on this connection.
     pub(super) fn waits(&self) -> &Waits {
         &self.link().waits
     }

@@ -20,8 +20,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{AsyncMessage, Connection, Error, error::DbError};
 
 /// The name of PostgreSQL's function that waits for a standby. The warning about a cancelled wait
-/// has this name as its source. Matching the text of the warning would not work, because some
-/// servers translate it.
+/// has this name as its source. The text of the warning cannot identify it, because some servers
+/// translate the text.
 const WAITS: &str = "SyncRepWaitForLSN";
 
 /// Counts how often the server canceled a wait for a standby on one connection.

@@ -1,5 +1,5 @@
-//! Tests a transaction manager whose log also takes part in transactions (as the *last agent*). The
-//! log can have to wait for a lock.
+//! Tests a transaction manager whose log also takes part in transactions (as the *last agent*).
+//! Sometimes the log must wait for a lock.
 
 use std::{
     future::ready,
@@ -170,8 +170,8 @@ async fn a_caller_that_waits_for_a_limited_time_learns_that_nothing_has_changed(
     assert_eq!(manager.commit_within(patience, with_own("b")).await.unwrap().votes, ["yes", "b"]);
 }
 
-/// A process can have thousands of transaction managers. So an idle manager sends no requests to
-/// the log or the participants. Its start and its end need one request each.
+/// A process can have thousands of transaction managers. So an idle manager must send no requests
+/// to the log or the participants. It sends only one request when it starts, and one when it ends.
 #[tokio::test(start_paused = true)]
 async fn a_manager_without_recovery_does_nothing_while_it_is_idle() {
     let (log, store) = (Anchor::new(true), Arc::<Store>::default());

@@ -25,7 +25,7 @@ const XID: u64 = 700;
 /// Time that the server hangs before it closes the connection.
 const HANGS_FOR: Duration = Duration::from_secs(3_600);
 
-/// A server that executes one kind of statement but does not send the answer.
+/// A server that hangs on one kind of statement: it executes the statement but sends no answer.
 #[derive(Debug)]
 struct HangingServer {
     at: &'static str,

@@ -175,7 +175,7 @@ async fn a_dropped_manager_ends_its_newest_epoch() {
     manager.commit(transaction(&["c", "d"])).await.unwrap_err();
     let last = manager.commit(transaction(&["e", "f"])).await.unwrap().txn;
     drop(manager);
-    // The log lists a commit for other managers only after the epoch of the commit has ended.
+    // Other managers see a commit in the log's list only after the commit's epoch has ended.
     let another = setup.log.log.open(b"another").await.unwrap();
     until("the epoch has ended", || {
         let left =

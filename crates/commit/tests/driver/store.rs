@@ -243,7 +243,7 @@ pub(crate) struct FaultyLog {
 }
 
 impl FaultyLog {
-    /// Calls the inner log. This log is in memory, so it answers at the first poll.
+    /// Calls the inner log. The inner log is in memory, so it answers at the first poll.
     async fn ask<T>(&self, answer: BoxFuture<'_, Result<T, LogError>>) -> Result<T, LogError> {
         let act = || answer.now_or_never().unwrap();
         self.link.call(act, || LogError::Unavailable("the test requested this error".into())).await

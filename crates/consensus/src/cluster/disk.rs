@@ -9,7 +9,7 @@ use crate::{Ballot, Entry, LogOp, LogSlice, Slot, SlotRange, SnapshotMeta};
 /// The disk of a replica, with the log and the last checkpoint.
 #[derive(Clone, Debug)]
 pub struct Disk {
-    /// What the core stores besides its log, for example its term and its vote.
+    /// The state that the core stores in addition to its log, for example its term and its vote.
     pub meta: Bytes,
     /// The log.
     pub entries: BTreeMap<Slot, Entry>,

@@ -87,8 +87,8 @@ pub struct Node {
     pub delivered: Slot,
     /// The membership in force at the slot `delivered`.
     applied_membership: Membership,
-    /// The last membership that the core reported, the slot of its entry, and whether this entry is
-    /// committed.
+    /// The core's last report of a membership: the membership, the slot of its entry, and whether
+    /// this entry is committed.
     pub told: Option<(Membership, Slot, bool)>,
     /// The current snapshot fetch: the slot that the snapshot must contain, and the replicas that
     /// can send the snapshot.
@@ -96,8 +96,8 @@ pub struct Node {
     boots: u64,
     /// Proposals that were made since the last boot and have no outcome yet.
     open: BTreeSet<ProposalId>,
-    /// Reads that began since the last boot and have no answer yet. Each value is the last slot
-    /// that was chosen when the read began.
+    /// Reads that began since the last boot and have no answer yet. Each value is the highest
+    /// chosen slot at the start of the read.
     reads: BTreeMap<ReadId, Slot>,
 }
 
@@ -342,8 +342,8 @@ impl Cluster {
         }
         self.nodes.retain(|other, _| *other == id);
         self.network.clear();
-        // Only the survivor's disk is left. So forget the chosen entries, starting at the first one
-        // that this disk lacks. From now on, the survivor alone is a quorum at every slot, even if
+        // Only the survivor's disk is left. So forget the first chosen entry that this disk lacks,
+        // and all later entries. From now on, the survivor alone is a quorum at every slot, even if
         // its log contains configurations with more voters.
         let disk = self.nodes[&id].disk.clone();
         let mut holds = true;
@@ -596,8 +596,8 @@ impl Cluster {
         self.input(to, Input::Peer { node, epoch, alive_until }).unwrap();
     }
 
-    /// Cuts all links of a replica, including the links to replicas that are added later. A cut
-    /// link from the replica to itself marks the replica as isolated.
+    /// Cuts all links of a replica, including the links to replicas that are added later. To mark
+    /// the replica as isolated, this method also cuts the link from the replica to itself.
     pub fn isolate(&mut self, id: ReplicaId) {
         for other in self.ids() {
             self.cut.extend([(id, other), (other, id)]);

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 
 use super::ConclaveLog;
 
-/// Number of finished commits at which the log deletes their records without a request from the
-/// coordinator. This is needed for commits that no participant had to carry out, because the
+/// Maximum number of finished commits that the log collects. At this number, the log deletes their
+/// records on its own. This is needed for commits that no participant had to carry out: the
 /// coordinator never asks the log to forget those.
 const FINISHED_MAX: usize = 100;
 
