@@ -42,8 +42,8 @@ pub(crate) struct Durable {
     pub(crate) epoch: Epoch,
     engine: LsmEngine,
     node: NodeId,
-    /// The states of all groups that this node has opened. While any state is open, the data
-    /// directory is in use, even if the log is closed.
+    /// The states of all groups that this node has opened. An open state keeps the data directory
+    /// in use, even after the log is closed.
     states: Mutex<Vec<Weak<dyn StateStore>>>,
     /// Number of groups that were opened since the start of the node.
     opened: AtomicU64,
@@ -176,9 +176,10 @@ fn replicas(bootstrap: &Bootstrap) -> impl Iterator<Item = (ReplicaId, NodeId)> 
 }
 
 /// Opens `path`, the directory of the log. `state` is the directory of the applied data. If the two
-/// directories are on different file systems, the node checks the free space of both. With the
-/// feature `testing`, `CONCLAVE_TEST_DISK=volatile` selects a disk on which `kill -9` acts like a
-/// power failure.
+/// directories are on different file systems, the node checks the free space of both.
+///
+/// With the Cargo feature `testing`, `CONCLAVE_TEST_DISK=volatile` selects a disk on which
+/// `kill -9` acts like a power failure.
 fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, NodeError> {
     let failed = |source| NodeError::LogDir { path: path.to_owned(), source };
     #[cfg(feature = "mutants")]

@@ -64,8 +64,7 @@ pub enum NodeError {
     /// The log and the state do not match, or belong to another node.
     #[error(transparent)]
     Boot(#[from] conclave_replica::BootError),
-    /// The quorum sizes in the data directory do not fit the number of members that created the
-    /// cluster.
+    /// The quorum sizes in the data directory do not fit the cluster's initial number of members.
     #[error("the identity file is damaged: {0}")]
     Quorums(conclave_consensus::QuorumsError),
     /// The consensus engine cannot start from the log and the state.

@@ -100,10 +100,10 @@ impl fmt::Display for Role {
 /// A member's answer to a status request, with the metadata of this answer.
 pub(super) type Answer = (MetadataMap, StatusResponse);
 
-/// Asks any endpoint for the members, and then all members for their states.
+/// Gets the list of members from any endpoint, and then asks each member for its state.
 ///
 /// # Errors
-/// No endpoint answers.
+/// Fails if no endpoint answers.
 pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     let client = connection.client().await?;
     // A member can send this list without a leader. So the command also works for a cluster that
@@ -113,8 +113,7 @@ pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
             ClusterClient::new(channel).member_list(request).await
         })
         .await?;
-    // The servers order members by id. For people, an order by name is more useful than an order by
-    // id.
+    // The servers sort members by id. Sort by name instead, which is easier for people to read.
     list.members.sort_by(|left, right| left.name.cmp(&right.name));
     let answers = join_all(list.members.iter().map(|member| ask_member(connection, member)));
     let (mut answers, alarms) = join(answers, alarms(&client)).await;
@@ -165,9 +164,9 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
     }
 }
 
-/// Asks the endpoints from the command line for their status, to fill in missing `answers`. A
-/// member's advertised URLs may be reachable only inside the cluster's network, while its endpoint
-/// is reachable from here.
+/// Fills in missing `answers` by asking the endpoints given on the command line for their status. A
+/// member may be reachable at such an endpoint even if its advertised URLs work only inside the
+/// cluster's network.
 async fn ask_endpoints(
     connection: &Connection,
     members: &[pb::Member],
@@ -195,7 +194,7 @@ async fn status(connection: &Connection, urls: Vec<String>) -> Result<Answer, St
 /// Asks for the status of the member that the client is connected to.
 ///
 /// # Errors
-/// The member does not answer.
+/// Fails if the member does not answer.
 pub(super) async fn ask_status(client: &Client) -> Result<Answer, Error> {
     let answer = client.ask(StatusRequest {}, |channel, request| async move {
         let response = MaintenanceClient::new(channel).status(request).await?;

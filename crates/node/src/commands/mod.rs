@@ -94,8 +94,8 @@ pub fn run(
     Some((command.run)(&parsed).unwrap_or_else(|error| fail(&*error)))
 }
 
-/// Finds the command whose name is at the start of `words`. Returns `None` if no command matches,
-/// and an error if only the first word of a two-word name matches.
+/// Finds the command whose name is at the start of `words`. Returns `None` if no command matches.
+/// Returns an error if only the first word of a two-word name matches.
 fn find(words: &[&str]) -> Option<Result<&'static Command, UsageError>> {
     let (first, second) = (words.first()?, words.get(1));
     let mut known = Vec::new();

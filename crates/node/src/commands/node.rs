@@ -15,7 +15,7 @@ use super::{Command, Failure};
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
 
-/// The flag with which a command shows the effect of a change, but does not make the change.
+/// The flag that makes a command only show the effect of a change, without making the change.
 const PREVIEW: Flag = Flag::switch("dry-run", "Only show what would move.");
 
 pub(super) const LIST: Command = Command {
@@ -180,8 +180,8 @@ fn set_moves(arguments: &Arguments, stopped: bool) -> Result<ExitCode, Failure> 
     list(arguments)
 }
 
-/// Changes the node that the operand names, and prints this node. With `--dry-run`, changes
-/// nothing, and prints all nodes as they would be after the change.
+/// Changes the node given as the operand, and prints that node. With `--dry-run`, only prints all
+/// nodes as they would be after the change.
 fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let request = pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change };

@@ -24,10 +24,10 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// The format that the flags request.
+    /// The format that the flags select.
     ///
     /// # Errors
-    /// The format is unknown.
+    /// Fails if the format is unknown.
     pub(super) fn of(arguments: &Arguments) -> Result<Self, UsageError> {
         let written = arguments.value("write-out")?.unwrap_or_default();
         Ok(if arguments.is_on("json") { Self::Json } else { written })
@@ -91,7 +91,8 @@ pub(super) fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String 
     text
 }
 
-/// Returns only the root cause of an error. The full text also contains internal names and context.
+/// Returns only the root cause of an error, without the internal names and context of the full
+/// text.
 pub(super) fn first_cause(error: &(dyn Error + 'static)) -> String {
     if let Some(error) = error.downcast_ref::<conclave_client::Error>() {
         return error.reason();

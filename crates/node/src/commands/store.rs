@@ -269,8 +269,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let upload = Upload { store: request, file: file.into(), bump_revision };
         let store = block_on(async {
             let client = client(arguments).await?;
-            // Check with a short call that a member answers. The upload itself would fail only
-            // after its long timeout.
+            // First check with a short call that a member answers. If none does, the upload would
+            // fail only after its long timeout.
             all(&client).await?;
             upload.send(&client).await
         })?;

@@ -63,7 +63,7 @@ impl Part {
             format!("{:.1} s", self.prepared_ms as f64 / 1e3),
             format!("the decision of {}", self.decided_by),
             self.locks.to_string(),
-            // Escape the key, because its control characters could change the terminal.
+            // Escape the key, because the terminal could interpret its control characters.
             self.first_key.escape_debug().to_string(),
         ]
     }

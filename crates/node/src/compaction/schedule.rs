@@ -77,13 +77,13 @@ impl Schedule {
         Some(due)
     }
 
-    /// Records that a compaction is complete. Do not call this after a failed compaction: the next
-    /// tick then returns a revision again.
+    /// Records that a compaction is complete. Do not call this after a failed compaction, so that
+    /// the next tick returns a revision to compact again.
     pub(crate) fn completed(&mut self, revision: i64) {
         (self.compacted, self.ticks) = (revision, 0);
     }
 
-    /// The number of ticks after which at least this time has passed.
+    /// The minimum number of ticks that covers `span`.
     fn ticks_in(&self, span: Duration) -> u64 {
         let ticks = span.as_nanos().div_ceil(self.interval().as_nanos());
         u64::try_from(ticks).unwrap_or(u64::MAX)

@@ -34,7 +34,7 @@ const PART_BYTES: usize = 128 << 20;
 /// Number of bytes to read in one step.
 const STEP_BYTES: usize = 1 << 20;
 /// Duration of the pause after each step, as a multiple of the step's duration. So the calculation
-/// uses at most a tenth of a processor, and of the disk.
+/// keeps a processor and the disk busy for at most a tenth of the time.
 const REST: u32 = 9;
 /// The calculation stops if the free space falls below `initial free space / FREE_SHARE`.
 const FREE_SHARE: u64 = 2;
@@ -71,8 +71,8 @@ impl Checksums {
     /// first call starts the calculation. Returns `None` if this member cannot calculate the
     /// checksum.
     pub(super) fn at(&self, mark: Slot, after: &Bytes) -> Option<Progress> {
-        // Call `applied` before `last_mark`. In the other order, a mark that this member applies
-        // between the two calls would seem to be lost.
+        // Call `applied` before `last_mark`. In the reverse order, this member could apply the mark
+        // between the two calls, and the mark would seem to be lost.
         let has_applied = self.group.applied() >= mark;
         let mut last = self.last.lock();
         if let Some(calculation) = last.as_ref().filter(|last| last.mark == mark) {
@@ -111,8 +111,8 @@ impl Checksums {
     /// Returns a function that measures how much the store can still grow.
     fn space(&self) -> impl Fn() -> Space + Send + 'static {
         let (reader, data_dir) = (self.group.reader.clone(), self.data_dir.clone());
-        // Ignore the quota if the store already exceeds it. In that case, either the store is full,
-        // or the quota does not apply. Then only the free space of the disk matters.
+        // Ignore the quota if the store already exceeds it: either the store is full, or the quota
+        // does not apply. In both cases, only the free disk space matters.
         let is_below = reader.usage().size_bytes < self.quota_bytes;
         let quota_bytes = if is_below { self.quota_bytes } else { u64::MAX };
         move || {
@@ -186,9 +186,9 @@ async fn calculate(
         match outcome {
             Ok(None) => {
                 let before = std::mem::replace(&mut last, space());
-                // Stop if a merge has just begun. The calculation keeps replaced data alive, and
-                // the new merge could not free this data. An earlier merge is no reason to stop,
-                // because it frees only data from before the calculation.
+                // Stop if a merge has just begun, because it cannot free the replaced data that
+                // this calculation keeps alive. A merge that began before the calculation is not
+                // affected: it frees only older data.
                 let begins_merge = last.is_merging && !before.is_merging;
                 if begins_merge || last.free_bytes < free_bytes_min {
                     return None;

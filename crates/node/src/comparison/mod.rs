@@ -59,8 +59,7 @@ use crate::{
     membership::{Members, is_active},
 };
 
-/// Pause before the leader repeats a comparison. The leader repeats a comparison that failed, or
-/// whose result needs a confirmation.
+/// Pause before the leader repeats a comparison, either after a failure or to confirm the result.
 const REPEAT_PAUSE: Duration = Duration::from_secs(60);
 /// Pause before [`Comparison::compare_once`] repeats a failed comparison.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -88,9 +87,9 @@ pub(crate) struct Comparison {
     members: Arc<Members>,
     features: Arc<Features>,
     checksums: Checksums,
-    /// When any leader last compared this member's data. Before the first comparison, the member's
-    /// start time. If this member becomes leader, it starts its first comparison one interval after
-    /// this time. So frequent leader changes cannot postpone comparisons forever.
+    /// The time of the last comparison of this member's data, by any leader. Initially, the
+    /// member's start time. If this member becomes leader, it starts its first comparison one
+    /// interval after this time. So frequent leader changes cannot postpone comparisons forever.
     last: Mutex<Instant>,
 }
 
@@ -106,9 +105,9 @@ impl Comparison {
         Arc::new(Self::with_checksums(own, config, group, members, features, checksums))
     }
 
-    /// Creates the comparison of a store other than `default`. It does not run by itself: call
-    /// [`compare_once`](Self::compare_once). `turns` limits the number of stores that calculate
-    /// checksums at the same time.
+    /// Creates the `Comparison` for a store other than `default`. The comparison runs only when you
+    /// call [`compare_once`](Self::compare_once). `turns` limits the number of stores that
+    /// calculate checksums at the same time.
     pub(crate) fn of_store(
         own: NodeId,
         config: &Config,
@@ -142,8 +141,8 @@ impl Comparison {
     /// ballot.
     async fn lead(&self, ballot: Ballot) {
         if let Some(status) = self.group.status().await {
-            // End this member's `CORRUPT` alarm if it is the only voter, as after
-            // `--force-new-cluster`. No other member is left to show that its data is wrong.
+            // If this member is the only voter, as after `--force-new-cluster`, end its `CORRUPT`
+            // alarm. No other member is left to show that its data is wrong.
             self.change_alarms(ballot, &self.judge_alone(&status.config)).await;
         }
         let Some(interval) = self.interval else { return pending().await };
@@ -175,9 +174,9 @@ impl Comparison {
         }
     }
 
-    /// Compares all data once, but stops as soon as a member has wrong data. Returns the members
-    /// with wrong data, which the caller must replace. Raises and ends the alarms about all other
-    /// members. Returns `None` if the comparison has failed.
+    /// Compares all data once, but stops at the first part in which a member has wrong data.
+    /// Returns the members with wrong data; the caller must replace them. For all other members,
+    /// raises or ends alarms as needed. Returns `None` if the comparison has failed.
     ///
     /// Call this only while this member leads in `ballot`, and drop the future when this leadership
     /// ends.
@@ -272,8 +271,8 @@ impl Comparison {
         None
     }
 
-    /// Answers the leader's question for a checksum. Returns whether the answer contains the
-    /// checksum. If it does, the leader has no further questions about this part of the data.
+    /// Answers the leader's request for a checksum. Returns `true` if the answer contains the
+    /// checksum. After such an answer, the leader does not ask about this part of the data again.
     pub(crate) fn answer(&self, question: Question, respond: Responder) -> bool {
         let Question { mark, format, after, .. } = question;
         *self.last.lock() = Instant::now();
@@ -332,7 +331,7 @@ impl Comparison {
     }
 }
 
-/// Answers a leader that asks for the checksum of a store without a replica on this member.
+/// Answers the leader's request for a checksum when this member has no replica of the store.
 pub(crate) fn answer_without_replica(respond: Responder) {
     respond.send(Answer { progress: None }.encode());
 }

@@ -17,7 +17,7 @@ const FAILURES_MAX: u32 = 10;
 /// The progress of a comparison of all data.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// The last key of the earlier parts. Empty before the first part.
+    /// The last key that the earlier parts covered. Empty during the first part.
     after: Bytes,
     /// The members that agree in all earlier parts. `None` before the first part.
     agreeing: Option<BTreeSet<NodeId>>,
@@ -54,13 +54,13 @@ impl Round {
     }
 
     /// Adds the findings of one attempt to compare the current part. `last_key` is the last key of
-    /// this part, or `None` if no keys follow. Returns the findings that the caller must apply to
-    /// the alarms, and moves to the next part. After the last part, the next comparison begins at
+    /// this part, or `None` if no keys follow. Moves to the next part, and returns the findings by
+    /// which the caller must update the alarms. After the last part, the next comparison begins at
     /// the first part.
     ///
     /// Returns `None` if the members must compare this part again, for one of two reasons:
     ///
-    /// - A member differs, but the previous attempt had another result.
+    /// - A member differs, but the previous attempt had a different result.
     /// - A member has no checksum, although it agreed in all earlier parts. It gets a second
     ///   attempt.
     pub(super) fn add(

@@ -80,7 +80,7 @@ pub(super) enum Duty {
     End(Alarm),
 }
 
-/// Returns the alarms to raise and to end because of confirmed findings.
+/// Given confirmed findings, returns which alarms to raise and which to end.
 pub(super) fn duties(findings: &Findings, alarms: &[Alarm]) -> Vec<Duty> {
     let duty = |(node, finding): (&NodeId, &Finding)| {
         let active = alarms.iter().find(|alarm| alarm.by_comparison && alarm.member == node.0);

@@ -29,8 +29,8 @@ pub(crate) struct Question {
     /// The part of the data begins after this key. The key is empty for the first part.
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) after: Bytes,
-    /// The group of the store. Zero for the store `default`, so that members of older versions
-    /// understand questions about it.
+    /// The group of the store. Zero means the store `default`, so that members with an older
+    /// version still understand questions about that store.
     #[prost(uint64, tag = "4")]
     pub(super) group: u64,
 }

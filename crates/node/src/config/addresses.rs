@@ -125,8 +125,8 @@ impl ResolvedHosts {
     /// Resolves host names.
     ///
     /// # Errors
-    /// The last name that did not resolve, and the reason. Even then, the addresses of all other
-    /// names are stored.
+    /// Returns the last name that did not resolve, and the reason. The addresses of the names that
+    /// did resolve are still stored.
     pub(crate) async fn look_up(
         &mut self,
         resolver: &dyn Resolver,
@@ -146,7 +146,7 @@ impl ResolvedHosts {
     }
 }
 
-/// Whether two lists of addresses must differ, however their host names resolve.
+/// Whether two lists of addresses are certain to differ, no matter how their host names resolve.
 pub(crate) fn certainly_differ(left: &[Url], right: &[Url]) -> bool {
     let hosts = ResolvedHosts::default();
     if hosts.are_same(left, right) {

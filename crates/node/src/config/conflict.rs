@@ -22,12 +22,12 @@ pub(crate) enum Conflict {
     /// An address needs TLS, but there is no certificate.
     #[error("{0}")]
     NoCertificate(String),
-    /// A setting needs another setting that is missing. For example, a certificate needs its
-    /// private key.
+    /// A setting is given without another setting that it needs, for example a certificate without
+    /// its private key.
     #[error("--{given} needs --{missing}: give both or neither")]
     HalfKeyPair { given: &'static str, missing: &'static str },
-    /// A flag that checks the certificates of members is combined with `--peer-auto-tls`. The check
-    /// is impossible, because each member then signs its own certificate.
+    /// `--peer-auto-tls` is combined with a flag that checks the certificates of members. The check
+    /// is impossible, because with `--peer-auto-tls` each member signs its own certificate.
     #[error(
         "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
     )]
@@ -47,8 +47,8 @@ pub(crate) enum Conflict {
         "--backup-dir {} is inside the data directory: choose a directory outside it, if possible on another disk", .0.display()
     )]
     BackupInDataDir(PathBuf),
-    /// The node cannot compare the two settings with this member's addresses, because a host name
-    /// does not resolve.
+    /// A host name does not resolve, so the node cannot compare its addresses in
+    /// `--initial-cluster` with those in `--initial-advertise-peer-urls`.
     #[error(
         "cannot resolve {host:?}, so the addresses in --initial-cluster and --initial-advertise-peer-urls cannot be compared: \
          {source}; correct the name, or give the address in the same form in both flags"

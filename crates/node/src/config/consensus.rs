@@ -4,7 +4,7 @@ use conclave_consensus::{Settings, Timing};
 
 use super::Config;
 
-/// Maximum number of bytes by which a replicated command is longer than the client's request.
+/// Maximum number of bytes that a replicated command adds to the client's request.
 const ENVELOPE_BYTES: usize = 512 << 10;
 
 impl Config {

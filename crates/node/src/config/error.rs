@@ -96,7 +96,7 @@ pub enum ConfigError {
     /// invalid combination of settings from any source.
     #[error("{}{reason}", malformed_file(.path))]
     FileForm {
-        /// The file. Empty if the problem is not the content of a file.
+        /// The path of the file. Empty if the error is not about a file's content.
         path: PathBuf,
         /// The problem, with its position if the parser knows it.
         reason: String,

@@ -15,7 +15,7 @@ use super::flags::{self, Flag, Kind};
 use super::settings::Settings;
 use super::values::{clean, yaml_bool, yaml_number};
 
-/// Keys in the sections of etcd's configuration file, each with the corresponding flag.
+/// Maps the keys in the sections of etcd's configuration file to their flags.
 const SECTION_KEYS: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
     ("client-transport-security.key-file", "key-file"),
@@ -144,8 +144,8 @@ fn scalar<'a>(value: &'a Yaml<'_>) -> Option<OriginalScalar<'a>> {
     }
 }
 
-/// Whether the key is `<<`. In YAML, `<<: *anchor` adds the entries of another mapping to the
-/// mapping that contains the key.
+/// Whether the key is YAML's merge key `<<`. The entry `<<: *anchor` copies the entries of another
+/// mapping into the current one.
 fn is_merge(key: &Yaml<'_>) -> bool {
     scalar(key).is_some_and(|key| key.plain && key.text == "<<")
 }

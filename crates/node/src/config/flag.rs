@@ -95,8 +95,8 @@ impl Kind {
 pub enum Served {
     /// Conclave supports the flag.
     Yes,
-    /// The flag is not supported. The string names the missing feature, and follows the word
-    /// "needs" in error messages. With an empty string, conclave accepts any value and ignores it.
+    /// The flag is not supported. The string names the missing feature; error messages show it
+    /// after the word "needs". If the string is empty, conclave accepts any value and ignores it.
     NotYet(&'static str),
 }
 
@@ -178,15 +178,15 @@ impl Flag {
         Ok(())
     }
 
-    /// The environment variable for this flag with the given prefix, for example
-    /// `CONCLAVE_DATA_DIR`.
+    /// The environment variable for this flag, for example `CONCLAVE_DATA_DIR`. Its name starts
+    /// with `prefix`.
     #[must_use]
     pub fn variable(&self, prefix: &str) -> String {
         variable(self.name, prefix)
     }
 }
 
-/// The environment variable for a flag with the given prefix.
+/// The environment variable for `flag`. Its name starts with `prefix`.
 pub(super) fn variable(flag: &str, prefix: &str) -> String {
     format!("{prefix}{}", flag.replace('-', "_").to_ascii_uppercase())
 }

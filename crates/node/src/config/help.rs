@@ -15,8 +15,8 @@ pub const API_VERSION: &str = "3.7.1";
 /// The cluster version that belongs to [`API_VERSION`].
 pub const CLUSTER_VERSION: &str = "3.7.0";
 
-/// The etcd version that stands for Conclave's first release in requests and answers about
-/// downgrades. While a downgrade is enabled, members report it as the cluster version.
+/// The etcd version that represents Conclave's first release in etcd's downgrade API. While a
+/// downgrade is enabled, members report this value as the cluster version.
 pub const DOWNGRADE_VERSION: &str = "3.6.0";
 
 /// The version of Conclave.

@@ -22,8 +22,8 @@ const RETENTION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 /// The maximum size of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// The default limit of 2 GiB, if the operator has set no limit. This limit does not apply if
-    /// the data was already larger when the member started.
+    /// The default limit of 2 GiB, used if the operator has set no limit. It does not apply if the
+    /// data already exceeded 2 GiB when the member started.
     Default,
     /// A maximum in bytes, greater than zero.
     Bytes(u64),
@@ -62,8 +62,8 @@ pub(super) fn quota(settings: &Settings) -> Result<Quota, ConfigError> {
     }
 }
 
-/// Reads how much history automatic compaction keeps. As in etcd, zero turns compaction off, and a
-/// plain number means hours in the mode `periodic`.
+/// Reads how much history automatic compaction keeps. As in etcd, zero turns compaction off. In the
+/// mode `periodic`, a number without a unit means hours.
 ///
 /// Unlike etcd, conclave refuses a duration such as `1h` in the mode `revision`. etcd uses the
 /// duration's nanoseconds as the number of revisions, which is not useful.

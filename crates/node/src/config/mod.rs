@@ -141,7 +141,7 @@ pub struct Config {
     /// Addresses on which the node listens for clients, with gRPC and HTTP. Default:
     /// `http://localhost:2379`.
     pub listen_client_urls: Vec<Url>,
-    /// Addresses on which the node listens for clients that use only HTTP. If any are set,
+    /// HTTP-only addresses on which the node listens for clients. If any are set,
     /// `listen_client_urls` serve only gRPC. Default: none.
     pub listen_client_http_urls: Vec<Url>,
     /// Addresses on which the node serves only metrics and health checks. Default: none.
@@ -160,8 +160,8 @@ pub struct Config {
     /// The sizes cannot change later. Only Multi-Paxos supports quorums that are not majorities.
     /// Default: majorities.
     pub quorums: Option<Quorums>,
-    /// The domain whose DNS service records (SRV) list the members of a new cluster, instead of
-    /// `initial_cluster`. Default: none.
+    /// The domain whose DNS service records (SRV) list the members of a new cluster. Use it instead
+    /// of `initial_cluster`. Default: none.
     pub discovery_srv: Option<String>,
     /// A suffix for the service names that the node looks up in the domain `discovery_srv`: with
     /// `a`, the node looks up `_etcd-server-a`. Default: none.
@@ -184,8 +184,8 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// Maximum number of learners. Default: 1.
     pub max_learners: u32,
-    /// If a member does not answer for this time, the other members replace its replicas of stores.
-    /// With `None`, the members never replace replicas. Only the leader of the catalog uses this
+    /// Time after which the cluster replaces the store replicas of a member that does not answer.
+    /// With `None`, the cluster never replaces replicas. Only the leader of the catalog uses this
     /// setting. Default: 15 min.
     pub repair_after: Option<Duration>,
     /// Time between two heartbeats of a leader. Default: 100 ms.
@@ -196,8 +196,8 @@ pub struct Config {
     /// Number of applied entries between two checkpoints. Default: 250,000, which keeps the cost
     /// per entry low; etcd's default is 10,000.
     pub snapshot_count: u64,
-    /// Number of entries before the last checkpoint that the log keeps for lagging members.
-    /// Default: 5,000.
+    /// Number of entries that the log keeps for lagging members, counted back from the last
+    /// checkpoint. Default: 5,000.
     pub snapshot_catchup_entries: u64,
     /// Maximum rate at which this member sends snapshots, in bytes per second for all receivers
     /// together. The minimum is [`SNAPSHOT_SERVE_MIN`]. `None` means that there is no maximum rate.
@@ -226,8 +226,8 @@ pub struct Config {
     pub cors: Vec<String>,
     /// The allowed host names in HTTP requests without TLS. An empty list allows all. Default: all.
     pub host_whitelist: Vec<String>,
-    /// Whether connections to other members use a fixed local address: the first IP address in
-    /// `initial_advertise_peer_urls` that is not a loopback address. Default: false.
+    /// Whether connections to other members use a fixed local address. That address is the first
+    /// non-loopback IP address in `initial_advertise_peer_urls`. Default: false.
     pub set_member_local_addr: bool,
     /// TLS for clients, on the `https` and `unixs` addresses. Default: none.
     pub client_tls: Tls,

@@ -19,8 +19,7 @@ pub(super) struct Settings {
     /// The items of each value that is a YAML list. The items are not joined with commas, because
     /// an item can itself contain a comma.
     lists: BTreeMap<&'static str, Vec<String>>,
-    /// The values of `name` and `data-dir` that earlier releases would have read from the same
-    /// input.
+    /// The values of `name` and `data-dir`, parsed as earlier releases parsed them.
     former: BTreeMap<&'static str, String>,
     pub(super) notices: Vec<String>,
 }
@@ -64,7 +63,7 @@ impl Settings {
         }
     }
 
-    /// Refuses the unsupported flags that matter only at the first start.
+    /// Refuses the unsupported flags in `FIRST_START_ONLY`.
     pub(super) fn check_first_start(&self) -> Result<(), ConfigError> {
         for name in FIRST_START_ONLY.iter().copied() {
             let (value, origin) = self.value(name);
@@ -91,7 +90,7 @@ impl Settings {
         if let Err(expected) = flag.check(&value) {
             return Err(ConfigError::InvalidValue { origin: source, value, expected });
         }
-        // Accept the flags that matter only at the first start: `Config::from_settings` checks them
+        // Do not refuse the flags in `FIRST_START_ONLY` here: `Config::from_settings` checks them
         // later.
         if !FIRST_START_ONLY.contains(&flag.name)
             && let Some(needs) = flag.refuses(&value)

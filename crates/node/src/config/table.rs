@@ -7,7 +7,7 @@ use Kind::{Bool, Duration as Span, Number, Text};
 const DISCOVERY: &str = "cluster discovery";
 const TRACING: &str = "distributed tracing";
 const V2: &str = "the v2 API";
-// etcd logs exactly this text and the text in the next constant.
+// The texts of `MAX_SNAPSHOTS` and `V2_DEPRECATION` are exactly those that etcd logs.
 const MAX_SNAPSHOTS: &str =
     "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
 const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. \
@@ -24,7 +24,7 @@ macro_rules! checkpoint_mib {
 }
 /// Total size of the changes, in bytes, at which a checkpoint begins.
 pub(crate) const CHECKPOINT_BYTES: usize = checkpoint_mib!() << 20;
-/// Why conclave does not compare the members' data after each compaction, as etcd can do.
+/// Why conclave lacks etcd's option to compare the members' data after each compaction.
 const COMPARISONS: &str = "members compare all their data at the interval --corrupt-check-time";
 /// Why conclave needs no corruption check at the start.
 const CHECKSUMS: &str = "conclave always checks the data that it reads";

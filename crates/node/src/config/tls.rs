@@ -34,8 +34,8 @@ pub struct Tls {
     pub allowed_names: Names,
     /// Whether to make a certificate if `cert_file` is not set. Default: false.
     pub auto: bool,
-    /// Whether to skip the check that a connecting member's certificate names its address. Has no
-    /// effect on clients. Default: false.
+    /// Whether to accept a connecting member even if its certificate does not name its address. Has
+    /// no effect on clients. Default: false.
     pub skip_client_san_verification: bool,
 }
 
@@ -52,7 +52,8 @@ impl Tls {
         self.auto && self.cert_file.is_none()
     }
 
-    /// Whether the settings name a certificate of this member or of trusted authorities.
+    /// Whether the settings name a certificate file, either this member's own or that of trusted
+    /// authorities.
     pub(crate) fn has_files(&self) -> bool {
         [&self.cert_file, &self.client_cert_file, &self.trusted_ca_file]
             .into_iter()
@@ -146,9 +147,9 @@ fn certificate_setting(peers: &Tls) -> Option<&'static str> {
 /// - With self-signed peer certificates, no flag asks to verify them.
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
-    // Refuse flags that verify peer certificates if the members sign their own. A self-signed
-    // certificate cannot be verified. etcd accepts these flags but verifies nothing, so any machine
-    // can join its cluster.
+    // A self-signed certificate cannot be verified. So if the members sign their own certificates,
+    // refuse the flags that ask for verification. etcd accepts these flags but verifies nothing, so
+    // any machine can join an etcd cluster with these settings.
     if let Some(flag) = certificate_setting(peers).filter(|_| peers.is_made()) {
         return Err(Conflict::UncheckedMembers(flag).into());
     }

@@ -37,7 +37,7 @@ pub enum AuthTokenError {
     /// The time to live is not a duration.
     #[error("ttl must be a duration such as 5m")]
     Ttl,
-    /// The method or a key of JSON web tokens cannot be used.
+    /// The signing method or a key for JSON web tokens cannot be used.
     #[error(transparent)]
     Jwt(#[from] JwtError),
 }

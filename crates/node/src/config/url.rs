@@ -154,7 +154,7 @@ impl Url {
     /// Parses a comma-separated list. The result is sorted and has no duplicates.
     ///
     /// # Errors
-    /// The first address that cannot be parsed, or an empty list.
+    /// Fails if the list is empty, or at the first address that cannot be parsed.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, UrlError> {
         let mut urls = items(text).map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         if urls.is_empty() {
@@ -213,8 +213,7 @@ impl Url {
         Ok(SocketAddr::new(ip, self.port))
     }
 
-    /// The address to which other members connect. A TCP address without TLS is written without
-    /// `http://`.
+    /// The address to which other members connect. For TCP without TLS, the result omits `http://`.
     pub(crate) fn peer_address(&self) -> String {
         match self.scheme {
             Scheme::Http => self.authority(),

@@ -1,8 +1,8 @@
 //! The questions that members ask each other for the console. Each question and each answer
 //! contains a message of the public API.
 //!
-//! The answering member does not check permissions. The asking member removes what its client is
-//! not allowed to see.
+//! The answering member does not check permissions. Instead, the asking member removes from the
+//! answer whatever its client is not allowed to see.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -34,7 +34,7 @@ fn busiest<K: Hash + Eq + Ord>(all: impl Iterator<Item = (K, Rates)>) -> Vec<(K,
 }
 
 impl Console {
-    /// The load of a store on this member, and of all stores on this member.
+    /// This member's load: in detail for the store `id`, and as one total for each store in use.
     pub(super) fn own_load(&self, id: u64) -> pb::BusyResponse {
         let now = Instant::now();
         let found = self.serving(id).map(|serving| serving.busy.busiest(now));
@@ -89,7 +89,7 @@ impl ConsoleService {
         let (answers, silent_members) = self.node.ask_all(ask).await;
         let reader = self.serving.backend.reader();
         let is_readable = |prefix: &Bytes| {
-            // A prefix without a separator is usually a whole key.
+            // A prefix that does not end with `/` is usually a whole key, so check only that key.
             let range_end =
                 if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()

@@ -26,9 +26,10 @@ fn check_length(name: &str, bytes: &Bytes) -> Result<(), Status> {
     Ok(())
 }
 
-/// Lists keys at a revision (0 means the newest), and returns the revision that was used. If the
-/// revision is compacted, lists the newest revision instead, unless the client chose the revision
-/// itself (`is_chosen`).
+/// Lists keys at a revision (0 means the newest), and returns the revision that was used.
+///
+/// If the revision is compacted, the function falls back to the newest revision. But if the client
+/// chose the revision itself (`is_chosen`), the function fails.
 fn list(
     reader: &Reader,
     listing: &Listing,
@@ -67,8 +68,8 @@ impl ConsoleService {
             excerpt_bytes_max: excerpt_bytes_max(value_limit)?,
             prefix,
         };
-        // The check of permissions needs the first key of the range. One zero byte is the smallest
-        // key.
+        // The permission check needs the first key of the range. For an empty prefix, that is the
+        // smallest possible key: a single zero byte.
         let first = if listing.prefix.is_empty() {
             Bytes::from_static(&[0])
         } else {

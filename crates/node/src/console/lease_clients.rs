@@ -66,8 +66,8 @@ impl ConsoleService {
             self.node.ask(member.id, (Topic::LeaseClients, store), asked, here).await
         };
         let (answers, _) = self.node.ask_all(ask).await;
-        // Every user can see a lease without keys. The client details of such a lease must not
-        // reveal the names of other users.
+        // A lease without keys is visible to every user. So hide the client's address and user
+        // name, unless the caller may read all keys.
         let sees_all = self.serving.may_read_all(caller);
         for (id, mut client) in answers.into_iter().flat_map(|seen| seen.clients) {
             if !sees_all {

@@ -17,7 +17,7 @@ use crate::config::CONCLAVE_VERSION;
 use crate::metrics::{BackupMetrics, StoresMetrics};
 use crate::service::DISK_FULL;
 
-/// Time for which a member caches its own state. So the member does not collect its state again for
+/// Time for which a member caches its own state. The cache saves collecting the state again for
 /// each open console page.
 const CACHED_FOR: Duration = Duration::from_millis(500);
 
@@ -78,8 +78,9 @@ impl Console {
             _ if self.is_connected(member.id) => format!("is connected, but {UNREPORTED}"),
             _ => status.message().trim_start_matches("etcdserver: ").to_owned(),
         })?;
-        // Turn `clock_ahead_ms` into a difference. It arrives as the other member's clock reading
-        // from about half a round trip ago. Subtract this member's clock reading at that moment.
+        // `clock_ahead_ms` arrives as the other member's absolute time, read about half a round
+        // trip ago. Subtract this member's time at that moment, to get the difference between the
+        // clocks.
         let here = i64::try_from(now_ms().saturating_sub(millis(asked.elapsed() / 2)));
         state.clock_ahead_ms -= here.unwrap_or_default();
         Ok(state)

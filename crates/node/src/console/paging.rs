@@ -1,5 +1,4 @@
-//! Reads the limits of requests for lists, and the parameter `page`, which selects a page of a
-//! list.
+//! Reads the parameters of list requests: the limits, and `page`, which selects a page of the list.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -28,7 +28,7 @@ const PREPARED_MAX: Duration = Duration::from_secs(30);
 const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";
 
-/// The problems that were found so far, and the member that the rules are checking now.
+/// The problems found so far, and the member that is being checked.
 struct Findings {
     found: Vec<pb::Problem>,
     member_id: u64,
@@ -106,8 +106,8 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
             name => name.to_owned(),
         };
         let names: Vec<_> = silent.iter().map(name).collect();
-        // The message speaks only of the members that answer. The other members may still have a
-        // leader, if the cause is a network partition.
+        // The message mentions only the members that answer. In a network partition, the other
+        // members may still have a leader.
         (
             "The members that answer have no leader, so they accept no writes.",
             format!(
@@ -172,8 +172,8 @@ fn of_data(
             "Look again in a minute. If the lag grows, check the member's disk and network.",
         );
     }
-    // Do not report a full quota here. A member with a full quota has an alarm, and the alarm is
-    // already reported.
+    // Skip this warning if the member has an alarm. A full quota raises an alarm, and alarms are
+    // reported separately.
     if let Some(quota) = state.quota_bytes
         && state.in_use_bytes > quota / 100 * QUOTA_USED_PERCENT_MAX
         && member.alarms.is_empty()
@@ -261,8 +261,9 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
     }
 }
 
-/// Checks the stores other than `default`. Several members can report the same store. So use the
-/// highest number that a single member reports, not the sum.
+/// Checks the stores other than `default`. For each problem, takes the highest count of affected
+/// stores that any member reports. A sum would be wrong, because several members can report the
+/// same store.
 fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
     let states = || members.iter().filter_map(|member| member.state.as_ref());
     let most = |of: fn(&pb::StoresNow) -> u32| {

@@ -103,8 +103,8 @@ impl Console {
             record_revision(serving, time_ms);
             serving.known_locks.expire();
         }
-        // The total number of events can decrease, because the node drops the servers of unused
-        // stores.
+        // The total number of events can decrease: when the node drops the server of an unused
+        // store, that store's events no longer count.
         let new_events = all_events.saturating_sub(*events);
         *events = all_events;
         let point = pb::Point {

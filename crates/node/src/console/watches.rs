@@ -54,7 +54,8 @@ impl ConsoleService {
     ) -> Result<pb::WatchesResponse, Status> {
         let watches_max = rows_max(request.limit)?;
         let store = self.serving.backend.store_id();
-        // The parameter `page` consists of a member, and of the last watch from that member.
+        // The parameter `page` has two parts: a member's id, and the last watch listed from that
+        // member.
         let (first, mut page) = match request.page.split_once('.') {
             Some((member, page)) => {
                 let member = u64::from_str_radix(member, 16).unwrap_or_default();
@@ -73,8 +74,8 @@ impl ConsoleService {
             if ![0, member.id].contains(&request.member_id) {
                 continue;
             }
-            // `left` is at least 1: a member that fills the page also returns `next_page`, which
-            // ends this loop.
+            // `left` is at least 1. If the previous member had filled the page, it would have
+            // returned `next_page`, and this loop would have ended.
             let left = watches_max - found.watches.len();
             let page = if member.id == first { std::mem::take(&mut page) } else { String::new() };
             let asked = pb::WatchesRequest { member_id: member.id, limit: count(left), page };

@@ -3,15 +3,16 @@
 //! Usually a store is exempt from the default quota if it already exceeds the quota when the member
 //! starts. Such a store probably comes from a version without quotas.
 //!
-//! But a store can also outgrow the quota while a member is down, because the first alarm needs an
-//! answer from every member. The members then record that the quota applies, so that a restart does
-//! not exempt the store.
+//! But a store can also outgrow the quota while a member is down. The leader cannot raise the first
+//! alarm at that time, because this needs an answer from every member. In this case, the members
+//! record that the quota applies, so that a restart does not exempt the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{error::DataDirError, record::SharedRecord};
 
-/// Gives access to the default quota flag in the identity file of an open data directory.
+/// Reads and sets the flag "the default quota applies" in the identity file of an open data
+/// directory.
 #[derive(Debug)]
 pub(crate) struct DefaultQuota {
     shared: SharedRecord,
@@ -25,7 +26,7 @@ impl DefaultQuota {
         Self { shared, applies }
     }
 
-    /// Whether the quota applies even if the store was larger when this member started.
+    /// Whether the quota applies even if the store already exceeded it when this member started.
     pub(crate) fn applies(&self) -> bool {
         self.applies.load(Ordering::Acquire)
     }

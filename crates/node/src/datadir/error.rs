@@ -45,7 +45,7 @@ pub enum DataDirError {
     Foreign {
         /// The path of the data directory.
         path: PathBuf,
-        /// The name of a file in the directory that does not belong to Conclave.
+        /// The name of a foreign file in the directory.
         found: String,
     },
     /// The identity file cannot be read.
@@ -170,8 +170,8 @@ pub(crate) enum Unusable {
     )]
     WrongData,
     /// This member's data differs from the majority's, and `--rejoin` was set before the difference
-    /// was found. The flag does not delete the data in this case. The majority can also be wrong,
-    /// so an operator must decide.
+    /// was found. In this case, the flag does not delete the data. An operator must decide, because
+    /// the majority could be wrong.
     #[error(
         "the data of this member is wrong, because it differs from that of the other members (alarm CORRUPT); --rejoin was already set, so it does not \
          replace the data: copy the data if you want to check it later, empty the data directory, and start this member again with --rejoin"

@@ -25,7 +25,7 @@ pub(super) fn default_dir(data_dir: &Path) -> PathBuf {
 /// directory inside the data directory.
 ///
 /// # Errors
-/// The directory is not empty, or it is the data directory itself.
+/// Fails if the log's directory is not empty, or is the data directory itself.
 pub(super) fn choose(
     data_dir: &Path,
     given: Option<&Path>,
@@ -39,11 +39,11 @@ pub(super) fn choose(
     }
 }
 
-/// Finds the log's directory of a member that has started before. Returns `None` for the default
+/// For a member that has started before, finds the log's directory. Returns `None` for the default
 /// directory inside the data directory.
 ///
 /// # Errors
-/// The log is in another directory, there are two logs, or the log is missing.
+/// Fails if the log is in an unexpected directory, if there are two logs, or if the log is missing.
 pub(super) fn find(
     data_dir: &Path,
     known: Option<&Path>,
@@ -121,8 +121,8 @@ fn log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files.filter(|path| path.extension().is_some_and(|kind| kind == "wal")).collect())
 }
 
-/// Returns the first file that makes the directory count as not empty. Ignores the lock file, and
-/// files created by file managers and similar programs.
+/// Returns the first file in the directory. Ignores the lock file, and files created by file
+/// managers and similar programs.
 fn first_file(directory: &Path) -> Result<Option<String>, DataDirError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -48,8 +48,8 @@ use crate::layout::{FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NE
 /// The oldest format that this version reads. A directory has this format until it needs a newer
 /// one.
 pub const FORMAT: u32 = 2;
-/// The format of a directory whose log is in another directory (`--wal-dir`), or whose member left
-/// its cluster (`--force-new-cluster`). Older versions must not open such a directory.
+/// The format that a directory gets if its log is elsewhere (`--wal-dir`), or if its member has
+/// left its cluster (`--force-new-cluster`). Older versions must not open such a directory.
 const FORMAT_MOVED: u32 = 3;
 /// The newest format that this version reads.
 pub const FORMAT_MAX: u32 = format_at(feature::LEVEL);
@@ -68,8 +68,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// The temporary name of a subdirectory that [`DataDir::clear`] is about to delete.
 const REMOVED: &str = "removed";
 /// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
-/// the node crashes halfway: the next start must accept the remaining files as a member without
-/// data.
+/// the node crashes halfway. From the remaining files, the next start must recognise a member
+/// without data.
 const CONTENTS: [&str; 8] =
     [REMOVED, PEERS, PEERS_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
 
@@ -90,7 +90,7 @@ pub struct DataDir {
 /// As in etcd, the flags that describe the cluster and this member matter only at the first start.
 ///
 /// # Errors
-/// The directory does not belong to a node, or contradicts this configuration.
+/// Fails if the directory does not belong to a node, or contradicts `config`.
 pub fn stored_bootstrap(path: &Path, config: &Config) -> Result<Option<Bootstrap>, DataDirError> {
     Ok(StoredMember::find(path, config)?.map(|stored| stored.bootstrap))
 }
@@ -166,7 +166,8 @@ impl DataDir {
         Self::claim_with_log_dir(path, None)
     }
 
-    /// [Claims](Self::claim) a directory that can already contain the log's directory.
+    /// [Claims](Self::claim) a data directory. If `wal_dir` is inside it, `wal_dir` does not count
+    /// as foreign data.
     pub(crate) fn claim_with_log_dir(
         path: &Path,
         wal_dir: Option<&Path>,
@@ -190,8 +191,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// [Claims](Self::claim) the directory, and checks or records to which member it belongs. The
-    /// record is durable when this method returns.
+    /// [Claims](Self::claim) the directory, and checks that it belongs to this member. In a new
+    /// directory, records the member instead. The record is durable when this method returns.
     ///
     /// # Errors
     /// See [`DataDirError`]. An error leaves the contents of the directory unchanged.
@@ -240,8 +241,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records that this member begins to leave its cluster. From now on, it is alone in the
-    /// cluster with the id `next`. Repeated calls have no further effect.
+    /// Records that this member begins to leave its cluster. From now on, it is the only member of
+    /// a new cluster, whose id is `next`. Repeated calls have no further effect.
     pub(crate) fn leave_cluster(&mut self, next: u64) -> Result<(), DataDirError> {
         match self.record.as_ref().map(|record| record.lock()) {
             Some(mut record) if record.forced != Some(Forced::Begun) => {
@@ -301,7 +302,7 @@ impl DataDir {
     /// have the data.
     ///
     /// # Errors
-    /// The operating system refused to remove a file.
+    /// Fails if the operating system refuses to remove a file.
     pub fn clear(&self) -> Result<(), DataDirError> {
         for name in CONTENTS {
             if name == LOG
@@ -360,8 +361,8 @@ fn create(path: &Path) -> Result<bool, DataDirError> {
     Ok(true)
 }
 
-/// Locks the directory. Retries for a short time, because the lock may be about to be released: by
-/// a stopping process, or by an unfinished write to the identity file.
+/// Locks the directory. Retries for a short time, because a stopping process or an unfinished write
+/// to the identity file may briefly hold the lock.
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let file = path.join(LOCK);
     let lock = OpenOptions::new()

@@ -83,9 +83,9 @@ impl Features {
 
     /// Checks that Conclave's first release can read the data of all members.
     ///
-    /// Every member must answer. A member that is down may have promised to refuse the first
-    /// release. When it returns, all other members make the same promise, and the first release can
-    /// no longer run.
+    /// Every member must answer, because a member that is down may have promised to refuse the
+    /// first release. When that member returns, its promise spreads to all other members. The first
+    /// release can then no longer run.
     fn check_data(&self, statuses: &Statuses) -> Result<(), FeatureError> {
         // Level 0 means that the member already runs the first released version.
         let unreadable = self.names(statuses, |status| {

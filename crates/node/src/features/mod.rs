@@ -118,15 +118,14 @@ impl Features {
     }
 
     /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the
-    /// store `default`, whatever its size at startup. Also asks the other members, because this
-    /// member may have been down when they made the record.
+    /// store `default`, regardless of the store's size at startup. If this member has no such
+    /// record, it asks the others, because it may have been down at the time.
     pub(crate) async fn has_default_quota(&self) -> bool {
         self.default_quota.applies()
             || self.ask_members(None).await.values().flatten().any(|status| status.default_quota)
     }
 
-    /// Makes all members that are running remember that the default quota applies to the store
-    /// `default`.
+    /// Tells all running members to record that the default quota applies to the store `default`.
     pub(crate) async fn apply_default_quota(&self) {
         self.ask_members(Some(Request::ApplyDefaultQuota(true))).await;
     }
@@ -140,8 +139,8 @@ impl Features {
             }
             let asked = self.group.handle.ask(node, Question { request }.encode());
             let answer = timeout(ANSWER_MAX, asked).await.ok().flatten();
-            // An older version does not know this request, so its answer contains no status. The
-            // default status then says that the member supports no feature level.
+            // An older version does not know this request, so its answer contains no status. Use
+            // the default status, in which `supported_level` is 0.
             (node, answer.map(|answer| Answer::decode_or_empty(answer).status.unwrap_or_default()))
         };
         join_all(nodes.iter().copied().map(ask)).await.into_iter().collect()

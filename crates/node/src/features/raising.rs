@@ -18,13 +18,14 @@ use super::{
 };
 use crate::{backend::FeatureError, group::Group};
 
-/// Maximum time that a client's request waits until the cluster can use a feature. This time is
-/// shorter than the timeout of `etcdctl`, so that the user sees the reason for a failure.
+/// Maximum time that a client's request waits until the cluster can use a feature. It is shorter
+/// than the timeout of `etcdctl`, so that a failed request shows its reason to the user instead of
+/// timing out.
 const REQUEST_MAX: Duration = Duration::from_secs(4);
 /// Maximum time of one attempt to raise the level.
 const ATTEMPT_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum time for which the leader retries a member that does not answer. The member may only be
-/// restarting.
+/// Maximum time for which the leader retries a member that does not answer. The leader retries
+/// because the member may just be restarting.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Pause before the next request to the members or the leader.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
@@ -95,9 +96,9 @@ impl Features {
         Ok(())
     }
 
-    /// Joins the current attempt to raise the level, or starts one. So this member sends only one
-    /// request to the leader, however many clients need the feature. One request per client could
-    /// crowd out other requests to the leader, such as lease renewals.
+    /// Joins the current attempt to raise the level, or starts one. This member therefore sends
+    /// only one request to the leader, even if many clients need the feature. One request per
+    /// client could crowd out other requests to the leader, such as lease renewals.
     fn share_attempt(self: &Arc<Self>, level: u32) -> Shared<BoxFuture<'static, Raised>> {
         let mut current = self.attempt.lock();
         if let Some(attempt) = current.as_ref().and_then(WeakShared::upgrade) {
@@ -183,7 +184,7 @@ impl Features {
         Ok(promised.map(|(node, _)| node).collect())
     }
 
-    /// Checks that these members support a level and can promise it.
+    /// Checks that these members support `level` and can promise to refuse older versions.
     fn check_support(&self, level: u32, statuses: &Statuses) -> Result<(), FeatureError> {
         let older = self
             .names(statuses, |status| status.is_some_and(|status| status.supported_level < level));
@@ -197,7 +198,7 @@ impl Features {
     }
 }
 
-/// Ends a client's request for a feature after [`REQUEST_MAX`].
+/// Limits a client's wait for a feature to [`REQUEST_MAX`].
 async fn within_limit(raise: impl Future<Output = Raised>) -> Raised {
     timeout(REQUEST_MAX, raise).await.unwrap_or(Err(EtcdError::Timeout.into()))
 }

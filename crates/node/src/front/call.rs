@@ -16,7 +16,7 @@ use super::slow::SlowCalls;
 use crate::load::Load;
 use crate::service::methods::{Calls, METHODS};
 
-/// Records ended calls in the metrics, and slow calls also in the log.
+/// Records finished calls in the metrics, and also logs the slow ones.
 pub(super) struct Records {
     pub(super) calls: Arc<Calls>,
     pub(super) slow: SlowCalls,

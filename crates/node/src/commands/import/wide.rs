@@ -25,8 +25,8 @@ const OPERATIONS_MAX: usize = 128;
 const KEYS_MAX: usize = 1_000;
 
 impl Import {
-    /// Writes the changes of whole revisions. `position` is the last of these revisions, or `None`
-    /// while keys are copied.
+    /// Writes the changes of whole revisions. `position` is the last of these revisions. It is
+    /// `None` while the import is still copying keys.
     pub(super) async fn write(
         &self,
         changes: Changes,
@@ -128,8 +128,8 @@ impl Import {
         Ok(true)
     }
 
-    /// Revokes a lease of the target instead of writing the changes. Returns `false` if the changes
-    /// do not delete exactly the keys of one lease.
+    /// Applies the changes by revoking a lease of the target. This works only if the changes delete
+    /// exactly the keys of one lease. In all other cases, returns `false`.
     async fn revoke(&self, changes: &Changes) -> Result<bool, Stop> {
         let (deletions, client) = (changes.deletions(), &self.target.client);
         let Some(first) = deletions.first().filter(|_| deletions.len() == changes.len()) else {

@@ -41,7 +41,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the snapshot that a member sends.
+/// Receives a snapshot from a member, and writes it to `out`.
 fn receive(connection: &Connection, out: &mut dyn Write) -> Result<(), Failure> {
     block_on(async {
         let client = connection.client().await?;

@@ -38,7 +38,7 @@ pub(in crate::commands) const COMMAND: Command = Command {
     run,
 };
 
-/// The contents of the back-up's file that lists all stores except `default`.
+/// The contents of a `catalog-*.json` file, which lists all stores except `default`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct List {
@@ -75,8 +75,9 @@ fn at(path: &Path, error: impl Into<io::Error>) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Finds the newest file with `prefix` and `ending`, from any member. Returns the time in its name,
-/// and its path. The modification time is ignored, because copying a file can change it.
+/// Finds the newest file with `prefix` and `ending`, from any member. Returns the time in the
+/// file's name, and the file's path. The modification time is ignored, because it can change when a
+/// file is copied.
 fn newest(directory: &Path, prefix: &str, ending: &str) -> io::Result<Option<(String, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).map_err(|error| at(directory, error))? {

@@ -51,7 +51,7 @@ struct Report {
 
 impl Report {
     /// # Errors
-    /// No endpoint answers, or the user lacks a permission.
+    /// Fails if no endpoint answers, or if the user lacks a permission.
     async fn of(client: &Client) -> Result<Self, Error> {
         let now = client.ask(pb::NowRequest {}, |channel, request| async move {
             ConsoleClient::new(channel).now(request).await

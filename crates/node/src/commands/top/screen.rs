@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use super::view::{Style, View};
 
-/// Switches to a second screen without a cursor. The terminal cuts off lines that are too long.
+/// Switches to the terminal's alternate screen, hides the cursor and turns off line wrapping.
 const OPEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 /// Returns to the normal screen, with a cursor and line wrapping.
 const CLOSE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
@@ -26,7 +26,7 @@ fn wants_colour() -> bool {
 
 impl Screen {
     /// # Errors
-    /// The terminal cannot be used.
+    /// Fails if the terminal cannot be used.
     pub(super) fn open() -> io::Result<Self> {
         let screen = Self {
             #[cfg(unix)]
@@ -100,9 +100,9 @@ mod keys {
         before: Option<Termios>,
         pressed: Receiver<()>,
         signals: [Signal; 2],
-        /// Keeps the channel `pressed` open, because a closed channel would end the command. Set
-        /// only if the input is not a terminal. No thread reads keys then, and only a signal ends
-        /// the command.
+        /// Keeps the channel `pressed` open if the input is not a terminal, because a closed
+        /// channel would end the command. Without a terminal, no thread reads keys, and only a
+        /// signal ends the command.
         _press: Option<Sender<()>>,
     }
 

@@ -70,7 +70,7 @@ fn millis(micros: u32) -> String {
     }
 }
 
-/// Divides a text into lines at its spaces. A longer word gets its own line.
+/// Wraps a text at its spaces. A word longer than `columns` gets its own line.
 fn wrapped(text: &str, columns: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
@@ -215,7 +215,8 @@ impl View {
         self.table(titles, rows.collect());
     }
 
-    /// The text with its colours. Wraps long sentences, and cuts off the lines of tables.
+    /// Returns the text with its colours. Long sentences are wrapped, and long table rows are cut
+    /// off.
     pub(super) fn text(&self, style: Style) -> String {
         let mut text = String::new();
         let is_sentence =

@@ -1,6 +1,6 @@
-//! Checks that a cluster with a newer feature refuses the program of the first released version.
+//! Checks that a cluster refuses the binary of the first release once it uses a newer feature.
 //!
-//! `cargo xtask prove upgrade` builds that program and runs these tests.
+//! `cargo xtask prove upgrade` builds that binary and runs these tests.
 
 use std::{
     io::Read as _,

@@ -29,11 +29,11 @@ enum Rule {
     /// other (`PeerAdmission::raise_version_min`).
     PassOn,
     /// The leader reads the configuration again before it raises the feature level. All members in
-    /// it must have promised to refuse older versions. One reading at the start is not enough,
-    /// because a member can join later.
+    /// that configuration must have promised to refuse older versions. Reading it only at the start
+    /// is not enough, because a member can join later.
     LookAgain,
-    /// The leader reads the configuration in some ballot. Its command to raise the feature level
-    /// takes effect only in the same ballot (`propose_in`).
+    /// The command to raise the feature level takes effect only in the ballot in which the leader
+    /// read the configuration (`propose_in`).
     SameBallot,
     /// A new member starts only after the configuration contains it (`membership::find_cluster`).
     JoinFirst,
@@ -169,7 +169,7 @@ impl Cluster {
     }
 }
 
-/// Returns the shortest sequence of events that loses data without the given rule.
+/// Leaves out the given rule, and returns the shortest sequence of events that loses data.
 fn search(without: Option<Rule>) -> Option<Vec<String>> {
     let mut seen = BTreeSet::from([Cluster::new()]);
     let mut left = VecDeque::from([(Cluster::new(), Vec::new())]);
