@@ -11,8 +11,8 @@ use conclave_kv::Reader;
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
-/// Whether this node is the only member. Pass the configuration that is in effect, not the newest
-/// one in the log. Under Multi-Paxos, the newest one may never take effect.
+/// Whether this node is the only member. Pass the configuration that is in effect. Do not pass the
+/// newest configuration in the log, because under Multi-Paxos it may never take effect.
 pub(crate) fn is_sole_member(membership: &Membership, node: NodeId) -> bool {
     membership.voters.len() == 1 && membership.nodes.values().eq([&node])
 }
@@ -101,7 +101,7 @@ impl<R> Group<R> {
         self.handle.reconfigure(self.id, changes.to_vec()).await
     }
 
-    /// Adds a learner whose id the catalog has assigned.
+    /// Adds a learner with an id from the catalog.
     pub(crate) async fn add_learner(
         &self,
         replica: ReplicaId,

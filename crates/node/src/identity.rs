@@ -53,7 +53,7 @@ pub struct Bootstrap {
     /// The cluster's members at the time when the data directory was created, ordered by id. The
     /// list includes this member.
     pub members: Vec<Peer>,
-    /// Whether this member belongs to the first members, which create the cluster.
+    /// Whether this member is a founder: one of the members that create the cluster.
     pub founding: bool,
     /// Id of this member's replica of the store `default`.
     pub replica: u64,
@@ -86,7 +86,7 @@ pub enum IdentityError {
 /// Derives the ids of a new cluster.
 ///
 /// # Errors
-/// The list of members does not contain this member, or two members have the same id.
+/// Fails if the list of members does not contain this member, or if two members have the same id.
 pub fn bootstrap(config: &Config) -> Result<Bootstrap, IdentityError> {
     let mut by_id = BTreeMap::new();
     for (name, urls) in &config.initial_cluster {
@@ -131,8 +131,8 @@ pub(crate) fn new_member_id(peer_urls: &[String], token: &str) -> u64 {
     digest(parts.chain([token.as_bytes().to_vec(), now.to_be_bytes().to_vec()]))
 }
 
-/// Creates a random id for a new data directory, or for the new cluster that `--force-new-cluster`
-/// creates. Never zero.
+/// Creates a random id that is never zero. New data directories get such an id, and so does the new
+/// cluster after `--force-new-cluster`.
 pub(crate) fn new_incarnation() -> u64 {
     use std::hash::{BuildHasher as _, Hasher as _};
     std::hash::RandomState::new().build_hasher().finish().max(1)

@@ -25,7 +25,7 @@ mod unix {
         /// Connects to the journal.
         ///
         /// # Errors
-        /// No journal is running. Most containers have none.
+        /// Fails if no journal is running, as in most containers.
         pub(crate) fn open() -> io::Result<Self> {
             Self::at(Path::new(SOCKET))
         }
@@ -33,15 +33,14 @@ mod unix {
         /// Connects to a journal that listens at `path`.
         ///
         /// # Errors
-        /// No journal listens there.
+        /// Fails if no journal listens there.
         pub(crate) fn at(path: &Path) -> io::Result<Self> {
             UnixDatagram::unbound()?.connect(path)?;
             Ok(Self { socket: UnixDatagram::unbound()?, path: path.to_owned() })
         }
 
         /// # Errors
-        /// The journal does not accept the line, because the journal has stopped or the line is too
-        /// long for a datagram.
+        /// Fails if the journal has stopped, or if the line is too long for a datagram.
         pub(crate) fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
             self.socket.send_to(&entry(level, line), &self.path).map(drop)
         }

@@ -33,7 +33,7 @@ pub(crate) fn is_in_use(data_dir: &Path) -> bool {
     data_dir.join(IDENTITY).exists()
 }
 
-/// Whether the data directory must contain a log. This is the case if `STATE` or `PEERS` exists,
+/// Whether a log is expected in the data directory. This is the case if `STATE` or `PEERS` exists,
 /// because the node creates both after the log.
 pub(crate) fn has_run(data_dir: &Path) -> bool {
     data_dir.join(STATE).exists() || data_dir.join(PEERS).exists()

@@ -47,7 +47,7 @@ impl From<TryInitError> for LoggingError {
 /// once per process. Programs that embed a node install their own `tracing` subscriber instead.
 ///
 /// # Errors
-/// A log file cannot be opened, or the process already has a `tracing` subscriber.
+/// Fails if a log file cannot be opened, or if the process already has a `tracing` subscriber.
 pub fn init(config: &LogConfig) -> Result<(), LoggingError> {
     let (targets, lost_journal) = open(&config.outputs, Journal::open)?;
     let level = match config.level {

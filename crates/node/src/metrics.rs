@@ -198,7 +198,7 @@ pub struct LeaseMetrics {
 pub struct BackendMetrics {
     /// Number of leader changes that this member has seen.
     pub leader_changes: u64,
-    /// Number of commands that this member has proposed and that have no result yet.
+    /// Number of commands that this member proposed and that are still waiting for a result.
     pub proposals_pending: u64,
     /// Number of failed commands that this member proposed.
     pub proposals_failed: u64,
@@ -266,7 +266,7 @@ pub struct StoresMetrics {
     pub led: u64,
     /// Number of stores that have no leader, or whose replica on this member has failed.
     pub leaderless: u64,
-    /// Number of stores that this member leads and that lack replicas.
+    /// Number of stores with too few replicas, among the stores that this member leads.
     pub incomplete: u64,
     /// Number of stores with an alarm.
     pub alarmed: u64,
@@ -278,10 +278,11 @@ pub struct StoresMetrics {
     pub size_bytes: u64,
     /// Total number of new revisions in all stores, as counted by this member since it started.
     pub revisions: u64,
-    /// Number of replicas with wrong data that this member has removed as the leader of a store.
+    /// Number of replicas that this member, as a store's leader, has removed because their data was
+    /// wrong.
     pub wrong_replicas: u64,
-    /// Back-ups by this member, or `None` if it makes no back-ups. Every store has a back-up with
-    /// all writes before `saved_at`.
+    /// Back-ups by this member, or `None` if it makes no back-ups. For every store, all writes
+    /// before the time `saved_at` are in a back-up.
     pub backups: Option<BackupMetrics>,
     /// Metrics for each store separately. The list contains only a limited number of stores.
     pub named: Vec<StoreMetrics>,

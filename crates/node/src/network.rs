@@ -148,9 +148,9 @@ fn peer_addresses(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::peer_address).collect()
 }
 
-/// Returns the addresses at which the other members can reach this member. They come from the data
-/// directory and from the flags, which may be newer. Addresses without TLS are left out if this
-/// member accepts only TLS.
+/// Returns the addresses at which the other members can reach this member. The addresses come from
+/// both the data directory and the flags, because the flags may be newer. Addresses without TLS are
+/// left out if this member accepts only TLS.
 fn advertised(config: &Config, bootstrap: &Bootstrap) -> Vec<String> {
     let own = bootstrap.members.iter().find(|peer| peer.id == bootstrap.identity.member_id);
     let recorded = own.map(|peer| &*peer.peer_urls).unwrap_or_default();

@@ -58,7 +58,7 @@ struct IdleLimits {
     idle: Duration,
 }
 
-/// Idle limits as long as more connections are possible.
+/// Idle limits while the number of connections is below the maximum.
 const NORMAL: IdleLimits = IdleLimits {
     silent: Duration::from_secs(10),
     unused: Duration::from_secs(15 * 60),
@@ -117,7 +117,7 @@ impl Client {
         let _ = self.access.set(access);
     }
 
-    /// Which stores the client can use. `None` before the first request.
+    /// Which stores the client can use. `None` until the TLS handshake has ended.
     pub(super) fn access(&self) -> Option<&StoreAccess> {
         self.access.get()
     }

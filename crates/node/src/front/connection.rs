@@ -39,14 +39,15 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// Maximum number of unread bytes per connection.
 ///
-/// The HTTP/2 library also uses this value to limit the number of small unread frames, here to
-/// about 139,000 lease renewals. Above that number, the library closes the connection. One stream
-/// alone cannot cause this, because its window holds only half as many renewals.
+/// The HTTP/2 library also derives a limit on small unread frames from this value, and closes a
+/// connection that exceeds it. The limit is about 139,000 frames of the size of a lease renewal.
+/// One stream alone cannot reach it, because the window of a stream holds only half as many
+/// renewals.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
-/// Maximum number of requests per connection that are cancelled before the server has accepted
-/// them. The HTTP/2 library closes the connection above this limit. Its default of 20 is too low
-/// for a client that cancels many calls at once. Go's server has no limit.
+/// Maximum number of early cancellations per connection. A cancellation is early if the server has
+/// not accepted the request yet. The HTTP/2 library closes the connection above this limit. Its
+/// default of 20 is too low for a client that cancels many calls at once. Go's server has no limit.
 const CANCELLED_MAX: usize = 16 * 1024;
 
 /// Maximum size of a request's headers in bytes. The HTTP/2 library's default of 16 KiB is too

@@ -1,4 +1,4 @@
-//! Sends the console's questions to other members, and answers their questions.
+//! Sends the console's questions to other members, and answers the questions of their consoles.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const ASK: &str = "/conclave.members.Console/Ask";
 /// Error text if the member cannot be reached. [`UNREACHABLE`] would be misleading here, because
 /// its text mentions the replicas of a store.
 const UNCONNECTED: &str = "etcdserver: there is no connection to the member";
-/// Maximum size of a question. A question about a thousand stores is the largest one.
+/// Maximum size of a question in bytes. The largest question is one about a thousand stores.
 const QUESTION_BYTES_MAX: usize = 1 << 16;
 
 impl Peers for Orders {
@@ -53,7 +53,7 @@ impl UnaryService<Question> for Answering {
     }
 }
 
-/// Answers the call of another member. Only members can [make](is_question) such calls.
+/// Answers a call from another member. Clients cannot make [such calls](is_question).
 pub(super) async fn answer(
     console: Arc<Console>,
     request: HttpRequest<Incoming>,

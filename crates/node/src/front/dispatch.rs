@@ -224,7 +224,7 @@ impl Dispatch {
             _ if METHODS[method].need == Need::Parts => self.choose_parts(&mut request, by_host),
             _ => stores::choose(&mut request, by_host).and_then(|store| match store {
                 None => self.check_default().map(|()| None),
-                // `OtherStores` checks the access to stores other than `default` later.
+                // Access to stores other than `default` is checked later, in `OtherStores`.
                 store => Ok(store),
             }),
         };
@@ -252,9 +252,9 @@ impl Dispatch {
         }
     }
 
-    /// For a transaction across stores, attaches the chosen store and the client's access check to
-    /// the request. Always returns `None`, because every member can serve a transaction without
-    /// forwarding it.
+    /// Prepares a request for a transaction across stores. Attaches the chosen store, and a
+    /// function that checks the client's access to a store. Always returns `None`, because every
+    /// member can serve a transaction without forwarding it.
     fn choose_parts(
         &self,
         request: &mut Request<CallBody>,
@@ -393,8 +393,8 @@ impl hyper::service::Service<Request<Incoming>> for Dispatch {
                 })
             }
             (true, Offer::Everything | Offer::Grpc) => {
-                // Only for gRPC does the client certificate identify the user. Other HTTP requests
-                // can come from a proxy that uses one certificate for many users.
+                // The client certificate identifies the user only in gRPC requests. Other HTTP
+                // requests can come from a proxy that uses one certificate for many users.
                 self.add_identity(&mut request);
                 let by_host = self.shared.others.named_by_host(&request);
                 self.grpc(request.map(CallBody::Client), by_host)
@@ -455,8 +455,8 @@ impl Future for Answer {
     }
 }
 
-/// Whether tonic refused a message because of its size. Tonic reports this as `OutOfRange`. etcd
-/// uses the same code for errors about revisions, so clients would misunderstand the error.
+/// Whether tonic refused a message because of its size. Tonic reports this as `OutOfRange`. Clients
+/// would misunderstand that code, because etcd uses it for errors about revisions.
 fn is_oversized(status: &Status) -> bool {
     status.code() == Code::OutOfRange
         && status.message().starts_with("Error, decoded message length too large")

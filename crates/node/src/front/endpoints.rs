@@ -142,8 +142,7 @@ impl Endpoints {
 
     /// Answers `/health`. The cluster is healthy if all of the following hold:
     ///
-    /// - No alarm makes the members refuse requests. The parameter `exclude` names alarms to
-    ///   ignore.
+    /// - There is no alarm that blocks requests. The parameter `exclude` names alarms to ignore.
     /// - A leader exists. With `serializable=true`, no leader is needed.
     /// - A read succeeds. With `serializable=true`, a local read is enough.
     async fn health(&self, uri: &Uri) -> Response<Body> {

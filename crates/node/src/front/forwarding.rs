@@ -37,8 +37,8 @@ use crate::auth::Secured;
 use crate::backend::Stores;
 use crate::config::Config;
 
-/// The metadata with the name of the client's certificate. Clients could forge this metadata, so a
-/// member removes it from their calls.
+/// The metadata key for the name in the client's certificate. Clients could forge this metadata, so
+/// a member removes it from their calls.
 const CERTIFICATE: HeaderName = HeaderName::from_static("conclave-certificate-name");
 
 /// Placeholder host for a forwarded call, if the client sent no host. The receiving member ignores
@@ -81,15 +81,16 @@ pub(super) struct Forwarding {
     failed: Arc<Failed>,
 }
 
-/// For each store, the last member that failed to answer. The next call starts with the following
-/// member in the list. So one damaged replica cannot make all calls fail.
+/// For each store, the last member that failed to answer. The next call skips ahead to the member
+/// after it in the list. So one damaged replica cannot make all calls fail.
 #[derive(Default)]
 struct Failed(Mutex<HashMap<String, u64>>);
 
 impl Failed {
     fn remember(&self, store: &str, member: u64) {
         let mut failed = self.0.lock();
-        // A map with `STORES_MAX` entries must contain deleted stores. Clear it, to bound its size.
+        // At `STORES_MAX` entries, some entries belong to deleted stores. Clear the map to bound
+        // its size.
         if failed.len() >= STORES_MAX {
             failed.clear();
         }
@@ -194,8 +195,8 @@ fn rest_after(attempt: Duration) -> Duration {
     REST_MAX.min(REST_FACTOR * attempt)
 }
 
-/// Prepares a client's request for the connection to another member. Replaces or removes the
-/// headers and the parts of the URI that belong to the client's connection.
+/// Prepares a client's request for forwarding to another member. Some headers and parts of the URI
+/// apply only to the client's connection. This function replaces or removes them.
 fn address_to_member(request: &mut Request<CallBody>) {
     let authority = authority(request).unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();

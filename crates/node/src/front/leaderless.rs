@@ -1,4 +1,4 @@
-//! Ends client streams that require a leader when this member has no leader.
+//! Ends client streams if they require a leader and this member has none.
 //!
 //! A client asks for this behaviour with the metadata `hasleader: true`. As in etcd, the stream
 //! ends after the member has had no leader for some time. The client can then open the stream on
@@ -26,8 +26,8 @@ use tonic::body::Body;
 
 use crate::backend::Backend;
 
-/// Number of election timeouts without a leader after which streams end, as in etcd. A single
-/// election must not end the streams, because reconnecting is expensive.
+/// Maximum time that streams stay open without a leader, in election timeouts. The value is the
+/// same as in etcd. A single election must not end the streams, because reconnecting is expensive.
 const ELECTION_TIMEOUTS: u32 = 3;
 
 /// The future that creates the response to a request.
@@ -114,7 +114,7 @@ async fn watch_leader(of: Weak<LeaderMonitor>, election_timeout: Duration) {
     }
 }
 
-/// The body of a response that ends when the leader is lost.
+/// A response body that ends when the leader is lost.
 struct Supervised {
     body: Body,
     /// Completes when the leader is lost. `None` after the body has ended for this reason.

@@ -18,8 +18,8 @@ use crate::config::{Config, Tls};
 use crate::datadir::DataDirError;
 use crate::refusals::Refusals;
 
-/// The reasons why the node cannot listen on an address. This type gets no new variants, because
-/// programs may match all variants.
+/// The reasons why the node cannot listen on an address. Do not add variants, because programs may
+/// match on this type exhaustively.
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The address is in use or does not belong to this machine, or a file for TLS cannot be used.
@@ -115,8 +115,7 @@ impl Listeners {
     /// runtime.
     ///
     /// # Errors
-    /// The first address that cannot be bound, a file that cannot be used, or a thread that cannot
-    /// be started.
+    /// Fails if an address cannot be bound, a file cannot be used, or a thread cannot be started.
     pub fn bind(config: &Config) -> Result<Self, ListenError> {
         let clients =
             if config.listen_client_http_urls.is_empty() { Offer::Everything } else { Offer::Grpc };
@@ -188,7 +187,7 @@ impl Listeners {
     /// can then configure clients to trust this certificate.
     ///
     /// # Errors
-    /// The operating system refuses to write the files.
+    /// Fails if the files cannot be written.
     pub fn keep_certificate(&self) -> Result<(), DataDirError> {
         self.certificate.as_ref().map_or(Ok(()), OwnCertificate::keep)
     }

@@ -30,7 +30,8 @@ use crate::service::{Serving, TransactionsService};
 
 /// The path of a call with an [`Order`].
 const ORDER: &str = "/conclave.members.Stores/Order";
-/// The gRPC path that asks a member for the prepared transaction parts in the stores that it leads.
+/// The path of a call that lists prepared parts of transactions. The receiver answers for the
+/// stores that it leads.
 const PARTS: &str = "/conclave.members.Stores/Parts";
 /// The path of a call that asks a coordinator which transactions it still runs.
 const RUNNING: &str = "/conclave.members.Stores/Running";
@@ -42,7 +43,8 @@ const PARTS_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum overhead of an [`Order`] in bytes, on top of the maximum size of a client request.
 const OVERHEAD_BYTES_MAX: usize = 1 << 20;
 
-/// The error of a member that has no replica of the store. The command then has no effect.
+/// The error that a member returns if it has no replica of the store. The command then has no
+/// effect.
 const NOT_HERE: &str = "etcdserver: this member has no replica of the store";
 
 /// A command for a store on another member.
@@ -116,8 +118,8 @@ impl Order {
 pub(super) struct Orders(OnceLock<Weak<OtherStores>>);
 
 impl Orders {
-    /// Sets the reference to `OtherStores`, once that exists. The reference is weak to avoid a
-    /// cycle: `OtherStores` owns the transactions, and the transactions own `self`.
+    /// Sets the reference to `OtherStores`. The reference is weak to avoid a cycle: `OtherStores`
+    /// owns the transactions, and the transactions own `self`.
     pub(super) fn set_stores(&self, all: &Arc<OtherStores>) {
         // `set` cannot fail, because this function is called only once.
         let _ = self.0.set(Arc::downgrade(all));
@@ -340,7 +342,7 @@ impl UnaryService<Question> for Coordinating {
     }
 }
 
-/// Answers the call of another member. Only members can [make](is_of_members) such calls.
+/// Answers a call from another member. Clients cannot make [such calls](is_of_members).
 pub(super) async fn answer(
     all: Arc<OtherStores>,
     transactions: Arc<TransactionsService>,
@@ -354,7 +356,7 @@ pub(super) async fn answer(
     }
 }
 
-/// Whether only members can make a call with this path.
+/// Whether this path is reserved for calls between members.
 pub(super) fn is_of_members(path: &str) -> bool {
     [ORDER, PARTS, RUNNING].contains(&path)
 }

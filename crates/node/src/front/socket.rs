@@ -23,8 +23,8 @@ use crate::service::Serving;
 
 /// Maximum size of a delayed write in bytes. The buffer of the HTTP/2 codec has the same size.
 const HELD_BYTES_MAX: usize = 16 << 10;
-/// Number of received bytes after which the client's protocol is known: the length of HTTP/2's
-/// preface.
+/// Number of bytes that a client must send before its protocol is known. This is the length of
+/// HTTP/2's preface.
 const PROTOCOL_BYTES: usize = 24;
 /// Maximum size in bytes of the buffer that an idle connection keeps for its next write.
 const KEPT_BYTES_MAX: usize = 2 << 10;

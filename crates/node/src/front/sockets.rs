@@ -33,8 +33,8 @@ impl Acceptor {
     }
 }
 
-/// Listens on a Unix socket. Replaces a stale socket file that an ended process has left at the
-/// path.
+/// Listens on a Unix socket. If an earlier process has left a stale socket file at the path,
+/// replaces that file.
 #[cfg(unix)]
 pub(super) fn listen_on_path(path: &std::path::Path) -> io::Result<Acceptor> {
     conclave_transport::listen_on_path(path).map(Acceptor::Unix)
@@ -45,7 +45,7 @@ pub(super) fn listen_on_path(_: &std::path::Path) -> io::Result<Acceptor> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// An accepted connection that belongs to no runtime.
+/// An accepted connection that is not registered with a tokio runtime yet.
 #[derive(Debug)]
 pub(super) enum Accepted {
     Tcp(std::net::TcpStream),

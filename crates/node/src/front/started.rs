@@ -39,7 +39,8 @@ impl Started {
             || Arc::strong_count(&self.servers.serving) > self.references
     }
 
-    /// Whether the servers may hold the console's record of which client uses an existing lease.
+    /// Whether the servers may know the client of a lease that still exists. The console shows this
+    /// information.
     fn knows_lease_clients(&self) -> bool {
         let serving = &self.servers.serving;
         serving.lease_clients.as_ref().is_some_and(|clients| !clients.is_empty())
@@ -88,7 +89,7 @@ impl StartedServers {
     ///
     /// - A request has used them since the last call.
     /// - A stream is open.
-    /// - The store requires authentication. The servers hold the users' tokens.
+    /// - The store requires authentication, so the servers hold the users' tokens.
     /// - The servers have recorded which clients use leases. The console shows these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {

@@ -80,8 +80,8 @@ impl StoreAccess {
         Err(Status::permission_denied(format!("etcdserver: permission denied: {why}")))
     }
 
-    /// Whether the client can no longer use a store that it has used. This call is cheap if the
-    /// catalog has not changed since the last call.
+    /// Whether the client has lost access to a store that it used earlier. This call is cheap if
+    /// the catalog has not changed since the last call.
     pub(super) fn is_lost(&self) -> bool {
         let version = self.stores.catalog_version();
         self.checked.swap(version, Relaxed) != version

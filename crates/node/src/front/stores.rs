@@ -131,8 +131,8 @@ impl OtherStores {
             && !request.uri().path().starts_with("/grpc.health.")
     }
 
-    /// Whether the request's host name might select a store in a DNS domain that this member has
-    /// not learnt yet. The member's own addresses never select a store.
+    /// Whether the request's host name might select a store once this member has learnt the DNS
+    /// domain of the stores. The member's own addresses never select a store.
     fn may_name_store<B>(&self, request: &Request<B>) -> bool {
         if self.named_by_host(request).is_some() {
             return false;
@@ -288,14 +288,14 @@ pub(super) fn check_access(client: Option<&Client>, store: &str) -> Result<(), S
 /// The store that a request chooses. `None` stands for `default`.
 ///
 /// # Errors
-/// The given name is not valid for a store.
+/// Fails if the request contains an invalid store name.
 pub(super) fn choose(
     request: &mut Request<CallBody>,
     by_host: Option<NamedByHost>,
 ) -> Result<Option<String>, Status> {
     let by_metadata = by_metadata(request.headers())?;
-    // Record the host name only if it selects the chosen store. The metadata has priority, and can
-    // name a different store.
+    // The metadata has priority over the host name. So do not record the host name if the metadata
+    // names a different store.
     if let Some(NamedByHost { store, host }) = &by_host
         && by_metadata.as_ref().is_none_or(|name| name == store)
     {

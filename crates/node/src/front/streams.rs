@@ -28,7 +28,7 @@ use super::clients::Client;
 const POLLS_MAX: usize = 8;
 
 /// Maximum time that streams run before the connection writes their answers. It is long enough to
-/// combine many short answers, and short enough not to delay large answers.
+/// combine many short answers, but too short to delay large answers.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -152,8 +152,8 @@ impl Running {
             self.streams.woken.store(false, SeqCst);
             match self.running.poll_next_unpin(cx) {
                 Poll::Ready(Some(())) => {}
-                // Some streams may still be ready, so poll again. `FuturesUnordered` returns
-                // `Pending` early if streams have woken themselves twice during the poll.
+                // `FuturesUnordered` returns `Pending` early if streams have woken themselves twice
+                // during the poll. So some streams may still be ready: poll again.
                 Poll::Pending if self.streams.woken.load(SeqCst) && has_budget_remaining() => {}
                 Poll::Ready(None) | Poll::Pending => return,
             }

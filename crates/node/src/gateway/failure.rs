@@ -33,13 +33,13 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// The error response to a call that returns only one message.
+/// The error response for a unary call (a call that returns only one message).
 pub(super) fn response(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
     respond(status, json!({"code": code, "message": message, "error": message}).to_string())
 }
 
-/// The error response to a call that can return several messages, but fails before the first one.
+/// The error response for a streaming call that fails before its first message.
 pub(super) fn stream_response(status: &Status) -> Response<Body> {
     respond(status, line(status))
 }

@@ -53,7 +53,7 @@ impl MessageType {
     /// Converts a message from JSON to protobuf.
     ///
     /// # Errors
-    /// The text is malformed, or a value does not fit its field.
+    /// Fails if the text is malformed, or if a value does not fit its field.
     pub fn from_json(&self, json: &[u8]) -> Result<Vec<u8>, JsonError> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let message =
@@ -74,7 +74,7 @@ impl MessageType {
     /// Converts a message from protobuf to JSON.
     ///
     /// # Errors
-    /// The bytes are not a message of this type.
+    /// Fails if the bytes are not a message of this type.
     pub fn to_json(&self, message: Bytes) -> Result<Vec<u8>, JsonError> {
         let message = DynamicMessage::decode(self.0.clone(), message)?;
         let mut json = Vec::new();

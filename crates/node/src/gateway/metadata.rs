@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// The prefix of headers that contain metadata.
 const PREFIX: &str = "grpc-metadata-";
 
-/// Whether the transport itself uses this key.
+/// Whether this metadata key is reserved for gRPC itself.
 fn is_reserved(key: &str) -> bool {
     key.starts_with("grpc-") || key == CONTENT_TYPE.as_str() || key == TE.as_str()
 }

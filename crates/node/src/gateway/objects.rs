@@ -31,7 +31,7 @@ impl Objects {
     /// Takes the next object, if it is complete.
     ///
     /// # Errors
-    /// The next text in the stream is not an object.
+    /// Fails if the next text in the stream is not an object.
     pub fn take(&mut self) -> Result<Option<Bytes>, NotAnObject> {
         if self.depth == 0 {
             let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');

@@ -79,8 +79,8 @@ impl Leases {
 
     /// Loads the leases into memory. Returns false if this fails.
     ///
-    /// The keeper's task must call `load` before it reads the leases. A disk error in the read
-    /// itself would end the task, and no lease would ever expire again.
+    /// The keeper's task must call `load` before it reads the leases. Without this call, the read
+    /// could hit a disk error. That would end the task, and no lease would ever expire again.
     async fn load(&self) -> bool {
         let is_loaded = self.group.reader.stats().leases == 0 || self.group.load().await;
         if !is_loaded {

@@ -70,7 +70,7 @@ pub(crate) struct Leases {
 #[derive(Default)]
 pub(crate) struct Deadlines {
     leadership: Mutex<Option<Leadership>>,
-    /// Wakes the keeper's task early if it must do something before the planned time.
+    /// Wakes the keeper's task if new work is due before its sleep ends.
     wake_up: Notify,
     counts: Counts,
 }
@@ -183,8 +183,8 @@ impl Leases {
         matches!(timeout(self.request_timeout, self.group.read_barrier()).await, Ok(Ok(())))
     }
 
-    /// Whether this member believes that it leads in `ballot`. If this is true before and after a
-    /// read barrier, the barrier has confirmed this ballot.
+    /// Whether this member believes that it leads in `ballot`. If the result is true both before
+    /// and after a read barrier, the barrier has confirmed this ballot.
     fn leads_in(&self, ballot: Ballot) -> bool {
         let role = self.group.role();
         role.serving && role.ballot == ballot

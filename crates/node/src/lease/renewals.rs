@@ -16,8 +16,8 @@ use super::{
 };
 use crate::durable::DATA;
 
-/// Maximum number of concurrent requests to the leader. At this limit, new renewals wait for the
-/// next request.
+/// Maximum number of concurrent requests to the leader. At this limit, new renewals wait until one
+/// of the requests ends.
 const QUESTIONS_MAX: usize = 4;
 /// Minimum time between two requests to the leader, so that renewals are sent in batches. Batches
 /// save work: a request costs about twelve thread switches, however many leases it contains. The
@@ -121,8 +121,8 @@ impl Leases {
             Some(leader) if leader == self.member => self.answer_as_leader(&question).await,
             Some(leader) => {
                 let asked = (question.renew.len(), question.left.len());
-                // Send group 0 (no group) for the store `default`. Older versions know only this
-                // store, and do not expect a group.
+                // For the store `default`, send 0, which means "no group". Older versions know only
+                // this store, and do not expect a group.
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
                 let lease = Some(LeaseQuestion { group, ..question });
@@ -144,7 +144,8 @@ impl Leases {
     }
 
     /// Sends the waiting renewals to the leader in batches, until the task is aborted. Requests are
-    /// at least [`BATCH_INTERVAL`] apart. After a longer quiet period, a renewal is sent at once.
+    /// at least [`BATCH_INTERVAL`] apart. If that interval has already passed, a renewal is sent at
+    /// once.
     pub(super) async fn serve_renewals(
         self: Arc<Self>,
         mut pending: mpsc::Receiver<PendingRenewal>,

@@ -1,8 +1,8 @@
 //! Finds the key prefixes and the clients with the most requests in a store.
 //!
 //! Each prefix and each client has a sum of its sampled requests. The sums decay exponentially, so
-//! they show the load of about the last minute. The code does not reduce every sum regularly. It
-//! gets the same effect by giving each new request a higher weight than earlier requests.
+//! they show the load of about the last minute. Instead of regularly reducing every sum, the code
+//! gives each new request a higher weight than earlier requests. The effect is the same.
 //!
 //! The number of sums is limited ([`SUMS_MAX`]). At this limit, the half with the smallest values
 //! is removed.
@@ -83,9 +83,9 @@ struct Sums {
 impl Sums {
     /// Returns the factor that converts a sum to requests per second at the time `now`.
     fn scale(&self, now: Instant) -> f64 {
-        // At one request per second, the decaying sum approaches `MEMORY` in seconds, so divide by
-        // this number. Soon after the first request, the sum has reached only the fraction `whole`
-        // of its final value, so divide by `whole` too.
+        // At one request per second, the sum approaches 30 (`MEMORY` in seconds), so divide by
+        // `MEMORY`. Soon after the first request, the sum has reached only a fraction of its final
+        // value. `whole` is this fraction, so divide by it too.
         let since = now.saturating_duration_since(self.since).max(Duration::from_secs(1));
         let whole = 1.0 - decay(since);
         decay(now.saturating_duration_since(self.base)) / (MEMORY.as_secs_f64() * whole)

@@ -1,4 +1,4 @@
-//! Finds the names of all locks, and the revision since which each owner holds its lock. Both
+//! Finds the names of all locks, and the revision at which each owner acquired its lock. Both
 //! searches can take long, so this module caches the results.
 //!
 //! The store has no list of locks. A lock is a queue of keys `NAME/LEASE`, and each key is attached
@@ -15,11 +15,11 @@ use conclave_kv::queue::keys_of;
 use conclave_kv::{KvError, Reader};
 use parking_lot::Mutex;
 
-/// Minimum number of leases and keys that a search must read for its result to be cached. A smaller
-/// search is cheap to repeat.
+/// Minimum size of a search whose result is cached, in leases and keys read. A smaller search is
+/// cheap to repeat.
 const READS_CHEAP: u32 = 5_000;
-/// Time in the cache per lease or key that a search has read. So a result is cached for about a
-/// thousand times as long as the search took.
+/// How long a result stays in the cache, for each lease or key that the search has read. In total,
+/// this is about a thousand times as long as the search took.
 const KEPT_PER_READ: Duration = Duration::from_micros(250);
 /// Maximum time for which the result of a search is kept.
 const KEPT_MAX: Duration = Duration::from_secs(60);
@@ -30,7 +30,8 @@ const OWNERS_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldSince {
     pub(crate) revision: i64,
-    /// Whether the true revision can be lower, because a compaction has removed older revisions.
+    /// Whether the true revision may be lower than `revision`. The search cannot see revisions that
+    /// a compaction has removed.
     pub(crate) may_be_earlier: bool,
 }
 
@@ -64,8 +65,8 @@ fn search_folders(reader: &Reader) -> (Vec<Bytes>, u32) {
     (found, u32::try_from(reads).unwrap_or(u32::MAX))
 }
 
-/// Finds the first revision at which all keys created before `joined` have left the queue. A binary
-/// search works, because these older keys never come back.
+/// Finds the first revision at which the queue contains no key older than `joined`. A binary search
+/// works, because older keys never come back after they leave the queue.
 fn search_held_since(reader: &Reader, folder: &Bytes, joined: i64) -> Result<HeldSince, KvError> {
     let is_first_at = |revision| {
         let earlier = RangeRequest {
@@ -108,13 +109,14 @@ impl KnownLocks {
         folders
     }
 
-    /// Frees the folders if they are too old.
+    /// Drops the cached folders if they have expired.
     pub(crate) fn expire(&self) {
         self.folders.lock().take_if(|(until, _)| *until <= Instant::now());
     }
 
-    /// Returns since when the current owner holds the lock. `joined` is the revision at which the
-    /// owner joined the queue. The caller must ensure that this client is first in the queue.
+    /// Returns the revision at which the current owner acquired the lock. `joined` is the revision
+    /// at which the owner joined the queue. The caller must ensure that this client is first in the
+    /// queue.
     pub(crate) fn held_since(
         &self,
         reader: &Reader,

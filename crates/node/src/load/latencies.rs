@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The durations between two powers of two are divided into 2^`PARTS_LOG2` buckets.
+/// Each range from one power of two to the next is divided into 2^`PARTS_LOG2` buckets.
 const PARTS_LOG2: u32 = 2;
 /// Number of buckets. The last one also counts longer durations: 67 seconds and more.
 const BUCKETS: usize = 25 << PARTS_LOG2;
@@ -65,8 +65,8 @@ impl Distribution {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The duration, in microseconds, that `percent` % of the observations did not exceed. 0 if
-    /// there are no observations.
+    /// The `percent`th percentile of the durations, in microseconds. 0 if there are no
+    /// observations.
     pub(crate) fn percentile(&self, percent: u64) -> u32 {
         let count = u64::from(self.count());
         let wanted = (count * percent).div_ceil(100);

@@ -40,8 +40,8 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Records {
-    /// The map key is `Granted`, not only the lease id. So a later lease that reuses an id gets its
-    /// own record.
+    /// The map key is `Granted`, because a later lease can reuse a lease id and needs its own
+    /// record.
     all: BTreeMap<Granted, Record>,
     /// The last checked record.
     checked: Option<Granted>,

@@ -42,7 +42,7 @@ pub(crate) struct Load {
     pub(crate) errors: AtomicU32,
     /// The number of open connections of clients.
     pub(crate) connections: AtomicUsize,
-    /// A number that each request increases. It determines which requests are sampled.
+    /// A counter of requests. Its value determines whether a request is sampled.
     turn: AtomicU32,
     /// The sampling interval: the node samples one in `stride` requests. The initial value 0 has
     /// the same effect as 1.
@@ -105,8 +105,8 @@ impl Load {
     /// Decides whether to sample a request that begins.
     pub(crate) fn sample(&self, from: Option<IpAddr>) -> Option<Sample> {
         let weight = self.stride.load(Relaxed).max(1);
-        // Scramble the counter (Fibonacci hashing). A plain "every nth request" could always hit
-        // the same kind of request in a regular pattern.
+        // Scramble the counter (Fibonacci hashing). If requests follow a regular pattern, sampling
+        // every nth request could always hit the same kind.
         let turn = self.turn.fetch_add(1, Relaxed).wrapping_mul(0x9e37_79b9);
         (turn <= u32::MAX / weight).then_some(Sample { from, weight })
     }

@@ -27,8 +27,8 @@ impl Timeline {
             return;
         }
         if moments.len() == MOMENTS_MAX {
-            // Remove the entry whose loss matters least. Each removal leaves a gap in time, so
-            // choose the smallest ratio of gap to age.
+            // Remove the entry that matters least. A removal leaves a gap in time, and old gaps
+            // matter less. So choose the entry with the smallest ratio of gap to age.
             let since = |from: u64, to: u64| to.saturating_sub(from) as f64;
             let loss = |at: &usize| {
                 let [before, after] = [at - 1, at + 1].map(|at| moments[at].time_ms);

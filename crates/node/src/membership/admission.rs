@@ -1,7 +1,8 @@
 //! Decides which nodes can connect to this node, and answers nodes that ask about the cluster.
 //!
-//! This module works even before the node's group runs. It must, because a starting member without
-//! data asks the others whether it has run before ([`recognition`](super::recognition)).
+//! This module must work even before the node's group runs. The reason is that a member without
+//! data asks the others at its start whether it has run before
+//! ([`recognition`](super::recognition)).
 
 use std::{
     fmt, io,
@@ -48,7 +49,7 @@ pub(crate) struct PeerAdmission {
     required_level: Arc<RequiredLevel>,
     /// Whether this member had no data when it started.
     started_without_data: bool,
-    /// Whether a connection from another node was a sign that this member has lost its data.
+    /// Set if a connection from another node suggests that this member has lost its data.
     /// `confirm_data_loss` then checks the suspicion.
     suspects_data_loss: AtomicBool,
     /// Why this member no longer belongs to the cluster. `None` until the other members report
@@ -160,8 +161,8 @@ impl Doorkeeper for PeerAdmission {
                 false
             }
             // The suspicion can be wrong: the entry that adds `node` may be in this member's log,
-            // but not applied yet. Only a serving leader can rule this out, so all other members
-            // admit the node.
+            // but not applied yet. Only a serving leader can rule this out. So admit the node if
+            // this member is not a serving leader.
             DataLoss::Suspected if !members.is_some_and(|members| members.group.role().serving) => {
                 true
             }
@@ -181,8 +182,8 @@ impl Doorkeeper for PeerAdmission {
     }
 
     fn about(&self) -> Bytes {
-        // Before the group runs, the list of members stays empty. At that time, this member knows
-        // only its initial configuration, which can be outdated.
+        // Before the group runs, answer with an empty list of members. At that time, this member
+        // knows only its initial configuration, which can be outdated.
         let members = self.members();
         let applied = members.as_ref().map(|members| members.membership()).unwrap_or_default();
         let quorums = applied.quorums.or(self.bootstrap.quorums);

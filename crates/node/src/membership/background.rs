@@ -154,8 +154,8 @@ impl Members {
     }
 
     /// Whether this member has applied its own removal. A removed member usually stops soon. Under
-    /// Multi-Paxos, however, it can miss the message that tells it to stop. It then keeps running,
-    /// and wrongly believes that it has a leader.
+    /// Multi-Paxos, however, the message that tells it to stop can get lost. The member then keeps
+    /// running, and wrongly believes that it has a leader.
     fn has_left(&self) -> bool {
         self.membership().has_removed(ReplicaId(self.admission.bootstrap.replica))
     }

@@ -32,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const COMPLETION_PAUSES: u32 = 60;
 
 impl Members {
-    /// Executes a change on the leader for another member.
+    /// Runs on the leader, and executes a change that another member has requested.
     pub(super) async fn answer_change(&self, change: Change, respond: Responder) {
         // The requesting member stops waiting after this time, so a longer attempt would only block
         // later changes.
@@ -134,8 +134,8 @@ impl Members {
             .and_then(|answer| ChangeResult::decode(answer).ok())
             .ok_or(EtcdError::Timeout)?;
         match answer.outcome() {
-            // `Stopped` refers to the leader, which stopped before it knew the result. Return a
-            // different error, because the client would think that this member has stopped.
+            // Here `Stopped` means that the leader stopped before it knew the result. The client
+            // would think that this member has stopped, so return a different error.
             Err(EtcdError::Stopped) => Err(EtcdError::TimeoutDueToLeaderFail),
             outcome => outcome,
         }
@@ -143,7 +143,7 @@ impl Members {
 
     async fn change_as_leader(&self, change: Change) -> Result<u64, EtcdError> {
         let _one_at_a_time = self.changing.lock().await;
-        // Check the leadership only after the wait for the lock, because an earlier change may have
+        // Check the leadership only now that the lock is held, because an earlier change may have
         // removed this leader. After the error `NotLeader`, the requester looks for the next
         // leader.
         let status = self.status_as_leader().await?;
@@ -288,8 +288,8 @@ impl Members {
         membership.voters.len() + membership.learners.iter().filter(learns).count()
     }
 
-    /// Whether the started voters are still a majority if one more voter is added, which has not
-    /// started yet. Always true for a cluster of one member, which could otherwise never grow.
+    /// Whether the started voters would still be a majority after adding a voter that has not
+    /// started. Always true for a cluster of one member, which could otherwise never grow.
     fn has_started_majority_after_addition(&self, voters: &[u64]) -> bool {
         let started = voters.iter().filter(|id| self.is_started(**id)).count();
         (started == 1 && voters.len() == 1) || started > voters.len().div_ceil(2)
@@ -310,8 +310,8 @@ impl Members {
     }
 }
 
-/// Waits until a completed change is visible on this member. Retries if the node is overloaded,
-/// because the client would take an error to mean that the change failed.
+/// Waits until a completed change is visible on this member. Retries if the node is overloaded. An
+/// error would make the client think that the change failed.
 async fn wait_until_visible<B: Future<Output = Result<(), BarrierError>>>(
     deadline: Instant,
     timeout_error: impl Fn() -> EtcdError,
@@ -355,11 +355,12 @@ pub(crate) fn is_active(leader: ReplicaId, others: &[Progress], replica: Replica
     replica == leader || others.iter().any(|peer| peer.replica == replica && peer.active)
 }
 
-/// Whether enough replicas are active to complete a change. Returns true for an invalid change, and
-/// leaves the refusal to the engine.
+/// Whether enough replicas are active to complete a change. Returns true for an invalid change,
+/// because the engine refuses it later.
 ///
-/// Only clusters with custom quorum sizes need this check. Under Multi-Paxos, each change ends with
-/// an election. With custom sizes, an election can need more voters than a write.
+/// Under Multi-Paxos, each change ends with an election. So the change can get stuck if an election
+/// needs more voters than a write. This is possible only with custom quorum sizes, so other
+/// clusters skip the check.
 fn can_complete(
     membership: &Membership,
     changes: &[MembershipChange],
@@ -430,8 +431,8 @@ async fn propose(group: &Group, command: bytes::Bytes) -> Result<(), EtcdError> 
 }
 
 /// Waits until the cluster no longer needs a quorum of the old configuration. Answering the client
-/// earlier would be misleading. For example, a cluster that grows from two to three members cannot
-/// survive the loss of a member until then.
+/// earlier would be misleading. For example, a cluster grows from two to three members. While it
+/// still needs the old quorum, it cannot survive the loss of a member.
 async fn until_complete(group: &Group) {
     for _ in 0..COMPLETION_PAUSES {
         // If this member has left the configuration, it cannot see the end of the change.

@@ -21,8 +21,8 @@ use crate::identity::Bootstrap;
 
 /// Minimum time to listen for other members. Each member tries to connect at least once a second.
 const LISTEN_MIN: Duration = Duration::from_millis(1_500);
-/// Minimum time to keep listening after this member has started to answer connections. This gives
-/// it time to answer the connections that are already waiting.
+/// Minimum time to keep listening after this member has started to answer connections. In this
+/// time, the member answers the connections that are already waiting.
 const ANSWER_MIN: Duration = Duration::from_millis(250);
 
 /// Whether a connecting node proves that this member has lost its data.
@@ -61,11 +61,12 @@ fn has_added_members(membership: &Membership) -> bool {
 }
 
 impl PeerAdmission {
-    /// Gives members that already know this member enough time to connect. `listening` is the time
-    /// at which this member began to listen.
+    /// Waits so that other members have time to connect, in case they already know this member.
+    /// `listening` is the time at which this member began to listen.
     ///
     /// # Errors
-    /// Another member has connected. So this member is not new: it has lost its data.
+    /// Fails if another member connects. That proves that this member has run before and lost its
+    /// data.
     pub(super) async fn wait_for_former_members(&self, listening: Instant) -> Result<(), Refusal> {
         let until = (listening + LISTEN_MIN).max(Instant::now() + ANSWER_MIN);
         tokio::select! {

@@ -165,8 +165,8 @@ impl Introductions {
     }
 
     /// Compares a member's clock with this machine's clock. `meanwhile` is the period from the
-    /// request to the answer, by this machine's clock. Returns a difference only when it first
-    /// appears, so that it is logged only once.
+    /// request to the answer, by this machine's clock. If the clocks differ, returns the difference
+    /// only the first time, so that it is logged only once.
     fn new_difference(
         &self,
         member: u64,
@@ -190,8 +190,8 @@ impl Introductions {
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
         join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
-        // Use the short pause while a disk is almost full. Writes may then depend on the silent
-        // members, so this member must notice soon when they return.
+        // Use the short pause while a disk is almost full. A write quorum may then need members
+        // that do not answer at the moment. This member must notice soon when they answer again.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }

@@ -101,8 +101,8 @@ pub enum JoinError {
 /// enough.
 ///
 /// # Errors
-/// See [`JoinError`]. If there is another member to ask, the function retries until
-/// [`JOIN_TIMEOUT`] has passed.
+/// See [`JoinError`]. The function retries for [`JOIN_TIMEOUT`] before it fails, unless the flags
+/// name no other member.
 pub(crate) async fn find_cluster(
     config: &Config,
     connector: &dyn Connector,

@@ -25,7 +25,7 @@ use crate::layout::{PEERS, PEERS_NEW, replace};
 /// Maximum number of recorded members, including removed ones. At this limit, this member refuses
 /// new members. No real cluster has that many members.
 const KNOWN_MAX: usize = 4_096;
-/// Maximum time that a new connection waits for another connection's write of the id file. After
+/// Maximum time that a new connection waits while another connection writes the file `PEERS`. After
 /// this time, the new connection fails.
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -56,8 +56,9 @@ impl KnownPeers {
         Ok(Self { known, recording: Mutex::default(), directory, former_clusters })
     }
 
-    /// Whether this member accepts the node with this data directory. Records the directory of an
-    /// unknown node. See [`Doorkeeper::recognises`](conclave_transport::Doorkeeper::recognises).
+    /// Whether this member accepts `node` with the data directory id `incarnation`. If the node is
+    /// unknown, records this id. See
+    /// [`Doorkeeper::recognises`](conclave_transport::Doorkeeper::recognises).
     pub(super) fn recognises(&self, node: NodeId, incarnation: u64) -> io::Result<bool> {
         if incarnation == 0 {
             // Id 0 means that the peer runs a version that sends no directory id. Accept the peer.

@@ -75,7 +75,8 @@ use crate::{
 };
 
 /// Prepares the removal of members. A member stops when it is removed from the group of `default`.
-/// All other groups must remove their replicas from it first, or they could lose their quorums.
+/// So all other groups must first remove their replicas from the member, or they could lose their
+/// quorums.
 pub(crate) trait Departures: Send + Sync {
     /// Prepares the removal of `node`. Returns when only the group of `default` still has a replica
     /// on this node.
@@ -134,7 +135,7 @@ impl Settings {
     }
 }
 
-/// Notifies tasks when the registry of nodes or the list of the catalog's founders changes. The
+/// Notifies tasks of changes to the registry of nodes, and to the founders of the catalog. The
 /// founders are the catalog's first replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistryChanges(Arc<watch::Sender<u64>>);
@@ -175,8 +176,9 @@ impl Members {
         members
     }
 
-    /// Starts the membership tasks. The tasks ask the other members for information, follow changes
-    /// of addresses and, on the leader, complete changes. The tasks run until they are aborted.
+    /// Starts the membership tasks, which run until they are aborted. They ask the other members
+    /// for information, and follow changes of addresses. On the leader, they also complete
+    /// unfinished membership changes.
     pub(crate) fn begin(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         vec![
             tokio::spawn(Arc::clone(self).refresh_introductions()),
@@ -191,8 +193,8 @@ impl Members {
         let _ = self.departures.set(departures);
     }
 
-    /// Returns a receiver that is notified when the registry of nodes changes, or when the founders
-    /// of the catalog (its first replicas) change.
+    /// Returns a receiver that is notified of changes to the registry of nodes, and to the founders
+    /// of the catalog. The founders are the catalog's first replicas.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.registry.0.subscribe()
     }
@@ -275,9 +277,9 @@ impl Members {
         addresses.into_iter().filter(|(id, _)| present(id)).map(member).collect()
     }
 
-    /// Whether this member is a learner that is not promoted automatically, but only on a client's
-    /// request. Also true while this member does not know its role yet. The value is cached,
-    /// because every request needs it.
+    /// Whether this member is a learner that stays a learner until a client promotes it. Also true
+    /// while this member does not know its role yet. The value is cached, because every request
+    /// needs it.
     pub(crate) fn is_learner(&self) -> bool {
         self.learns.load(Ordering::Relaxed)
     }
@@ -293,7 +295,8 @@ impl Members {
         membership.learners.iter().any(learns) && !self.future_voters().contains(&own.0)
     }
 
-    /// The members in the form that [`PeerAdmission`] sends to nodes that ask about the cluster.
+    /// Describes the members. [`PeerAdmission`] sends this description to nodes that ask about the
+    /// cluster.
     fn describe_members(&self, membership: &Membership) -> Vec<MemberInfo> {
         let replica = |node: u64| {
             let found = membership.nodes.iter().find(|(_, at)| at.0 == node);
@@ -323,9 +326,13 @@ impl Members {
         }
     }
 
-    /// Waits until this member can serve requests, and the leader knows that it has started. The
-    /// second condition matters because the leader may refuse membership changes while a member has
-    /// not started. Does not return while the cluster has no quorum.
+    /// Waits until both conditions hold:
+    ///
+    /// - This member can serve requests.
+    /// - The leader knows that this member has started. Until then, the leader may refuse
+    ///   membership changes.
+    ///
+    /// Does not return while the cluster has no quorum.
     pub(crate) async fn wait_until_ready(&self) {
         loop {
             // If the barrier succeeds, the cluster has a quorum, and this member has applied all
@@ -355,7 +362,7 @@ impl Members {
     /// - The reachable members with enough space are not a quorum. This member always counts as one
     ///   of them.
     ///
-    /// Members that are only down do not make the result true, because they cause other errors.
+    /// If members are down but no disk is full, the result is false. That case causes other errors.
     pub(crate) fn have_full_disks(&self, membership: &watch::Receiver<Membership>) -> bool {
         let full = self.introductions.full_disks();
         if full.is_empty() {
@@ -380,8 +387,10 @@ impl Members {
             // Call `others` again. A new member may have introduced itself during the exchange, and
             // its entry must not be removed.
             self.introductions.retain_members(&others());
-            // End the pause early in two cases: the registry changes, which may add a member, or
-            // this member's free disk space changes, which the others must learn soon.
+            // End the pause early in two cases:
+            //
+            // - The registry changes, so there may be a new member.
+            // - This member's free disk space changes. The others must learn this soon.
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = changes.changed() => {}
@@ -429,8 +438,8 @@ impl Members {
 
 /// The addresses in this member's initial configuration, except those of removed members.
 ///
-/// A member can be missing from `applied` without having been removed. While this member catches
-/// up, `applied` can be older than its initial configuration.
+/// Absence from `applied` does not prove that a member was removed. While this member catches up,
+/// `applied` can be older than the initial configuration.
 fn addresses_left(bootstrap: &Bootstrap, applied: &Membership) -> BTreeMap<u64, Vec<String>> {
     let urls = |peer: &Peer| peer.peer_urls.iter().map(ToString::to_string).collect();
     let has_left = |peer: &Peer| peer.replica > 0 && applied.has_removed(ReplicaId(peer.replica));
@@ -451,8 +460,7 @@ fn peer_addresses(urls: &[String]) -> impl Iterator<Item = String> {
 mod tests {
     use super::*;
 
-    /// Creates an applied configuration. The id of each replica's node is ten times the replica's
-    /// id.
+    /// Creates an applied configuration. Replica 1 is on node 10, replica 2 on node 20, and so on.
     fn applied(replicas: &[u64], next_replica: u64) -> Membership {
         let replicas = replicas.iter().map(|id| (ReplicaId(*id), NodeId(id * 10)));
         Membership { next_replica: ReplicaId(next_replica), ..Membership::of_voters(replicas) }

@@ -39,7 +39,7 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends an enquiry to the addresses of a member, one after the other. Stops when the member
-/// answers, or when a node refuses this node as a member.
+/// answers, or when a peer refuses to accept this node as a member.
 ///
 /// # Errors
 /// The refusal, or the error at the last address.
@@ -68,9 +68,9 @@ async fn enquire_member(
     Err(found)
 }
 
-/// Finds another node that runs on a copy of this member's data, and returns its address. The
-/// function sends an enquiry to this member's own peer addresses, so call it before this node
-/// listens there.
+/// Looks for another node that runs on a copy of this member's data, and returns its address. The
+/// function sends an enquiry to this member's own peer addresses. So call it before this node
+/// listens there, or this node would find itself.
 pub(crate) async fn find_duplicate(
     bootstrap: &Bootstrap,
     connector: &dyn Connector,
@@ -87,8 +87,8 @@ pub(crate) async fn find_duplicate(
 }
 
 /// Whether a log contains neither a term nor an entry. A member with an empty log has never voted,
-/// because the engine logs each vote before it sends it. This also holds if the member's group is
-/// already running and waits for a quorum.
+/// because the engine logs each vote before sending it. This is true even if the member's group is
+/// already running and waiting for a quorum.
 pub(crate) fn has_no_data(log: &LogState) -> bool {
     log.meta.is_empty() && log.last == Slot(0)
 }
@@ -126,7 +126,7 @@ impl Promises {
 /// which this member began to listen, or `None` if other members cannot find this member.
 ///
 /// # Errors
-/// The member has run before and lost its data, so it must return as a new replica.
+/// Fails if the member has run before and lost its data. It must then return as a new replica.
 pub(crate) async fn wait_until_recognised(
     admission: &PeerAdmission,
     rejoin: bool,
@@ -150,19 +150,20 @@ pub(crate) async fn wait_until_recognised(
 ///
 /// A member without data cannot know whether it is new or has lost its data, so it asks the others.
 /// If it had another data directory before, they have recorded that directory's id, and refuse the
-/// member. But possibly only one quorum has this record. So this member waits for answers from
-/// enough members to overlap with every quorum. In a cluster of three, both others must answer.
+/// member. But the record may exist on just one quorum of members. So the members that answer must
+/// overlap with every quorum. In a cluster of three, both others must answer.
 ///
-/// *Founders*, the members that create the cluster, have a second way to continue. It is enough
-/// that `in_every_quorum` members (normally a majority) have an empty log, including the founder
-/// itself. So a new cluster can start while one founder is absent. Decision 4 in `docs/decisions`
-/// describes the drawbacks of this rule.
+/// *Founders*, the members that create the cluster, have a second way to end the wait. A founder
+/// continues if `in_every_quorum` members (normally a majority) have an empty log. The founder
+/// itself counts as one of them. So a new cluster can start while one founder is absent. Decision 4
+/// in `docs/decisions` describes the drawbacks of this rule.
 ///
 /// # Errors
+/// Fails in two cases:
 ///
 /// - Another member has recorded a different data directory for this member.
 /// - Another member says that this member was removed. This report is ignored if the cluster has a
-///   leader and lists this member, because the sender has then left the cluster itself.
+///   leader and lists this member. In that case, it is the sender that has left the cluster.
 async fn wait_for_recognition(
     bootstrap: &Bootstrap,
     doorkeeper: &dyn Doorkeeper,
@@ -170,7 +171,8 @@ async fn wait_for_recognition(
 ) -> Result<(), Refusal> {
     let count = bootstrap.members.len();
     let quorum = bootstrap.quorum_min();
-    // Any `in_every_quorum` members overlap with every election quorum and with every write quorum.
+    // Any set of `in_every_quorum` members overlaps with every election quorum and with every write
+    // quorum.
     let in_every_quorum = (count / 2 + 1).max(count - quorum + 1);
     let Identity { cluster_id, member_id } = bootstrap.identity;
     let (own, incarnation) = ((NodeId(member_id), ClusterId(cluster_id)), bootstrap.incarnation);
@@ -236,11 +238,14 @@ async fn wait_for_recognition(
     }
 }
 
-/// Asks the others whether this member still belongs to the cluster. It does not belong if one of
-/// them refuses it, or if more than half of them report that its replica was removed.
+/// Asks the other members whether this member still belongs to the cluster. This member is
+/// dismissed in two cases:
 ///
-/// The refusal `Removed` is ignored if the cluster has a leader and lists this member. It then
-/// comes from a member that has left with `--force-new-cluster`.
+/// - Another member refuses it.
+/// - More than half of the other members report that its replica was removed.
+///
+/// The refusal `Removed` is ignored if the cluster has a leader and lists this member. In that
+/// case, the sender of the refusal has left the cluster with `--force-new-cluster`.
 pub(super) async fn ask_whether_dismissed(
     bootstrap: &Bootstrap,
     others: &BTreeMap<u64, Vec<String>>,
@@ -272,13 +277,14 @@ pub(super) async fn ask_whether_dismissed(
                 let cluster = ClusterInfo::decode(about.about).unwrap_or_default();
                 still_member |= cluster.is_led_and_contains(own.0);
                 let listed = cluster.members.iter().any(|member| member.id == own.0);
-                // A lagging member may not know this member yet. So absence from its list proves a
-                // removal only if its `next_replica` is above this member's replica id.
+                // The peer may lag behind and not know this member yet. So absence from the peer's
+                // list proves a removal only if the peer's `next_replica` is above this member's
+                // replica id.
                 let removed = !listed && bootstrap.replica < cluster.next_replica;
                 without_us += usize::from(removed && !cluster.members.is_empty());
             }
             // These outcomes prove nothing: no node answers, another node uses the address, or the
-            // member has lost its data.
+            // peer has lost its data.
             Ok(_) | Err(_) => {}
         }
     }

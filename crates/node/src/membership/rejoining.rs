@@ -44,7 +44,8 @@ const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
 /// Replaces the lost replica of this member with a new one.
 ///
 /// # Errors
-/// The reason why the other members did not agree within [`REJOIN_TIMEOUT_ELECTIONS`].
+/// Fails if the other members do not agree within [`REJOIN_TIMEOUT_ELECTIONS`] election timeouts.
+/// Fails at once if the flags select the wrong engine or name.
 pub(crate) async fn rejoin(
     config: &Config,
     connector: &dyn Connector,

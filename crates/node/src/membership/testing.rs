@@ -15,8 +15,8 @@ use super::wire::ClusterInfo;
 /// - Field 0 is the only data directory id that it accepts from other nodes.
 /// - Field 1 is its answer to enquiries.
 ///
-/// If its cluster id is not 9, it acts as if it had left cluster 9, and refuses the nodes of that
-/// cluster.
+/// A simulated member outside cluster 9 acts as if it had left cluster 9: it refuses the nodes of
+/// that cluster.
 #[derive(Clone, Debug)]
 pub(super) struct FakeMember(pub(super) u64, pub(super) ClusterInfo);
 

@@ -83,7 +83,7 @@ pub(super) struct ClusterInfo {
     /// The id that the next new replica will get. Replica ids only increase, which has two
     /// consequences:
     ///
-    /// - A replica with a lower id that is not in `members` was removed.
+    /// - If a replica has a lower id and is not in `members`, it was removed.
     /// - Among several answers, the one with the highest value is the newest.
     #[prost(uint64, tag = "3")]
     pub(super) next_replica: u64,

@@ -43,9 +43,9 @@ const CODES: [&[u8]; 14] = [
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MalformedBlock;
 
-/// Marks entries of the client's HPACK table. Each entry has one bit, and the lowest bit belongs to
-/// the newest entry. 128 bits are enough: the table has HTTP/2's default size of 4,096 bytes, and
-/// each entry takes more than 32 bytes.
+/// Tracks the authorities in the client's HPACK table, with bit masks. Each table entry has one
+/// bit, and the lowest bit belongs to the newest entry. 128 bits are enough: the table has HTTP/2's
+/// default size of 4,096 bytes, and each entry takes more than 32 bytes.
 #[derive(Debug, Default)]
 pub(super) struct Authorities {
     /// Marks the entries that are missing in the HTTP/2 library's table.
@@ -107,8 +107,12 @@ impl Authorities {
 
     fn field<'a>(&mut self, rest: &mut &'a [u8]) -> Result<Field<'a>, MalformedBlock> {
         let first = rest[0];
-        // The four kinds of fields: an indexed entry, a literal that is added to the table, a
-        // change of the table's size, and a literal that is not added.
+        // There are four kinds of fields:
+        //
+        // - an index of a table entry;
+        // - a literal that is added to the table;
+        // - a change of the table's size;
+        // - a literal that is not added to the table.
         let prefix = match first {
             0x80.. => 7,
             0x40.. => 6,

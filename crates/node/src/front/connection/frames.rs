@@ -103,7 +103,7 @@ impl<'a> Head<'a> {
         payload.get(priority_len..).ok_or(MalformedBlock)
     }
 
-    /// Encodes a new header block as frames that replace this frame.
+    /// Encodes `block` as frames. They replace this frame.
     fn with(&self, block: &[u8]) -> Vec<u8> {
         let mut frames = Vec::with_capacity(HEAD_LEN + block.len());
         let (mut kind, mut flags, mut rest) = (HEADERS, self.flags & END_STREAM, block);

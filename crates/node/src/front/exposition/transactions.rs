@@ -7,8 +7,8 @@ use conclave_api::conclave::v1::PreparedPart;
 use crate::across::Metrics;
 use crate::metrics::Exposition;
 
-/// Writes the metrics of transactions across stores. `parts` covers the stores that this member
-/// leads, with one element per store and prepared transaction.
+/// Writes the metrics of transactions across stores. `parts` lists the prepared parts of
+/// transactions in the stores that this member leads.
 pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedPart]) {
     let total = "conclave_transactions_total";
     out.family(
