@@ -22,8 +22,8 @@ use crate::workload::{Random, put};
 
 /// Time between two puts.
 const PUT_EVERY: Duration = Duration::from_millis(10);
-/// Maximum number of unanswered connections per thread. At this limit, the thread opens connections
-/// more slowly than requested.
+/// Maximum number of connections per thread that are still waiting for an answer. At this limit,
+/// the thread opens connections more slowly than requested.
 const VISITS_MAX: usize = 100;
 const KEYS: u64 = 1_000;
 /// Number of threads that open connections.
@@ -98,7 +98,7 @@ pub(crate) async fn write(
     Ok(latencies)
 }
 
-/// Threads that open connections until [`end`](Self::end).
+/// Threads that keep opening connections until [`end`](Self::end) is called.
 struct Openers {
     are_done: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<u64>>>,

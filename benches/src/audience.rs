@@ -31,8 +31,8 @@ const RENEWAL_BYTES: u32 = 1 << 30;
 const READ_BYTES: usize = 64 << 10;
 /// Maximum total size of the unanswered requests on one connection.
 ///
-/// The requests must fit into the server's flow-control window, which has at least 64 KiB. The
-/// limit is lower than that, because some servers delay the window update until a quarter of the
+/// The requests must fit into the server's flow-control window, which has at least 64 KiB. This
+/// limit leaves a margin, because some servers delay the window update until a quarter of the
 /// window is used.
 const UNANSWERED_BYTES_MAX: usize = 32 << 10;
 /// Maximum time to wait for the expected messages.
@@ -310,8 +310,8 @@ async fn count(mut from: OwnedReadHalf, to: &Mutex<OwnedWriteHalf>, heard: &Hear
 /// Finds the end of each message in the data of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 struct Messages {
-    /// How many bytes of the current message's prefix have arrived. When the prefix is complete,
-    /// `len` is the number of message bytes that are still missing.
+    /// Number of prefix bytes that have arrived for the current message. When the prefix is
+    /// complete, `len` is the number of message bytes that are still missing.
     prefix_len: u8,
     len: u32,
 }

@@ -11,7 +11,7 @@ use conclave_tls::{Authority, Client, ClientSettings, KeyPair, Protocol, Subject
 /// for clients. Clients present the same certificate as the servers.
 ///
 /// # Errors
-/// The files cannot be written.
+/// Fails if the files cannot be written.
 pub(crate) fn make(dir: &Path) -> Result<Client> {
     let authority = Authority::new("benches")?;
     let server = authority.issue(&Subject::new("server", ["127.0.0.1"]))?;

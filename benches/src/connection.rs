@@ -186,7 +186,7 @@ impl Answer {
     /// Decodes the message.
     ///
     /// # Errors
-    /// The answer is not a message of this type.
+    /// Fails if the answer is not a message of type `M`.
     pub fn decode<M: Message + Default>(&self) -> Result<M> {
         let all = self.chunks.concat();
         Ok(M::decode(all.get(PREFIX_LEN..).context("no message in the answer")?)?)
@@ -267,7 +267,7 @@ impl Connection {
     /// connection.
     ///
     /// # Errors
-    /// The name is not valid for a store.
+    /// Fails if `name` is not a valid header value.
     pub fn in_store(&self, name: &str) -> Result<Connection> {
         Ok(Connection { store: Some(HeaderValue::from_str(name)?), ..self.clone() })
     }
@@ -276,7 +276,7 @@ impl Connection {
     /// connection.
     ///
     /// # Errors
-    /// The level is not valid in a header.
+    /// Fails if `level` is not a valid header value.
     pub fn with_consistency(&self, level: &str) -> Result<Connection> {
         Ok(Connection { consistency: Some(HeaderValue::from_str(level)?), ..self.clone() })
     }
@@ -284,7 +284,7 @@ impl Connection {
     /// Sends a request and decodes its answer.
     ///
     /// # Errors
-    /// See [`CallError`]. The call also fails if the answer is not a message of this type.
+    /// See [`CallError`]. The call also fails if the answer is not a message of type `M`.
     pub async fn ask<M: Message + Default>(
         &mut self,
         call: Call,

@@ -1,5 +1,5 @@
-//! Compares the consistency levels of reads at followers: the rate, the latency, and the number of
-//! messages that the followers send to the leader because of the reads.
+//! Compares the consistency levels of reads at followers. For each level, measures the rate, the
+//! latency, and how many messages the reads cause from the followers to the leader.
 
 use std::sync::Arc;
 use std::time::Instant;

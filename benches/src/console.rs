@@ -25,11 +25,12 @@ const QUEUE: usize = 3;
 /// Maximum wait for the nodes to finish their background work after the data is written.
 const SETTLING_MAX: Duration = Duration::from_secs(30);
 
-/// A view of the console. `crates/node/console/views` defines its calls and their interval.
+/// A view of the console. The files in `crates/node/console/views` define which calls each view
+/// sends, and how often.
 struct View {
     name: &'static str,
     interval: Duration,
-    /// The methods and requests of the calls that the page sends once, when the view opens.
+    /// The calls that the page sends once, when the view opens. Each call is `(method, request)`.
     opening: Vec<(&'static str, String)>,
     /// The calls that the page repeats.
     repeated: Vec<(&'static str, String)>,
@@ -71,7 +72,7 @@ fn views() -> Vec<View> {
     ]
 }
 
-/// Writes the data, and prints what it consists of. Returns the clients that watch keys.
+/// Writes the test data, and prints a summary of it. Returns the clients that watch keys.
 async fn fill(running: &Running, keys: u64) -> Result<Audience> {
     let part = |divisor: u64| (keys / divisor).max(1);
     let (watches, store_count) = (part(100) as usize, part(1_000) as usize);
@@ -105,7 +106,7 @@ async fn fill(running: &Running, keys: u64) -> Result<Audience> {
 /// Sends the calls of `view` for `duration`. Blocks the thread.
 fn show(node: &Gateway, view: &View, duration: Duration) -> Result<()> {
     let began = Instant::now();
-    // The page requests only new chart points, which it has not received yet.
+    // The page requests only the chart points that it has not received yet.
     let mut newest_point = "0".to_owned();
     let mut opening = &view.opening[..];
     while began.elapsed() < duration {

@@ -26,12 +26,12 @@ const SPAN: Duration = Duration::from_millis(500);
 const ERRORS_IN_A_ROW_MAX: u32 = 100;
 /// Pause of a client after an error.
 const PATIENCE: Duration = Duration::from_millis(10);
-/// Maximum pause before the second count of the bytes written to disk. The pause lets the servers
-/// finish background work, such as merging their data files.
+/// Maximum pause after the last write, before the benchmark counts the bytes written to disk again.
+/// The pause lets the servers finish background work, such as merging their data files.
 const MERGE_PAUSE: Duration = Duration::from_secs(10);
-/// Step from one written key's index to the next, modulo the number of keys. The step is a prime
-/// that is larger than the number of keys. So the writers visit every key exactly once, in a
-/// scattered order.
+/// Distance between the indices of two consecutive writes, modulo the number of keys. It is a prime
+/// that is larger than the number of keys, so the two have no common factor. The writers therefore
+/// visit every key exactly once, in a scattered order.
 const STRIDE: u64 = 999_999_999_989;
 
 /// The load of a growth run.
@@ -131,7 +131,7 @@ struct Answers {
     /// Time from the start to the last answer.
     last: Duration,
     longest_pause: Duration,
-    /// Number of answers in each interval of the length [`SPAN`].
+    /// Number of answers in each interval. An interval lasts [`SPAN`].
     spans: Vec<u64>,
     /// Time from the start until each tenth of the keys was written.
     tenths: Vec<Duration>,

@@ -76,7 +76,7 @@ impl<'a> Meter<'a> {
     /// Starts the measurement.
     ///
     /// # Errors
-    /// A server has ended.
+    /// Fails if a server has exited.
     pub fn start(pids: &'a [u32]) -> Result<Self> {
         Ok(Self {
             pids,
@@ -101,7 +101,7 @@ impl<'a> Meter<'a> {
     /// Ends the measurement and combines it with the clients' results.
     ///
     /// # Errors
-    /// A server has ended, or no request was answered.
+    /// Fails if a server has exited, or if no request was answered.
     pub fn measured(self, seen: Seen) -> Result<Measured> {
         self.stop()?.by(seen)
     }
@@ -148,10 +148,10 @@ enum Phase {
     Stop,
 }
 
-/// Runs a workload over `connections` and measures the resources that the processes `pids` use.
+/// Runs a workload over `connections` and measures the resource usage of the processes in `pids`.
 ///
 /// # Errors
-/// A server has ended, or no request was answered.
+/// Fails if a server has exited, or if no request was answered.
 pub async fn run(plan: &Plan, connections: &[Connection], pids: &[u32]) -> Result<Measured> {
     let phase = Arc::new(AtomicU8::new(Phase::WarmUp as u8));
     let clients = (0..plan.clients).map(|index| Client::new(plan, index, connections));

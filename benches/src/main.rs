@@ -119,9 +119,9 @@ impl ValueEnum for Only {
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    // A single-threaded runtime lets a connection batch its requests. All client tasks that have an
-    // answer run before the connection's task, which then sends their next requests in one write.
-    // With several threads, the connection writes each request separately.
+    // A single-threaded runtime lets a connection batch its requests. First, each client task with
+    // an answer queues its next request. Then the connection's task sends all these requests in one
+    // write. With several threads, the connection writes each request separately.
     let mut runtime = match cli.threads {
         0 | 1 => Builder::new_current_thread(),
         threads => {

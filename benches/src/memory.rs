@@ -13,8 +13,7 @@ use crate::subject::{Running, Subject};
 /// as checkpoints and garbage collection.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Writes `keys` keys to one [`Subject`] after the other, and prints the memory usage of each of
-/// them.
+/// Writes `keys` keys to each [`Subject`] in turn, and prints its memory usage.
 ///
 /// # Errors
 /// A server fails.

@@ -45,7 +45,7 @@ impl Sample {
     /// Reads the usage from `/proc`.
     ///
     /// # Errors
-    /// A process has ended.
+    /// Fails if a process has exited.
     pub fn of(pids: &[u32]) -> Result<Sample> {
         let mut sample = Sample::default();
         for pid in pids {
@@ -79,7 +79,7 @@ impl Sample {
 /// The resident memory of each process in bytes.
 ///
 /// # Errors
-/// A process has ended.
+/// Fails if a process has exited.
 pub fn resident_bytes(pids: &[u32]) -> Result<Vec<u64>> {
     pids.iter()
         .map(|pid| {

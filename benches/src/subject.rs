@@ -205,7 +205,7 @@ impl Running {
     /// Kills all nodes and starts them again. Returns the time until all nodes are ready.
     ///
     /// # Errors
-    /// A node does not start again.
+    /// Fails if a node does not restart.
     pub fn restart(&mut self) -> Result<Duration> {
         for server in self.cluster.servers_mut() {
             server.kill()?;
@@ -225,7 +225,7 @@ impl Running {
     /// connections.
     ///
     /// # Errors
-    /// A node had already ended, or does not stop.
+    /// Fails if a node has already exited, or does not stop.
     pub async fn stop(mut self) -> Result<()> {
         self.cluster.check_alive()?;
         tokio::task::spawn_blocking(move || self.cluster.stop()).await?
@@ -289,7 +289,7 @@ impl Programs {
     /// The subjects, with Conclave first.
     ///
     /// # Errors
-    /// There is no subject, or a program does not exist.
+    /// Fails if there is no subject, or if a program does not exist.
     pub fn subjects(&self) -> Result<Vec<Subject>> {
         let given = |name: &str, program: &Option<PathBuf>| match program {
             Some(_) if self.subject.as_deref().is_some_and(|only| only != name) => Ok(None),

@@ -18,9 +18,9 @@ use crate::workload::{SECOND_STORE, Workload};
 
 /// Number of clients that run transactions while other clients send puts.
 ///
-/// The measurement should show only how much the transactions' locks slow down the puts. One client
-/// is enough to keep a transaction in progress at all times. More clients would also take CPU time
-/// from the puts, because all nodes share one machine.
+/// The goal is to measure how much the transactions' locks slow down the puts. One client is enough
+/// to keep a transaction in progress at all times. More clients would distort the result: all nodes
+/// share one machine, so more transactions would take CPU time from the puts.
 const CLIENTS_BESIDE: usize = 1;
 
 const ACROSS: &str = "txn, two stores";

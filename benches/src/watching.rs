@@ -25,7 +25,7 @@ const HISTORIANS: usize = 9;
 /// Pause before the memory is measured. The pause lets the servers free the temporary memory that
 /// they used to open streams and watches.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Interval between checks whether the history was read completely.
+/// Interval at which the benchmark checks whether the clients have read the whole history.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// A request to watch one key from the current revision on.
@@ -54,17 +54,17 @@ async fn open(running: &Running, streams: usize) -> Result<Audience> {
 /// Describes the servers' memory usage per watch or per stream.
 ///
 /// - `parts` is the number of opened watches or streams.
-/// - `before` is the servers' memory usage before they were opened.
+/// - `before` is the servers' memory usage before these watches or streams were opened.
 ///
-/// After other workloads, the result is too low, because the servers first reuse the memory that
-/// those workloads have freed.
+/// If other workloads ran earlier, the result is too low, because the servers first reuse the
+/// memory that those workloads have freed.
 fn growth(pids: &[u32], before: u64, parts: usize, what: &str) -> Result<String> {
     let now: u64 = process::resident_bytes(pids)?.iter().sum();
     Ok(format!("{} bytes {what}", now.saturating_sub(before) / parts as u64))
 }
 
-/// Repeatedly writes one key that [`WATCHERS`] clients watch. After each write, waits until all
-/// watchers have seen the change.
+/// Writes one key repeatedly, while [`WATCHERS`] clients watch it. After each write, waits until
+/// all watchers have seen the change.
 ///
 /// # Errors
 /// A stream ends, or an event does not arrive in time.
@@ -144,8 +144,8 @@ pub async fn history(
                 .ask((0..HISTORIANS).map(|_| watch_all()))
                 .await
                 .context("beginning to watch")?;
-            // `all` is a lower bound on the bytes received when every client reads the whole
-            // history once. The history has at least one value for each key.
+            // If every client reads the whole history once, the clients receive at least `all`
+            // bytes, because the history has at least one value for each key.
             let all = HISTORIANS as u64 * plan.keys * VALUE_BYTES as u64;
             let before = read.load(SeqCst);
             while audience.bytes() < all {

@@ -67,8 +67,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// The workloads that all subjects support. `Put` and `Txn` run first, because read workloads
-    /// before them would inflate their memory figures.
+    /// The workloads that all subjects support. `Put` and `Txn` run first, because their memory
+    /// figures would be too high after a read workload.
     pub const ALL: [Workload; 13] = [
         Workload::Put,
         Workload::Txn,
@@ -179,8 +179,8 @@ impl Workload {
         }
     }
 
-    /// Whether an answer has at least the expected size. Further checks would take too much time
-    /// during a measurement. Tests check the content of answers.
+    /// Whether an answer has at least the expected size. A full check of the content would take too
+    /// much time during a measurement, so that is left to the tests.
     pub fn accepts(self, answer: &Answer, keys: u64) -> bool {
         match self {
             Workload::Get | Workload::SerializableGet => answer.len() > VALUE_BYTES,

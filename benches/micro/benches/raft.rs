@@ -22,15 +22,15 @@ const REPLICAS: u64 = 3;
 const BATCH: u64 = 64;
 const PAYLOAD_BYTES: usize = 16;
 const UNDER_WAY: u64 = 16;
-/// Number of entries between two checkpoints. After each checkpoint, the log removes the entries
-/// that the checkpoint contains, as on a node.
+/// Number of entries between two checkpoints. As on a real node, the log removes all entries up to
+/// each checkpoint.
 const CHECKPOINT_ENTRIES: u64 = 65_536;
 
 struct Replica {
     core: Box<dyn Consensus>,
     applied: Slot,
-    /// Number of applied commands. Commands are numbered from 0, so this is also the number that
-    /// the next command must contain.
+    /// Number of applied commands. Commands are numbered from 0, so this is also the number of the
+    /// next command.
     commands: u64,
     checkpoint: Slot,
 }

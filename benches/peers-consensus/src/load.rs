@@ -2,13 +2,13 @@
 
 /// Size of a command in bytes.
 pub(crate) const PAYLOAD_BYTES: usize = 16;
-/// Number of commands before the measurement starts. After these commands, the log and the other
-/// data structures of each measured library have reached their full size.
+/// Number of commands before the measurement starts. This warm-up lets each library grow its log
+/// and its other data structures to their full size.
 pub(crate) const WARM_UP: u64 = 20_000;
 /// Maximum number of entries in one message, and also the maximum of [`Load::window`].
 pub(crate) const BATCH_MAX: u64 = 64;
-/// Minimum number of applied entries that every log keeps. A log keeps at most about twice this
-/// number, so every system reuses its memory during the measurement.
+/// Minimum number of applied entries that every log keeps. The maximum is about twice this number.
+/// So the logs stop growing, and every system reuses its memory during the measurement.
 pub(crate) const LOG_KEPT: u64 = 5_000;
 
 /// The parameters of one measurement.

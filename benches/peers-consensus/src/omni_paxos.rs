@@ -72,8 +72,8 @@ struct Cluster<C: Command> {
 /// Creates a server with the default batch size of 1.
 ///
 /// With a larger size, an incomplete batch would wait for a timer, but time does not advance in
-/// this benchmark. Even with size 1, the library combines entries: all entries appended between two
-/// collections of messages go into one message.
+/// this benchmark. Even with size 1, the library combines entries: one message carries all new
+/// entries since the benchmark last collected the messages.
 fn node<C: Command>(pid: u64) -> Result<Node<C>> {
     let cluster =
         ClusterConfig { configuration_id: 1, nodes: vec![1, 2, 3], flexible_quorum: None };
@@ -111,8 +111,8 @@ impl<C: Command> Cluster<C> {
             }
         }
         if at == 0 && node.applied.count >= self.trimmed + 2 * LOG_KEPT {
-            // Only the leader gets the request to trim the log. The leader passes the request on to
-            // the other nodes.
+            // Ask only the leader to trim the log. The leader passes the request on to the other
+            // nodes.
             self.trimmed = node.applied.count - LOG_KEPT;
             let trimmed = node.server.trim(Some(self.trimmed as usize));
             trimmed.map_err(|error| anyhow!("{error}"))?;

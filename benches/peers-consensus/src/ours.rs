@@ -21,7 +21,7 @@ use crate::load::{Applied, BATCH_MAX, LOG_KEPT, Load, PAYLOAD_BYTES, WARM_UP, co
 
 struct Node<Core> {
     core: Core,
-    /// Whether the core has processed an input since the loop last collected the core's effects.
+    /// Whether the core has processed an input since the last call of `run_until_idle`.
     stepped: bool,
     /// The entries in the log. Each element contains the entries of one write.
     log: VecDeque<Entries>,

@@ -1,8 +1,8 @@
 //! Compares Conclave's lookups with published crates for the same algorithms, over the same keys.
 //!
 //! - Each crate is used as its documentation recommends.
-//! - Keys are hashed in advance, so the time for hashing is not measured. If a crate always hashes
-//!   its keys, it gets a hasher that changes nothing.
+//! - Keys are hashed in advance, so the time for hashing is not measured. If a crate insists on
+//!   hashing its keys, it gets an identity hasher.
 //! - Conclave's ring and the ring of the crate `hashring` have the same number of points.
 //! - Each lookup runs once per round. The results are the median and the minimum of the rounds.
 

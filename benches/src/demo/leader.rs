@@ -23,8 +23,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// Runs the demonstration with the program `conclave`.
 ///
 /// # Errors
-/// A server fails although the demonstration did not kill it, or an acknowledged write is missing.
-/// The error message contains the first missing write.
+/// Fails if a server stops unexpectedly, or if an acknowledged write is missing. The error message
+/// contains the first missing write.
 pub async fn run(program: PathBuf, engine: Engine) -> Result<()> {
     println!("Three nodes start in a temporary folder, on {}.", engine.name());
     let mut running = Subject::conclave(program, engine).start()?;
@@ -82,7 +82,7 @@ pub async fn run(program: PathBuf, engine: Engine) -> Result<()> {
     Ok(())
 }
 
-/// Shows the progress. Returns at the time `started` plus `until`.
+/// Shows the progress until the time `started + until`.
 async fn watch(bar: &ProgressBar, ledger: &Ledger, started: Instant, until: Duration, who: &str) {
     let mut last = (started.elapsed(), ledger.count());
     while started.elapsed() < until {

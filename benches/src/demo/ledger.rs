@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_millis(20);
 const CHECK_LIMIT: Duration = Duration::from_secs(15);
 const PAGE_KEYS: i64 = 1000;
 const PREFIX: &str = "demo/";
-/// The first possible key after all keys with [`PREFIX`].
+/// The first possible key after all keys that begin with [`PREFIX`].
 const PREFIX_END: &str = "demo0";
 
 /// The acknowledged writes of a store, and the time of the first acknowledgement after a node was

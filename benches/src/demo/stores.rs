@@ -30,8 +30,11 @@ const POLL: Duration = Duration::from_millis(50);
 /// Runs the demonstration with the program `conclave`.
 ///
 /// # Errors
-/// A server fails although the demonstration did not kill it, the drained node still has replicas,
-/// or an acknowledged write is missing. The error message contains the first missing write.
+/// Fails in these cases:
+///
+/// - A server stops unexpectedly.
+/// - The drained node still has replicas.
+/// - An acknowledged write is missing. The error message contains the first missing write.
 pub async fn run(program: PathBuf, engine: Engine) -> Result<()> {
     println!("Five nodes start in a temporary folder.");
     let mut running = Subject::conclave(program, engine).start_nodes(NODES)?;

@@ -34,8 +34,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const WRITE_LIMIT: Duration = Duration::from_secs(60);
 /// Interval at which the measurement reads the list of replicas.
 const POLL: Duration = Duration::from_millis(200);
-/// Maximum time in which no replica moves although the new node is still below its share. After
-/// this time, the measurement fails.
+/// Maximum time without any replica move while the new node has less than its share of the
+/// replicas. After this time, the measurement fails.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {

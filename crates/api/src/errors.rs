@@ -4,9 +4,9 @@
 //! The table is copied from the package `rpctypes` of etcd 3.7. Errors that etcd does not have are
 //! at the end of the table.
 //!
-//! For `TooManyRequests` and `MemberNotEnoughStarted`, etcd's servers send the code `Unknown`, not
-//! the code in the table. The reason is that etcd returns these two errors without a gRPC status.
-//! Conclave sends `Unknown` too, because some clients choose their exception type by the code.
+//! For `TooManyRequests` and `MemberNotEnoughStarted`, etcd's servers set no gRPC status. So
+//! clients receive the code `Unknown`, not the code in the table. Conclave sends `Unknown` too,
+//! because some clients choose their exception type by the code.
 
 use std::{error, fmt};
 
@@ -16,7 +16,7 @@ use std::{error, fmt};
 pub enum Code {
     /// The caller canceled the request.
     Canceled = 1,
-    /// The request is invalid in any state of the store.
+    /// The request is invalid, regardless of the state of the store.
     InvalidArgument = 3,
     /// The request timed out.
     DeadlineExceeded = 4,

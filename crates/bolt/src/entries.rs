@@ -72,8 +72,8 @@ impl Page {
 impl<'a, R: Read + Seek> Entries<'a, R> {
     pub(crate) fn new(database: &'a mut Database<R>, root: &Root) -> Result<Self, Error> {
         let page = match root {
-            // The second argument is the parent page, which only error messages use. The parent of
-            // a root page is unknown here, so pass 0.
+            // The second argument is the parent page. It appears only in error messages. The parent
+            // of a root page is unknown here, so pass 0.
             Root::Page(id) => database.page(*id, 0)?,
             Root::Inline { page, of } => database.check(*of, page.clone())?,
         };
@@ -84,7 +84,7 @@ impl<'a, R: Read + Seek> Entries<'a, R> {
     /// The next key and its value, or `None` after the last key.
     ///
     /// # Errors
-    /// A damaged page, a bucket inside this bucket, and I/O errors.
+    /// Fails on a damaged page, a nested bucket or an I/O error.
     #[expect(clippy::should_implement_trait, reason = "an entry borrows from the iterator")]
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, Error> {
         match self.step()? {

@@ -49,16 +49,16 @@ pub(crate) enum Root {
 }
 
 impl<R: Read + Seek> Database<R> {
-    /// Opens a database. Data after its last page, such as the checksum of an etcd snapshot, is
-    /// ignored.
+    /// Opens a database. Ignores any data after the last page, such as the checksum of an etcd
+    /// snapshot.
     ///
     /// # Errors
-    /// The file is not a database or is cut off, or an I/O error occurs.
+    /// Fails if the file is not a database or is cut off, or if an I/O error occurs.
     pub fn open(mut file: R) -> Result<Self, Error> {
         let found = file.seek(SeekFrom::End(0))?;
         let first = read_meta(&mut file, 0)?;
-        // The second meta page starts at the offset that equals the page size. If the first meta
-        // page is damaged, the page size is unknown, so try all sizes.
+        // The second meta page starts one page into the file. If the first meta page is damaged,
+        // the page size is unknown, so try all sizes.
         let others = match first {
             Some(first) => vec![u64::from(first.page_bytes)],
             None => PAGE_SIZES.map(|bits| 1 << bits).collect(),
@@ -66,8 +66,8 @@ impl<R: Read + Seek> Database<R> {
         let mut second = None;
         for at in others {
             second = second.or(read_meta(&mut file, at)?.filter(|meta| {
-                // Accept the page only if its offset equals the page size that it states. This
-                // rejects a copy of a meta page inside a stored value.
+                // Accept the page only if its `page_bytes` equals its offset. This check rejects a
+                // copy of a meta page inside a stored value.
                 u64::from(meta.page_bytes) == at
             }));
         }

@@ -27,7 +27,7 @@ const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 /// The number of the page with the list of free pages. In a new file this list is empty.
 const FREE_LIST_PAGE: u64 = 2;
 
-/// The root page and the number of pages. The start of the file contains both numbers, but the
+/// The root page and the number of pages. Both numbers belong at the start of the file, but the
 /// writer knows them only after the last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
@@ -45,9 +45,11 @@ impl Layout {
 
 /// Writes a database as a stream.
 ///
-/// Pass all entries to two writers, one after the other. The first writer only computes the
-/// [`Layout`]: create it with [`io::sink`](std::io::sink) and the default layout. Create the second
-/// writer with the file and the computed layout.
+/// Writing takes two passes. In each pass, give all entries to a new writer:
+///
+/// 1. The first writer only computes the [`Layout`]. Create it with [`io::sink`](std::io::sink) and
+///    the default layout.
+/// 2. The second writer writes the file. Create it with the computed layout.
 #[derive(Debug)]
 pub struct Writer<W> {
     pages: Pages<W>,

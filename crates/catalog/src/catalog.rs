@@ -32,8 +32,8 @@ pub const NODES_MAX: usize = conclave_consensus::MEMBERS_MAX;
 /// The nodes, the stores and the settings in the catalog.
 #[derive(Debug)]
 pub(crate) struct Catalog {
-    /// The number of changes to the catalog so far. Each entry records the catalog version at which
-    /// it last changed.
+    /// The number of changes to the catalog so far. Each entry records the catalog version of its
+    /// last change.
     pub(crate) version: u64,
     /// The version of the catalog after the last removal of a store's entry.
     pub(crate) purged: u64,

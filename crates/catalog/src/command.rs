@@ -1,9 +1,9 @@
 //! The commands that change the catalog, and their encoding in the log.
 //!
 //! A replica skips an unknown command, and answers [`Refusal::Invalid`]. If some replicas applied a
-//! command and others skipped it, their catalogs would differ. So a node may propose a newer
-//! command only when all members support it. The feature level of the store `default` shows whether
-//! they do.
+//! command and others skipped it, their catalogs would differ. So a node may propose a new kind of
+//! command only when all members support it. The feature level of the store `default` shows which
+//! commands all members support.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,8 +16,8 @@ use crate::{
 /// A change of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Adds a node or replaces its entry. [`Node::version`] must be the version of the entry that
-    /// the command replaces.
+    /// Adds a node or replaces its entry. To replace an entry, set [`Node::version`] to the version
+    /// of the existing entry.
     SetNode(Node),
     /// Removes a node. This command does not move the node's replicas. Move them to other nodes
     /// first, or the cluster loses them.
@@ -42,8 +42,8 @@ pub enum Command {
         /// The deadline for uploading the store's initial snapshot, or 0 if the store starts empty.
         ///
         /// Until the upload is complete, the store [counts as deleted](Store::awaits_snapshot), and
-        /// [`purge_at`](Store::purge_at) holds this deadline. So if the store's node fails during
-        /// the upload, the store can be removed after the deadline.
+        /// [`purge_at`](Store::purge_at) holds this deadline. So if the upload never completes, for
+        /// example because a node fails, the store can be purged after the deadline.
         snapshot_until: u64,
     },
     /// Changes the quota of a store.
@@ -87,11 +87,12 @@ pub enum Command {
         /// The store's group.
         group: u64,
         /// The expected version of the entry. If the entry has another version, the command has no
-        /// effect. So a late command cannot purge a store that was restored and then deleted again.
+        /// effect. So a delayed command cannot purge a store that has meanwhile been restored and
+        /// deleted again.
         version: u64,
     },
-    /// Changes the replicas that a store should have. Replicas that stay in their places keep their
-    /// ids.
+    /// Changes where a store should have its replicas. A replica that stays in its place keeps its
+    /// id.
     Move {
         /// The store's group.
         group: u64,
@@ -105,13 +106,14 @@ pub enum Command {
     ReportMembers {
         /// The store's group.
         group: u64,
-        /// The ids of new replicas that vote now.
+        /// The ids of new replicas that have become voters.
         voting: Vec<u64>,
         /// The ids of the replicas that the group
         /// [has removed](conclave_consensus::Membership::has_removed).
         removed: Vec<u64>,
     },
-    /// Reports that a node has destroyed its replica after the group had removed this replica.
+    /// Reports that a node has destroyed its replica. The group must already have removed the
+    /// replica.
     ReportDestroyed {
         /// The store's group.
         group: u64,

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of entries that the apply thread applies without releasing the lock. Readers can
-/// take the lock between two slices.
+/// take the lock between two such batches.
 const SLICE_ENTRIES: usize = 64;
 /// Estimated memory per changed entry, in bytes. Includes the key-value pair that a checkpoint
 /// writes for the entry.
@@ -32,8 +32,8 @@ pub struct Machine {
     store: Arc<dyn StateStore>,
     observer: Option<Arc<dyn CatalogObserver>>,
     applied: Slot,
-    /// The version of the catalog that the running checkpoint writes. `None` if no checkpoint is
-    /// running.
+    /// The catalog version that the current checkpoint is writing. `None` if no checkpoint is in
+    /// progress.
     frozen: Option<u64>,
 }
 
@@ -63,7 +63,7 @@ impl Machine {
 
 impl StateMachine for Machine {
     /// # Panics
-    /// If a slot is missing between the last applied entry and the last entry of `entries`.
+    /// If `entries` skips a slot. The entries must follow the last applied entry without gaps.
     fn apply(
         &mut self,
         entries: &[Entry],

@@ -24,8 +24,8 @@ use conclave_hashring::{Cluster, Member, NodeId, Plan, PlanError, Table, Throttl
 
 use crate::{Command, Node, Place, Replica, Store};
 
-/// Maximum number of leader rebalancing steps in one plan. Each step takes the leadership of one
-/// store from a node that leads too many stores. The next plan does any remaining steps.
+/// Maximum number of steps in one plan that rebalance the leaders. Each step relieves an overloaded
+/// node of the leadership of one store. Any remaining steps are left to the next plan.
 const LEADERS_MAX: usize = 16;
 
 /// New places for the replicas of a store.
@@ -118,13 +118,13 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
             moves.push((urgency, Move { store: Arc::clone(store), places }));
         }
     }
-    // First replace the lost replicas, and then the replicas that leave their nodes.
+    // Replacing a lost replica is most urgent. Moving a replica off a draining node comes next.
     moves.sort_by_key(|(urgency, of)| (*urgency, of.store.group));
     let mut moves: Vec<Move> = moves.into_iter().map(|(_, of)| of).collect();
     spread_leaders(&mut moves, &usable);
-    // Drop the moves that change nothing. A move that only lowers `place_count` is a change, and
-    // must stay. It occurs when no node can take a missing replica. Without it, the store would
-    // keep waiting for that replica, and its other replicas could not move.
+    // Drop the moves that change nothing, but keep a move that only lowers `place_count`. Such a
+    // move occurs when no node can take a missing replica. Without the move, the store would keep
+    // waiting for that replica, and its other replicas could not move.
     let stays = |of: &Move| {
         of.places.len() == of.store.place_count as usize
             && of.places.iter().copied().eq(of.store.replicas.iter().map(Replica::place))
@@ -152,7 +152,7 @@ fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
     for _ in 0..LEADERS_MAX {
         let mut leads: BTreeMap<u64, u64> = usable.keys().map(|node| (node.0, 0)).collect();
         // Maps `(from, to)` to one store whose leadership can move from node `from` to node `to`.
-        // The value is `(index in moves, index of to in places)`.
+        // The value is the store's index in `moves`, and the index of `to` in the store's `places`.
         let mut handovers: BTreeMap<(u64, u64), (usize, usize)> = BTreeMap::new();
         for (store, Move { places, .. }) in moves.iter().enumerate() {
             let Some(leader) = places.first() else { continue };
@@ -168,9 +168,9 @@ fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
         };
         let mut busiest: Vec<u64> = leads.keys().copied().collect();
         busiest.sort_by_key(|node| Reverse(load(*node, 0)));
-        // The busiest node may share no store with a less busy node. So search for a chain of
-        // nodes. For example, A gives the leadership of one store to B, and B gives the leadership
-        // of another store to C.
+        // A direct handover needs a store with replicas on both the busiest node and a less busy
+        // node. There may be no such store, so search for a chain of nodes. For example, A gives
+        // the leadership of one store to B, and B gives the leadership of another store to C.
         let way = busiest
             .into_iter()
             .find_map(|from| find_way(&handovers, from, |to| load(to, 1) < load(from, 0) / 10 * 9));
@@ -208,8 +208,8 @@ fn find_way(
 /// Selects the planned moves that can begin now. `room` maps each node to the number of replicas
 /// that it can receive now. `room` omits nodes that do not answer.
 ///
-/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, there is one
-/// exception: replicas still move away from members that are leaving the cluster.
+/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, replicas move only
+/// away from members that are leaving the cluster.
 #[must_use]
 pub fn due<'a>(
     plan: &'a [Move],

@@ -13,8 +13,7 @@ pub struct Node {
     /// The node's id.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The random id of the node's data directory. A node that has lost its disk gets a new id
-    /// here.
+    /// The random id of the node's data directory. This id changes if the node loses its disk.
     #[prost(fixed64, tag = "2")]
     pub incarnation: u64,
     /// The zone, for example a data centre. Empty if the node has none.
@@ -34,11 +33,11 @@ pub struct Node {
     /// catalog is removed too.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
-    /// Whether an operator has set `draining`.
+    /// Whether it was an operator who set `draining`.
     ///
     /// - `true`: only an operator can clear `draining`.
-    /// - `false`: Conclave sets `draining` when it starts to remove the node from the cluster, and
-    ///   clears it if the removal fails.
+    /// - `false`: Conclave manages `draining`. It sets the flag when it starts to remove the node
+    ///   from the cluster, and clears the flag if the removal fails.
     #[prost(bool, tag = "8")]
     pub drained: bool,
     /// Whether the node counts as lost, because it has not answered for too long. The replicas of a

@@ -1,6 +1,6 @@
-//! Chooses the nodes for the replicas of a new store: those with the fewest replicas in relation to
-//! their weights. Later, [`plan`](crate::plan) moves replicas with the same rules for zones,
-//! weights and leaders.
+//! Chooses the nodes for the replicas of a new store. Prefers the nodes with the fewest replicas
+//! relative to their weight. Later, [`plan`](crate::plan) moves replicas with the same rules for
+//! zones, weights and leaders.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use conclave_hashring::KeyHash;
 
 use crate::{Node, Place, Refusal, Store, catalog::Catalog};
 
-/// Why there are no places for replicas.
+/// Why the replicas of a new store cannot be placed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaceError {
     /// There are fewer nodes than replicas.
@@ -29,8 +29,8 @@ pub fn check_replicas(count: u32) -> Result<(), Refusal> {
     if matches!(count, 0 | 1 | 3 | 5 | 7) { Ok(()) } else { Err(Refusal::ReplicaCount) }
 }
 
-/// Marks the leader counts in [`Loads`]. A normal key is `(replicas per store, node)`. The key
-/// `(LED, node)` holds the number of stores that the node should lead.
+/// Marks the keys in [`Loads`] that count leaders. A normal key is `(replicas per store, node)`.
+/// The key `(LED, node)` maps to the number of stores that the node should lead.
 const LED: u32 = 0;
 
 /// The number of replicas on each node, counted separately for stores with three replicas, five
@@ -39,7 +39,7 @@ const LED: u32 = 0;
 pub(crate) struct Loads(BTreeMap<(u32, u64), u32>);
 
 impl Loads {
-    /// The keys of all entries in [`Loads`] that count this store.
+    /// The keys in [`Loads`] under which this store is counted.
     fn keys(store: &Store) -> impl Iterator<Item = (u32, u64)> {
         let leader = store.replicas.first().map(|replica| (LED, replica.node));
         let replicas = store.replicas.iter();

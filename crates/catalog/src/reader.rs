@@ -48,18 +48,18 @@ pub enum Listing {
     Store {
         /// The store's entry in the catalog.
         store: Arc<Store>,
-        /// Whether the last checkpoint contains this version of the entry. If not, the node can
-        /// have an older version after a restart.
+        /// Whether the last checkpoint contains this version of the entry. If not, a restart can
+        /// bring back an older version.
         is_durable: bool,
     },
     /// The group belonged to a store whose data must be removed.
     Purged {
-        /// Whether the last checkpoint contains the removal of the store's entry. If not, the node
-        /// can have the entry again after a restart.
+        /// Whether the last checkpoint contains the removal of the store's entry. If not, a restart
+        /// can bring the entry back.
         is_durable: bool,
     },
-    /// The catalog of this node has never contained a store with this group. A newer catalog can
-    /// contain such a store.
+    /// This node's catalog has never contained a store with this group. The store might exist in a
+    /// newer version of the catalog.
     Unknown,
 }
 
@@ -95,7 +95,7 @@ impl Reader {
         self.shared.read().catalog.stores.get(&group.0).cloned()
     }
 
-    /// All stores by group, including deleted ones.
+    /// All stores, including deleted ones, ordered by group id.
     #[must_use]
     pub fn stores(&self) -> Vec<Arc<Store>> {
         self.shared.read().catalog.stores.values().cloned().collect()
@@ -135,9 +135,9 @@ impl Reader {
         self.shared.read().catalog.moves_are_stopped
     }
 
-    /// Chooses the nodes for a new store: those with the fewest replicas in relation to their
-    /// weights. Draining and lost nodes get none. The replicas are in different zones if there are
-    /// enough zones. The first node should lead the store.
+    /// Chooses the nodes for a new store. Prefers the nodes with the fewest replicas relative to
+    /// their weight, and skips draining and lost nodes. The replicas are in different zones if
+    /// there are enough zones. The first node should lead the store.
     ///
     /// # Errors
     /// [`PlaceError::TooFewNodes`].

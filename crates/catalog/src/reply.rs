@@ -9,8 +9,7 @@ pub(crate) const TOO_MANY_STORES: Refusal = Refusal::TooMany("stores");
 pub(crate) const TOO_MANY_NODES: Refusal = Refusal::TooMany("nodes");
 pub(crate) const TOO_MANY_REPLICAS: Refusal = Refusal::TooMany("replicas of one store");
 
-/// All refusals. An encoded reply contains the position of its refusal in this list. The first
-/// position is 1.
+/// All refusals. A reply encodes a refusal as its position in this list, counted from 1.
 const REFUSALS: [Refusal; 15] = [
     Refusal::Invalid,
     Refusal::Exists,
@@ -52,7 +51,7 @@ pub(crate) fn encode(outcome: Result<Changed, Refusal>) -> Bytes {
 /// Decodes the catalog's reply to a command.
 ///
 /// # Errors
-/// The reason why the catalog refused the command.
+/// Returns the reason if the catalog refused the command.
 pub fn read_reply(reply: &[u8]) -> Result<Changed, Refusal> {
     let record = Record::decode(reply).map_err(|_| Refusal::Invalid)?;
     match record.refusal.checked_sub(1) {

@@ -32,8 +32,8 @@ pub struct Store {
     /// time. Use [`first_replicas`](Self::first_replicas) to read them.
     #[prost(message, repeated, tag = "5")]
     pub founders: Vec<Replica>,
-    /// The replicas that the store should have. The group's own membership says which replicas the
-    /// group has now. The first replica should lead the group.
+    /// The replicas that the store should have. The first replica in this list should lead the
+    /// group. For the replicas that the group has now, see the group's own membership.
     #[prost(message, repeated, tag = "6")]
     pub replicas: Vec<Replica>,
     /// The id that the next new replica of the group gets. The group never uses an id twice.
@@ -54,7 +54,7 @@ pub struct Store {
     /// Replicas that the group has removed, but whose nodes may still have the data.
     #[prost(message, repeated, tag = "12")]
     pub removed: Vec<Replica>,
-    /// The number of replicas that the last creation or move assigned to the store. `replicas` is
+    /// The number of replicas that the store got when it was created or last moved. `replicas` is
     /// shorter if the group has lost replicas since then.
     #[prost(uint32, tag = "13")]
     pub place_count: u32,
@@ -99,8 +99,8 @@ pub enum State {
 /// A replica of a store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Message)]
 pub struct Replica {
-    /// The id within the store's group. The catalog assigns the ids, from
-    /// [`ReplicaId::ASSIGNED_MIN`] on. So a replica knows its id before its group adds it.
+    /// The id within the store's group. The catalog assigns the ids, starting at
+    /// [`ReplicaId::ASSIGNED_MIN`]. So a replica knows its id before it joins the group.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The id of the node on which the replica runs.
@@ -162,7 +162,7 @@ impl Store {
         Membership::of_voters(self.first_replicas().iter().map(voter))
     }
 
-    /// The listed replicas that vote, even if they are leaving.
+    /// The replicas in this entry that are voters, including those in `leaving`.
     pub fn voting(&self) -> impl Iterator<Item = &Replica> {
         let listed = self.replicas.iter().chain(&self.leaving);
         listed.filter(|replica| !self.arriving.contains(&replica.id))

@@ -29,7 +29,7 @@ impl Backoff {
             .saturating_mul(1_u32.checked_shl(self.failures).unwrap_or(u32::MAX))
             .min(self.max);
         self.failures = self.failures.saturating_add(1);
-        // An xorshift generator. The jitter needs no better random numbers.
+        // An xorshift generator, which is random enough for jitter.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

@@ -62,8 +62,8 @@ pub(crate) struct Shared {
     /// Whether the servers deduplicate requests by their id, as detected by
     /// [`honours_ids`](Self::honours_ids). All users and stores share this result.
     ids_are_honoured: Arc<OnceLock<bool>>,
-    /// Ensures that only one request runs the detection in `honours_ids`, while other requests wait
-    /// for the result. Each store has its own cell, so that an unresponsive store does not delay
+    /// Lets only one request at a time run the detection in `honours_ids`. Other requests wait for
+    /// the result. Each store has its own cell, so that an unresponsive store does not delay
     /// requests to other stores.
     asking: OnceCell<bool>,
     pub(crate) login: Login,
@@ -143,7 +143,7 @@ impl Shared {
                 let request = MemberListRequest { linearizable: false };
                 match ClusterClient::new(way).member_list(request).await {
                     Err(status) if !matches!(judge(&status), Verdict::Final(_)) => Err(()),
-                    // The endpoint works, even if it refuses the request.
+                    // Even a refusal shows that the endpoint works.
                     Ok(_) | Err(_) => Ok(endpoint),
                 }
             })
@@ -237,11 +237,11 @@ impl Shared {
         self.attempts(&self.login, deadline, Repeat::Named, false, request, call).await
     }
 
-    /// Sends a request without adding metadata, because its message already contains the store
-    /// names and the authentication tokens.
+    /// Sends a request without adding metadata. The message itself must contain the store names and
+    /// the authentication tokens.
     ///
-    /// Without a request id, the servers cannot detect a duplicate. So the client never repeats a
-    /// [`Repeat::Named`] request with an unknown outcome.
+    /// Without metadata, the request has no id, and the servers cannot detect a duplicate. So the
+    /// client never repeats a [`Repeat::Named`] request with an unknown outcome.
     ///
     /// # Errors
     /// The reason why there is no answer.
@@ -358,9 +358,9 @@ impl Shared {
 
     /// Whether the servers deduplicate requests by their id.
     ///
-    /// The client finds out with a probe: an empty transaction with a malformed id. Only a server
-    /// that supports ids refuses the probe. The client caches the result, unless the probe fails
-    /// for another reason.
+    /// The client finds out with a probe: an empty transaction with a malformed id. A server that
+    /// supports ids complains about this id, and any other server accepts the probe. The client
+    /// caches either result. If the probe fails for another reason, nothing is cached.
     async fn honours_ids(&self, deadline: Instant) -> Result<bool, Error> {
         if let Some(honoured) = self.ids_are_honoured.get() {
             return Ok(*honoured);
@@ -378,8 +378,8 @@ impl Shared {
                 // The login failed before the probe was sent, so it is still unknown whether the
                 // servers support ids.
                 Err(error) if error.is(EtcdError::AuthFailed) => Err(Some(error)),
-                // The server refused the probe, but not because of its malformed id. The reason can
-                // be temporary, so it is still unknown whether the servers support ids.
+                // The refusal is unrelated to the request id, and may be temporary. So it is still
+                // unknown whether the servers support ids.
                 Err(Error::Refused(_) | Error::Answered { .. }) => Err(None),
                 // Only the probe was sent, so the caller's request had no effect.
                 Err(Error::NoAnswer { waited, last }) => {
@@ -410,9 +410,9 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the final error after an inconclusive refusal, which does not show whether an
-    /// earlier attempt was applied. Such refusals have two causes: a rejected password or token, or
-    /// a full disk.
+    /// Returns the final error after a refusal that does not show whether an earlier attempt was
+    /// applied. This happens when the server rejects the password or token, or when its disk is
+    /// full.
     fn refuse_unseen(mut self, error: Error, status: Status, waited: Duration) -> Error {
         if !self.unknown || self.repeat == Repeat::Read {
             return error;
@@ -441,8 +441,8 @@ fn with_name<Q>(mut request: Request<Q>, name: RequestId) -> Request<Q> {
     request
 }
 
-/// Sets the metadata `hasleader` on a request that opens a stream. The server then ends the stream
-/// if the server has no leader, so that the client can continue on another endpoint.
+/// Sets the metadata `hasleader` on a request that opens a stream. A server without a leader then
+/// ends the stream, so that the client can continue on another endpoint.
 pub(crate) fn demanding_leader<Q>(mut request: Request<Q>) -> Request<Q> {
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
     request

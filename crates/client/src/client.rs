@@ -23,10 +23,11 @@ use crate::{
 /// A handle to a cluster. A clone is another handle to the same connections.
 ///
 /// The client sends a request to one endpoint. If that endpoint does not answer, the client tries
-/// other endpoints until the request's timeout. If the outcome of a modifying request is unknown,
-/// the client repeats the request only if the servers guarantee to apply it only once. Conclave
-/// guarantees this: it recognizes a repeated request by the id in the metadata. With other servers,
-/// a modifying request with an unknown outcome ends with [`Error::OutcomeUnknown`].
+/// other endpoints until the request's timeout.
+///
+/// A modifying request with an unknown outcome is safe to repeat only if the servers detect
+/// duplicates. Conclave detects them by the request id in the metadata, so the client repeats the
+/// request. With other servers, such a request ends with [`Error::OutcomeUnknown`].
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -169,7 +170,8 @@ impl Client {
     /// host name chooses another store.
     ///
     /// If there is no such store, each request ends with [`Error::Answered`] and the code
-    /// `NotFound`. Servers without stores, such as etcd, ignore the name and use their only data.
+    /// `NotFound`. Servers without stores, such as etcd, ignore the name and use their single key
+    /// space.
     ///
     /// ```no_run
     /// # async fn example(client: conclave_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -284,7 +286,7 @@ impl Client {
     /// Runs a transaction. `repeat` states whether the client can repeat the transaction.
     pub(crate) async fn txn_as(&self, repeat: Repeat, txn: Txn) -> Result<TxnAnswer, Error> {
         let request = txn.into_request();
-        // A server ignores the consistency of a transaction that writes.
+        // If the transaction writes, the server ignores the consistency level.
         let call = |way, request| async move { self.kv(way).txn(self.reads.mark(request)).await };
         let mut answer = self.shared.unary(self.timeout, repeat, &request, call).await?;
         let revision = self.revision_of(answer.header.take())?;

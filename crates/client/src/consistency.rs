@@ -26,8 +26,8 @@ pub enum Consistency {
     /// The read sees every write that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// The read sees at least this revision. The handle remembers the newest revision that it has
-    /// seen, and each later read sees at least the remembered revision.
+    /// The read sees at least this revision. Each later read also sees at least the newest revision
+    /// that the handle has seen so far.
     Session(Revision),
     /// The data is at most this old: the read sees every write that was acknowledged at least this
     /// long ago. The duration is rounded down to whole milliseconds.
@@ -45,9 +45,9 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Returns the settings for a new handle with `level`. The new handle shares `seen` with
-    /// `self`, except for the level `Session(revision)`. In that case, it gets its own `seen`,
-    /// which starts at `revision`.
+    /// Returns the settings for a new handle with `level`. Normally, the new handle shares `seen`
+    /// with `self`. With `Session(revision)`, the new handle gets its own `seen`, which starts at
+    /// `revision`.
     pub(crate) fn at(&self, level: Consistency) -> Self {
         let seen = match level {
             Consistency::Session(revision) => Arc::new(AtomicI64::new(revision.0)),
@@ -94,8 +94,8 @@ impl Reads {
     }
 
     /// Adds the consistency level to a read. For `Stale`, sets the flag `serializable` instead,
-    /// because etcd understands that flag too. A request that already has the flag stays a stale
-    /// read.
+    /// because etcd understands that flag too. If the caller has already set the flag, the read
+    /// stays stale, whatever the level.
     pub(crate) fn mark_read(&self, mut request: Request<RangeRequest>) -> Request<RangeRequest> {
         if self.level == Consistency::Stale {
             request.get_mut().serializable = true;

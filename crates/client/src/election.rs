@@ -160,8 +160,8 @@ impl Leadership {
         self.guard.loss()
     }
 
-    /// Resolves when the leadership is lost, before the server can elect another candidate; see
-    /// [`Guard::lost`].
+    /// Resolves when the leadership is lost. If the lease is not renewed in time, the future
+    /// resolves before the server can elect another candidate; see [`Guard::lost`].
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + 'static {
         self.guard.lost()
     }
@@ -271,8 +271,8 @@ impl Observer {
         }
     }
 
-    /// Returns the current leader, but only if the leader or its proclamation differs from the last
-    /// returned value.
+    /// Returns the current leader if the leader or its proclamation has changed since the observer
+    /// last returned a leader.
     fn news(&mut self) -> Option<Leader> {
         let leader = self.following.as_ref()?.leader.as_ref()?;
         if self.told.as_ref() == Some(leader) {

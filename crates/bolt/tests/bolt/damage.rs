@@ -22,7 +22,7 @@ fn error_of(file: &[u8]) -> String {
 fn a_damaged_page_is_named() {
     let file = sample();
     // Damage only pages on which the reader can detect the damage. Skip pages 0 to 2, which contain
-    // no data. Also skip the last pages, which contain only values without a checksum.
+    // no data. Also skip the last pages: they contain only values, and values have no checksum.
     for page in 3..100 {
         let mut damaged = file.clone();
         damaged[page * PAGE..][..PAGE].fill(0);

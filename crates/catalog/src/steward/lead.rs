@@ -15,7 +15,7 @@ use conclave_consensus::{Membership, MembershipChange, NodeId, Progress, Replica
 
 use crate::{Command, Replica, Store};
 
-/// Maximum lag of a learner, in log entries, for its promotion to voter.
+/// Maximum number of log entries by which a learner may lag when it becomes a voter.
 const MISSING_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a group's leader.
@@ -55,15 +55,16 @@ pub fn must_change(store: &Store, membership: &Membership) -> bool {
 ///   change before you read `status`. The engine answers
 ///   [`ChangeError::Nothing`](conclave_consensus::ChangeError::Nothing) only if this replica leads
 ///   and the last change is settled.
-/// - This replica has led for at least one election timeout. A newer leader does not know yet which
-///   replicas answer.
+/// - This replica has led for at least one election timeout. Before that, a leader does not know
+///   which replicas answer.
 #[must_use]
 pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
     let config = &status.config;
     let is_newer = |replica: &ReplicaId| replica.0 >= store.next_replica;
     if !status.serving || config.is_joint() || config.nodes.keys().any(is_newer) {
-        // The membership has a replica that the catalog does not know. So this node's catalog is
-        // outdated, and the leader must wait.
+        // Wait if the replica is not serving yet, or if a joint change is in progress. Also wait if
+        // the membership has a replica that the catalog does not know: this node's catalog is then
+        // outdated.
         return None;
     }
     let listed = store.replicas.iter().chain(&store.leaving).map(|of| of.id);

@@ -10,9 +10,9 @@ use crate::catalog_replica;
 /// The next step that brings the catalog's group in line with the group of the store `default`. The
 /// goal is that both groups have the same members, except for the nodes in `leaving`.
 ///
-/// The argument `default` is the membership of that store's group. Read it after a read barrier on
-/// that group. With an outdated membership, the leader could remove the replica of a new member,
-/// and a removed replica can never return.
+/// The argument `default` is the membership of the store `default`. Read this membership after a
+/// read barrier on that store. With an outdated membership, the leader could remove the replica of
+/// a new member, and a removed replica can never return.
 #[must_use]
 pub fn member_step(default: &Membership, leaving: &[u64], status: &Status) -> Option<Step> {
     let config = &status.config;

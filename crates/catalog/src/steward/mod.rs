@@ -4,13 +4,13 @@
 //! the stores in all these cases:
 //!
 //! 1. A replica may start only in the data directory that the store's entry lists. So a node that
-//!    has lost its disk cannot found the store a second time.
+//!    has lost its disk cannot start the store from scratch a second time.
 //! 2. A replica is destroyed only after its group has removed it
 //!    ([`ReportMembers`](Command::ReportMembers)). Until then, the group could still need the
 //!    replica's data.
-//! 3. A destroyed replica leaves a mark in the node's log, called a *trace*. The trace stops an
-//!    older catalog from starting the replica again. The node keeps the trace while its *durable*
-//!    catalog lists the replica.
+//! 3. A destroyed replica leaves a mark in the node's log, called a *trace*. The trace stops a node
+//!    with an outdated catalog from starting the replica again. The node keeps the trace while its
+//!    *durable* catalog (the last checkpoint) lists the replica.
 //! 4. After a restart, the node's catalog can be older than a trace. So the node keeps all traces
 //!    until the first read barrier on the catalog.
 //! 5. A store's entry never lists two replicas in one data directory. The node must destroy the
@@ -79,8 +79,8 @@ pub enum Action {
     /// Destroy the replica in three steps:
     ///
     /// 1. Stop the replica if it is running.
-    /// 2. Mark its log as destroyed, even if it has no log. This mark, the *trace*, stops the
-    ///    replica from starting again.
+    /// 2. Mark the replica as destroyed in the node's log, even if the replica has never started.
+    ///    This mark, the *trace*, stops the replica from starting again.
     /// 3. Delete its state.
     Destroy(GroupId),
     /// Remove the *trace*, which is the mark that the destroyed log has left.
@@ -104,8 +104,8 @@ impl Steward {
         Self { place, is_confirmed: false }
     }
 
-    /// Records that this node's catalog is up to date. Call this after the first read barrier on
-    /// the catalog since the start of the node.
+    /// Records that this node's catalog is up to date. After each start of the node, call this when
+    /// the first read barrier on the catalog has completed.
     pub fn confirm(&mut self) {
         self.is_confirmed = true;
     }
@@ -159,8 +159,8 @@ impl Steward {
             (Some((replica, _)), Here::Stopped) => {
                 Some(Action::Reopen { store: Arc::clone(store), replica })
             }
-            // If the catalog lists no replica for this node's log, the catalog is older than the
-            // log. Wait for a newer catalog.
+            // If the node has a log but the catalog lists no replica for it, the catalog is
+            // outdated. Wait for a newer catalog.
             (Some(_), Here::Started) | (None, _) => None,
         }
     }

@@ -164,8 +164,8 @@ fn a_snapshot_that_is_not_complete_and_intact_is_refused() {
         let mut damaged_pieces = pieces.clone();
         let at = rng.below(pieces.len());
         damaged_pieces[at] = damaged(&mut rng, &pieces[at..=at]);
-        // Piece 0 contains the header, which has no checksum. So the receiver can accept a damaged
-        // header.
+        // Piece 0 contains the header, which has no checksum. So the receiver might not notice
+        // damage in this piece.
         let intact = damaged_pieces == pieces || at == 0;
         assert!(intact || receive(&damaged_pieces).is_err());
     }

@@ -33,7 +33,7 @@ fn a_listed_client_uses_only_its_stores_and_others_none_of_them() {
     assert_eq!(admitted(&catalog, &["y"]), "-+++");
     assert_eq!(admitted(&catalog, &[]), "+--+");
 
-    // The client of a deleted store gets no access to other stores.
+    // A client that only a deleted store lists still cannot use the other stores.
     let deleted = catalog.store(Command::Delete { group: a, purge_at: 9 });
     assert_eq!(admitted(&catalog, &["x"]), "-+-+", "there is no store a");
     catalog.checkpoint();

@@ -95,7 +95,7 @@ pub(crate) fn removed(group: u64, removed: Vec<u64>) -> Command {
     Command::ReportMembers { group, voting: Vec::new(), removed }
 }
 
-/// The data directories of the given nodes, which [`Catalog::with_nodes`] has created.
+/// The places of the given nodes in a catalog from [`Catalog::with_nodes`].
 pub(crate) fn on<const N: usize>(nodes: [u64; N]) -> Vec<Place> {
     nodes.map(|node| Place { node, incarnation: DIRECTORY }).to_vec()
 }

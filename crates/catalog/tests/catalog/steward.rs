@@ -89,8 +89,8 @@ fn a_replica_is_destroyed_only_after_its_group_has_removed_it() {
     catalog.store(report);
 
     // The trace of the destroyed log must stay while the durable catalog lists the replica. After a
-    // crash, the node goes back to the durable catalog, and only the trace would stop the replica
-    // from starting again.
+    // crash, the node goes back to the durable catalog. Without the trace, the replica would then
+    // start again.
     assert_eq!(next(&catalog, Here::Destroyed), None);
     catalog.checkpoint();
     assert_eq!(next(&catalog, Here::Destroyed), Some(Action::Forget(id)));

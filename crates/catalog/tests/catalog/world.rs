@@ -5,9 +5,9 @@
 //! Raft's rules for elections and quorums, but send no messages: each election or write is a single
 //! event.
 //!
-//! A second test shows that every rule of the `Steward` is necessary. The steward decides which
-//! replicas a node starts and destroys. The test turns off one rule at a time, and must then find
-//! an order of events that loses data.
+//! The `Steward` decides which replicas a node starts and destroys. A second test shows that each
+//! of its rules is necessary. That test turns off one rule at a time, and must then find an order
+//! of events that loses data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -250,7 +250,7 @@ impl World {
     }
 
     /// Whether the replica with this log can win an election among these voters. A replica votes
-    /// only for a log that is at least as long as its own.
+    /// only for a candidate whose log is at least as long as its own.
     fn wins(&self, group: u64, log: &Log, voters: &[&Log]) -> bool {
         let votes = |id| voters.iter().any(|of| of.replica == id && of.held <= log.held);
         self.config(group, log).is_voter(log.replica)
@@ -278,8 +278,9 @@ impl World {
         Ok(())
     }
 
-    /// Whether the group can still elect a leader with all chosen entries if it loses the directory
-    /// `lost`. Voters that have not started yet count too, because they can start later.
+    /// Whether the group would survive the loss of the directory `lost`: it must still be able to
+    /// elect a leader that has all chosen entries. Voters that have not started yet count too,
+    /// because they can start later.
     fn has_quorum(&self, group: u64, lost: Option<Place>) -> bool {
         let of = &self.groups[&group];
         let logs = self.logs(group, |member, _| Some(member.place) != lost);
@@ -382,7 +383,7 @@ impl World {
     fn event(&mut self) -> Result<(), Violation> {
         let at = self.rng.below(self.members.len());
         let stores = self.newest.reader.stores();
-        // This range also contains groups whose stores no longer exist.
+        // `any` can also be a group whose store no longer exists.
         let next = self.groups.keys().next_back().copied().unwrap_or(FIRST.0);
         let any = FIRST.0 + self.rng.below((next - FIRST.0 + 1) as usize) as u64;
         let listed = self.rng.pick(&stores).map(|store| store.group);
@@ -433,8 +434,8 @@ impl World {
         }
     }
 
-    /// Simulates an operator or the planner that changes a store, possibly based on an outdated
-    /// catalog.
+    /// Simulates a change of a store by an operator or the planner. The change may be based on an
+    /// outdated catalog.
     fn plan(&mut self, at: usize) {
         let is_old = self.rng.one_in(4);
         let catalog = if is_old { &self.members[at].catalog } else { &self.newest };
@@ -474,8 +475,8 @@ impl World {
     /// Ends all faults. Then every group must get the replicas that the catalog lists.
     fn heal_and_check(&mut self) -> Result<(), Violation> {
         for _ in 0..60 {
-            // First replace missing replicas, because the other replicas of the store cannot leave
-            // their nodes before that.
+            // Replace missing replicas first. While a store lacks a replica, its other replicas
+            // cannot leave their nodes.
             let mut stores = self.newest.reader.stores();
             stores.retain(|store| store.replicas.len() < store.place_count as usize);
             let moves = plan(&stores, &self.newest.reader.nodes()).unwrap_or_default();
