@@ -131,8 +131,8 @@ impl<B> LimitedBody<B> {
         self.messages = Messages::Ignored;
     }
 
-    /// Releases the counted memory of all received bytes except the last `bytes`, which belong to
-    /// an incomplete message.
+    /// Stops counting the received bytes towards the memory limit, except the last `bytes`. Those
+    /// belong to an incomplete message.
     pub(crate) fn keep(&mut self, bytes: usize) {
         self.received_bytes = bytes;
         let counted_bytes = self.needed_bytes().min(self.counted_bytes);
@@ -185,9 +185,9 @@ impl<B> LimitedBody<B> {
     }
 }
 
-/// Follows the boundaries of gRPC messages through `data`. Returns how many bytes of the last
-/// message have arrived, or 0 if that message is complete. `received_bytes` is the same count
-/// before `data`.
+/// Scans `data` for the boundaries of gRPC messages. Returns how many bytes of the last message
+/// have arrived, or 0 if that message is complete. `received_bytes` is the result of the previous
+/// call.
 fn after(mut data: &[u8], prefix: &mut [u8; PREFIX_BYTES], mut received_bytes: usize) -> usize {
     while !data.is_empty() {
         if let Some(missing) = prefix.get_mut(received_bytes..).filter(|rest| !rest.is_empty()) {
@@ -270,8 +270,8 @@ mod tests {
 
     const BYTES_MAX: usize = 64 * UNCOUNTED_BYTES;
 
-    /// A body that sends `part` several times, with a pause before each time. After that, the body
-    /// sends nothing, but does not end.
+    /// A body that sends `part` several times, each time after a pause. After that, the body sends
+    /// nothing, but does not end.
     fn repeated(
         memory: &'static Memory,
         part: &'static [u8],

@@ -40,7 +40,7 @@ pub struct Waiting {
 
 impl Waiting {
     /// Waits until a matching key changes. Returns immediately if a matching key has changed since
-    /// the last call, or, for the first call, since the registration.
+    /// the last call. The first call considers all changes since the registration.
     pub async fn changed(&mut self) {
         if self.changed.changed().await.is_err() {
             // An error means that the sender is dropped, which happens only when the node stops. No
@@ -84,7 +84,8 @@ impl Waits {
         }
     }
 
-    /// The requests that wait for this key, or for a prefix of this key that ends with a slash.
+    /// The requests that wait for this key or for one of its prefixes. Only prefixes that end with
+    /// a slash count.
     fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Waiters> {
         let slashes = key.iter().enumerate().filter(|(_, byte)| **byte == b'/');
         let folders = slashes.filter_map(|(at, _)| self.folders.get(&key[..=at]));

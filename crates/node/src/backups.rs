@@ -32,7 +32,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
 /// The suffix of a finished back-up's name.
 const SAVED: &str = ".db";
-/// The suffix of the name of a finished list of stores.
+/// The suffix of a finished file that contains the list of stores.
 const SAVED_LIST: &str = ".json";
 /// The additional suffix of an unfinished file's name, as in `.db.part`.
 const UNFINISHED: &str = ".part";
@@ -231,8 +231,8 @@ impl Files {
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
         older.retain(|(_, path)| *path != file);
-        // Delete files whose names are dated after the new file first. They exist only if the clock
-        // was set back.
+        // First delete the files that have a later date in their name than the new file. They exist
+        // only if the clock was set back.
         older.sort_by_key(|(_, path)| *path < file);
         let surplus = (older.len() + 1).saturating_sub(self.keep as usize);
         for (_, old) in &older[..surplus] {

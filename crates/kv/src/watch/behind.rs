@@ -34,9 +34,9 @@ impl Cohorts {
         }
     }
 
-    /// Returns the revision at which the next page must start. Watches with the same next revision
-    /// form a *cohort*, and the cohorts take turns. The result is the revision of the current
-    /// cohort. Its turn ends with the call of [`take`](Self::take).
+    /// Returns the revision at which the next page must start. This is the next revision of the
+    /// *cohort* whose turn it is. A cohort is the set of watches with the same next revision. The
+    /// turn ends with the call of [`take`](Self::take).
     pub(super) fn turn(&mut self) -> Option<i64> {
         loop {
             let next = *self.turns.front()?;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{Body, Frame, Hub, StreamId, WatchState, Work, event, index::Index};
 use crate::changes::{Change, Changes, Need};
 
-/// Maximum number of pairs that are collected before delivery. Each pair consists of a watch and a
-/// change. The pairs of one revision are always delivered together, even if they exceed this limit.
+/// Maximum number of (watch, change) pairs that the hub collects before it delivers them. The pairs
+/// of one revision are always delivered together, even if they exceed this limit.
 const MATCHES_MAX: usize = 64 << 10;
 
 /// The data that must still be read before a page of changes can be delivered to the watches.
@@ -29,7 +29,7 @@ enum Reached {
     End,
     /// The stream's queue had no room for this revision.
     Full(i64),
-    /// Data that the watch needs was not read. The watch must continue at this revision.
+    /// The page lacks data that the watch needs. The watch must continue at this revision.
     Unread(i64),
 }
 
@@ -41,9 +41,10 @@ impl Hub {
         }
     }
 
-    /// Finds the data that the watches need and `page` lacks. The caller must read this data and
-    /// then call [`advance`](Self::advance). If a watch is created between the two calls, data for
-    /// it may be missing. That watch gets the affected changes later, from the history.
+    /// Finds the data that is missing from `page`, but that a watch needs. The caller must read
+    /// this data and then call [`advance`](Self::advance). If a watch is created between the two
+    /// calls, the page may still lack data for it. That watch gets the affected changes later, from
+    /// the history.
     #[must_use]
     pub fn needs(&self, work: Work, page: &Changes) -> Needs {
         let needs = (0..).zip(&page.changes).filter_map(|(at, change)| {
@@ -117,7 +118,8 @@ impl Hub {
         self.answer_progress();
     }
 
-    /// Ends the watches that need a compacted page. `oldest` is the oldest available revision.
+    /// Ends the watches that need the page of `work`. Call this if the page is compacted. `oldest`
+    /// is the oldest available revision.
     pub fn lost(&mut self, work: Work, oldest: i64) {
         let ended: Vec<u32> = match work {
             Work::Newest(_) => {

@@ -38,7 +38,7 @@ impl Errand {
         }
     }
 
-    /// Asks `hub` which data its watches need that the page lacks. Returns false if nothing is
+    /// Asks `hub` which data the page still lacks for the watches. Returns false if nothing is
     /// missing.
     pub fn ask(&mut self, hub: &Hub) -> bool {
         if let Ok(page) = &self.page {
@@ -60,7 +60,7 @@ impl Errand {
     /// compacted, reports this to the hub instead.
     ///
     /// # Errors
-    /// Errors of the engine. After such an error, no watch can be served.
+    /// Fails if the state engine has returned an error. After that, no watch can be served.
     pub fn deliver(self, hub: &mut Hub) -> Result<(), StateError> {
         match self.page {
             Ok(page) => hub.advance(self.work, page),

@@ -334,8 +334,8 @@ impl Hub {
         let number = self.watches.insert(watch);
         of.watches.insert(id, number);
         // A watch that starts at the oldest available revision must first read the history. Its
-        // first events must have no previous value, because that value is compacted. Pages of the
-        // history omit the value, but pages of the newest changes do not.
+        // first events must omit the previous value, because that value is compacted. Only pages of
+        // the history omit it. Pages of the newest changes would include it.
         let place = if next <= now.revision.min(now.oldest) {
             WatchState::Behind
         } else {
@@ -367,8 +367,10 @@ impl Hub {
     }
 
     /// Sends a progress message to each idle watch that has requested regular progress messages. A
-    /// watch is idle if it has received no events since the last call for its stream. To spread the
-    /// messages over time, a call handles only every `parts`-th stream, starting at `part`.
+    /// watch is idle if it has received no events since the last call for its stream.
+    ///
+    /// To spread the messages over time, a call handles only the streams with
+    /// `number % parts == part`.
     pub fn tell_progress(&mut self, part: usize, parts: usize) {
         let due: Vec<u32> = self
             .streams
@@ -430,8 +432,8 @@ impl Hub {
         Some(frame)
     }
 
-    /// Whether any watch needs a page of the history. Even if so, [`work`](Self::work) may first
-    /// request a page with the newest changes.
+    /// Whether any watch needs a page of the history. Even if the result is true,
+    /// [`work`](Self::work) may first request a page with the newest changes.
     pub fn has_history_to_read(&mut self) -> bool {
         self.cohorts.turn().is_some()
     }

@@ -1,7 +1,7 @@
 //! Stores values and gives each of them a small number. The number of a removed value is reused.
 //!
 //! Values are stored in pieces of a fixed size. So a growing slab never copies its values, and
-//! reserves memory for at most one piece in advance.
+//! allocates at most one piece in advance.
 
 /// Number of values in a piece.
 const PIECE: usize = 256;

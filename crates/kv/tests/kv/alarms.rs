@@ -234,7 +234,7 @@ fn alarms_have_no_effect_below_their_level_and_beyond_their_limits() {
 }
 
 /// As in etcd, clients can raise alarms for members that do not exist. Even if clients raise the
-/// maximum number of alarms, the members must still be able to raise their own.
+/// maximum number of alarms, the members must still be able to raise alarms themselves.
 #[test]
 fn clients_leave_places_for_the_alarms_of_the_members() {
     let mut store = new_store();

@@ -1,4 +1,4 @@
-//! Compares lists of folders, and the past values of keys, with what range requests return.
+//! Checks folder listings and the past values of keys against the results of range requests.
 
 use std::collections::BTreeMap;
 

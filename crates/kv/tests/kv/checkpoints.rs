@@ -202,8 +202,8 @@ proptest! {
     }
 }
 
-/// Returns the events for a watch that starts at revision `start`, after writes and a compaction.
-/// Checks that the events are the same with and without checkpoints.
+/// Applies `writes`, compacts the store, and then starts a watch at revision `start`. Returns the
+/// events of this watch. Checks that they are the same with and without checkpoints.
 fn told_from(
     writes: &[TxnRequest],
     compacted: i64,

@@ -39,15 +39,15 @@ impl Replica {
     }
 
     /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
-    /// three keys, the state engine stores each small value twice. After that, it stores the value
-    /// of a new key only once.
+    /// three keys, the state engine stores each small value twice. With three or more keys, it
+    /// stores the value of a new key only once.
     pub(crate) fn with_cache(value_cache_bytes: usize) -> Self {
         Self::storing_once_from(3, value_cache_bytes)
     }
 
     /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
-    /// `keys` keys, the state engine stores each small value twice. After that, it stores the value
-    /// of a new key only once.
+    /// `keys` keys, the state engine stores each small value twice. From `keys` keys on, it stores
+    /// the value of a new key only once.
     pub(crate) fn storing_once_from(keys: u64, value_cache_bytes: usize) -> Self {
         let options = Options { value_cache_bytes, ..Options::default() };
         let engine = MemoryEngine::new();

@@ -25,9 +25,9 @@ pub(crate) struct Hooks {
     switched: Hook,
     /// Called before a value is looked up.
     getting: Hook,
-    /// Called after a scan of a view has read a key and its value.
+    /// Called each time a view's scan has read a key and its value.
     pub(crate) scanning: Hook,
-    /// The number of keys that all scans of views have read so far.
+    /// Total number of keys that scans have read so far, in all views.
     pub(crate) scanned: Mutex<usize>,
 }
 

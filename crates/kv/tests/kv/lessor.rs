@@ -69,8 +69,8 @@ fn an_expiry_with_an_unknown_outcome_is_never_cancelled() {
     let due = lessor.due(at(10), 9);
     lessor.expiring(&due, at(15));
     lessor.in_doubt(&due);
-    // The outcome of the first proposal is unknown. So this proposal can still be chosen, even if a
-    // second proposal fails.
+    // The outcome of the first proposal is unknown. So the first proposal can still be chosen, even
+    // if a second proposal fails.
     lessor.expiring(&due, at(20));
     lessor.not_expired(&due);
     assert_eq!(lessor.renew(at(16), 1), Renewal::Later);
@@ -219,9 +219,10 @@ struct World {
     /// The leases in the replicated state.
     leases: BTreeMap<i64, LeaseInfo>,
     promised: BTreeMap<i64, Time>,
-    /// The latest time at which each lease must end if no client renews it.
+    /// For each lease, the time by which it must end if no client renews it.
     latest: BTreeMap<i64, Time>,
-    /// Leases whose end the current leader has proposed. These proposals can still be chosen.
+    /// Leases for which the current leader has proposed an expiry. These proposals can still be
+    /// chosen.
     in_doubt: Vec<Vec<Granted>>,
 }
 

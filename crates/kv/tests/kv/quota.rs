@@ -4,7 +4,7 @@ use conclave_kv::{QuotaDuty, QuotaKeeper, Usage};
 use proptest::{collection::vec, prelude::*};
 
 const QUOTA: u64 = 1600;
-/// Maximum size of the store at which the alarm ends.
+/// The alarm ends when the store has this size or less.
 const ROOMY: u64 = 1500;
 
 /// A simulated store. A removal or a merge of data takes several calls of [`step`](Self::step).
@@ -212,7 +212,7 @@ fn the_default_quota_does_not_apply_to_a_store_that_was_larger_before() {
         (true, false, Some(above), above, QuotaDuty::Exempt),
         (false, false, Some(above), above, QuotaDuty::Raise),
         (true, true, Some(above), above, QuotaDuty::Raise),
-        // The store was not above the quota when this member started, so the quota applies.
+        // The store was within the quota when this member started, so the quota applies.
         (true, false, Some(QUOTA), above, QuotaDuty::Raise),
         // This member started without data and later received the store from other members. In this
         // case, the keeper uses the size that the store has when the member becomes leader.

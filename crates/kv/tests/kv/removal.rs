@@ -97,7 +97,7 @@ fn a_removal_changes_neither_an_open_snapshot_nor_readable_revisions() {
 }
 
 /// If each key was written only once, the store has no old versions of keys. So a compaction only
-/// shortens the history, which is the list of the changed keys of each revision.
+/// shortens the history. The history lists the keys that each revision has changed.
 #[test]
 fn a_store_of_new_keys_removes_its_old_history() {
     let mut store = Replica::new();

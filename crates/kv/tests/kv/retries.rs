@@ -37,8 +37,8 @@ fn text(outcome: &Result<Reply, KvError>) -> String {
     format!("{outcome:?}")
 }
 
-/// A command that reads, writes and returns the previous value. Without a request id, a replica
-/// computes this answer only if a caller waits for it.
+/// A command that reads a key, writes it, and returns the previous value. If the command has no
+/// request id, a replica computes this answer only if a caller waits for it.
 fn read_and_write(key: &str, value: &str) -> Bytes {
     let ops = [
         Request::RequestRange(range("a", "z")),
@@ -281,8 +281,8 @@ fn run(steps: Vec<Step>) {
             Step::Command(Some((client, sequence)), command) => {
                 let answer = named(&mut replica, id(client, sequence), &command);
                 // For each client, the store keeps only the `OUTCOMES_MAX` answers with the highest
-                // sequence numbers. If this request has a lower number than all of them, the store
-                // refuses it.
+                // sequence numbers. If this request has a lower number than all these answers, the
+                // store refuses the request.
                 let above = answers.range((client, sequence + 1)..=(client, u64::MAX)).count();
                 if above >= OUTCOMES_MAX {
                     assert!(matches!(answer, Err(KvError::RequestTooOld)), "{answer:?}");

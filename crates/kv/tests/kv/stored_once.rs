@@ -104,8 +104,8 @@ fn a_snapshot_does_not_depend_on_how_values_are_stored() {
 }
 
 /// The engine stores some values only in the index. A long read must return its first keys without
-/// scanning the whole index for these values. This test writes each key twice, so a scan would find
-/// none of them.
+/// scanning the whole index for such values. This test writes each key twice, so the index has no
+/// such value, and a search for one would scan everything.
 #[test]
 fn a_long_read_begins_without_a_scan_of_the_whole_index() {
     let mut replica = Replica::storing_once_from(0, 0);

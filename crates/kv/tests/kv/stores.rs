@@ -77,8 +77,8 @@ fn a_sealed_store_refuses_all_commands_of_clients() {
     assert!(store.reader.lease(7).is_none(), "leases of a sealed store can end");
 }
 
-/// A store is deleted and then restored. A node can learn about the deletion only after the
-/// restore.
+/// A store is deleted and then restored. A node may learn about the deletion late, when the store
+/// is already restored.
 #[test]
 fn a_late_seal_does_not_delete_a_restored_store() {
     let mut store = new_store();

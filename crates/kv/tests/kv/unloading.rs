@@ -10,7 +10,8 @@ use conclave_storage::StateMachine;
 
 use crate::harness::{Replica, put};
 
-/// A store with a key, a key of a lease, a deleted key and a request id, all in a checkpoint.
+/// A store with a plain key, a key attached to a lease, a deleted key and a request id, all in a
+/// checkpoint.
 fn idle_store() -> Replica {
     let mut store = Replica::new();
     store.command(command::lease_grant(&LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();

@@ -415,8 +415,8 @@ fn a_watch_from_a_future_revision_gets_no_older_change() {
         plain.replica.set("a", value);
         plain.pump();
     }
-    // The client requested progress at revision 1. But the watch starts after revision 3, so the
-    // answer must wait for revision 3.
+    // The client requested progress at revision 1. But the watch starts at revision 4, so the
+    // answer must wait until the store reaches revision 3.
     assert_eq!(
         plain.told(),
         ["0 at 1: Created", "-1 at 3: Progress", "0 at 4: a=4@4", "0 at 5: a=5@5"]

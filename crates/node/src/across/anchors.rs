@@ -1,5 +1,5 @@
 //! Runs transaction managers. The *anchor* of a transaction is the store whose log decides the
-//! outcome. This node has one manager for each anchor of the transactions that it coordinates.
+//! outcome. This node has one manager for each anchor that its transactions use.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -24,7 +24,7 @@ use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_M
 
 /// Time without a transaction after which a transaction manager ends.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum time that a stopping transaction manager waits for the stores to apply all outcomes.
+/// Maximum time that a transaction manager waits at shutdown for the stores to apply all outcomes.
 /// After this time, the leader of the anchor (the store that decided the outcomes) finishes the
 /// remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
@@ -78,8 +78,8 @@ impl Anchors {
 
     pub(super) fn store(&self, id: u64) -> Store {
         let (route, answers) = (Arc::clone(&self.route), Arc::clone(&self.answers));
-        // `decide_max` gives the store enough time to elect a leader. If a wait for locks takes
-        // longer, the manager repeats the request.
+        // `decide_max` gives the store enough time to elect a leader. If the request waits for
+        // locks longer than `decide_max`, the manager repeats it.
         let decide_max = self.request_timeout / 3;
         Store { id, coordinator: self.node, decide_max, route, answers }
     }

@@ -14,9 +14,9 @@ use tonic::Status;
 
 use super::rules::PARTS_MAX;
 
-/// Maximum number of reports that a request has not read yet. Further reports are dropped. This
-/// does no harm: a store sends more than one report only if the manager repeats a call, and only
-/// the first report contains the answer.
+/// Maximum number of unread reports per request. Further reports are dropped. This does no harm,
+/// because only the first report of each store contains its answer. A store sends more reports only
+/// if the manager repeats a call.
 const REPORTS_MAX: usize = 4 * PARTS_MAX;
 
 /// A report from a store to the request that waits for it.
@@ -65,7 +65,7 @@ impl Answers {
         }
     }
 
-    /// Passes the report that a store has sent to the request that waits for it.
+    /// Passes a store's report to the waiting request.
     pub(super) fn report(&self, txn: TxnId, store: u64, report: Report) {
         let waiting = self.0.lock();
         let number = waiting.numbers.get(&txn);
@@ -86,7 +86,8 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Returns the error if the member that serves the store `by` has refused its part.
+    /// Returns the error with which the serving member refused the part for the store `by`. `None`
+    /// if there was no refusal.
     pub(super) fn refusal(&mut self, by: u64) -> Option<Status> {
         while let Ok((store, report)) = self.reports.try_recv() {
             if let Report::Refused(status) = report

@@ -70,8 +70,8 @@ pub(crate) trait Route: Send + Sync {
     /// prepares the store for its first transaction.
     ///
     /// Do not use this method for a command that both decides a transaction and applies the
-    /// deciding store's own part. Several members can receive a copy of the command. So even if the
-    /// last member refuses it, an earlier copy can still take effect.
+    /// deciding store's own part. The reason is that several members can receive a copy of the
+    /// command. Even if the last member refuses its copy, an earlier copy can still take effect.
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
@@ -93,13 +93,13 @@ pub(crate) trait Route: Send + Sync {
     /// Asks `member` for the prepared transaction parts of all stores that it leads.
     ///
     /// # Errors
-    /// The member does not answer.
+    /// Fails if the member does not answer.
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>>;
 
     /// Asks another member which of the transactions in `txns` it still coordinates.
     ///
     /// # Errors
-    /// The member does not answer.
+    /// Fails if the member does not answer.
     fn running_at(&self, member: u64, txns: Vec<TxnId>) -> BoxFuture<'_, Result<Running, Status>>;
 }
 
@@ -221,8 +221,8 @@ impl Across {
             let prepared = self.anchors.route.apply_step(*store, user, Bytes::new()).await;
             prepared.map_err(|why| Failure::Refused { store: *store, why })?;
             let mut ready = self.ready.lock();
-            // Clear the set when it is full. It only reaches `STORES_MAX` entries if it still
-            // contains the ids of deleted stores.
+            // Clear the set when it is full. The set can only become full if it still contains the
+            // ids of deleted stores.
             if ready.len() >= STORES_MAX {
                 ready.clear();
             }

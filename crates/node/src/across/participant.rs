@@ -97,8 +97,8 @@ impl Store {
     }
 
     /// Asks this store to decide a transaction and to apply its own part in one step. If the store
-    /// does not answer within `decide_max`, the transaction manager asks again. The manager knows
-    /// that the first request may still take effect.
+    /// does not answer within `decide_max`, the transaction manager asks again. The manager allows
+    /// for the case that the first request still takes effect.
     async fn decide_with_part(
         &self,
         user: &Credentials,
@@ -173,8 +173,8 @@ impl Failure {
     fn of(status: Status, user: &Credentials) -> Self {
         match status.code() {
             // For a member's command, `NotFound` always means that the data of the store is removed
-            // (see `Route::apply`). For a user's command, the data can still exist, so the store's
-            // log can still record an abort.
+            // (see `Route::apply`). A user's command can get `NotFound` while the data still
+            // exists. In that case, the store's log can still record an abort.
             Code::NotFound if matches!(user, Credentials::Member) => Self::Gone,
             Code::Unavailable
             | Code::DeadlineExceeded
@@ -275,8 +275,8 @@ impl DecisionLog for Store {
             let reply = self.route.ask(self.id, across::resolve(txn)).await;
             match read(reply, &Credentials::Member) {
                 Ok(across::Answer::Decided(decision)) => Ok(decision),
-                // The data of a deleted store is removed only after all its commits are finished.
-                // So this transaction was not committed.
+                // The store's data is removed. That happens only after all commits of the store are
+                // finished, and this transaction is unfinished. So it was not committed.
                 Err(Failure::Gone) => Ok(Decision { outcome: Outcome::Abort, own: None }),
                 answer => Err(log_error(answer)),
             }

@@ -216,8 +216,8 @@ impl Across {
                 stream::iter(commits)
                     .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(anchor, commit)))
                     .await;
-                // Reset the ages of these commits. If a store did not answer, the next attempt then
-                // waits until the commits are overdue again.
+                // Reset the ages of these commits. If a store did not answer, this delays the next
+                // attempt until the commits are overdue again.
                 self.recovery.commits.lock().renew(&work, Instant::now());
             }
         }
@@ -280,8 +280,8 @@ impl Across {
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        // Leave the floor unchanged by passing sequence 0. The floor is the sequence number below
-        // which transactions of an epoch can no longer commit. Only the coordinator may raise it.
+        // Pass sequence 0, so that the epoch's floor stays unchanged. Transactions with a sequence
+        // number below the floor can no longer commit. Only the coordinator may raise the floor.
         let floor = TxnId { epoch: txn.epoch, sequence: 0 };
         Ok(self.anchors.store(anchor).forget(vec![txn], floor).await?)
     }

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 pub(crate) const PARTS_MAX: usize = 32;
 
 /// Age at which an unfinished commit is overdue. The leader of the deciding store (the *anchor*)
-/// then sends the outcome to the other stores. Usually these stores ask for the outcome much
-/// earlier, so their locks are not held this long.
+/// then sends the outcome to the other stores. Usually the other stores ask for the outcome much
+/// earlier, and so release their locks before this age.
 pub(super) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
 /// Timeouts that determine how soon the stores release the locks of a lost coordinator. They are
@@ -26,11 +26,11 @@ pub(super) struct Pace {
     /// A coordinator that does not answer within this time counts as lost.
     pub(super) answer_max: Duration,
     /// Maximum time for a coordinator to deliver an outcome that it has already decided. The time
-    /// counts from the prepare, and is long enough for an election. After this time, the store's
-    /// leader asks the deciding store (the anchor) for the outcome.
+    /// starts when the part is prepared, and is long enough for an election. After this time, the
+    /// store's leader asks the deciding store (the anchor) for the outcome.
     ///
-    /// The leader waits because the client gets the store's response only if the coordinator
-    /// delivers the outcome itself.
+    /// The leader does not ask earlier, for the sake of the client: the client gets the store's
+    /// response only if the coordinator delivers the outcome.
     pub(super) delivery_max: Duration,
 }
 
@@ -45,7 +45,8 @@ impl Pace {
     }
 }
 
-/// Number of initial attempts of a transaction that fail instead of waiting for locks.
+/// Number of attempts in which a transaction fails instead of waiting for locks. Later attempts
+/// wait.
 const PROMPT_ATTEMPTS: u32 = 3;
 
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all
@@ -86,8 +87,8 @@ impl<K> Default for Ages<K> {
 }
 
 impl<K: Eq + Hash> Ages<K> {
-    /// Makes `work` the tracked set. New items start at `now`, known items keep their age, and all
-    /// other items are removed.
+    /// Replaces the tracked items with `work`. New items start at `now`, known items keep their
+    /// age, and all other items are removed.
     pub(super) fn update(&mut self, work: impl IntoIterator<Item = K>, now: Instant) {
         let mut known = std::mem::take(&mut self.0);
         let since = |work: K| {

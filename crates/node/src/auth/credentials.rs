@@ -11,7 +11,7 @@ use tonic::Request;
 const TOKEN: &str = "token";
 
 /// The metadata key that etcd's gateway adds to each call. A gateway uses the same certificate for
-/// the calls of all its users. So if a call has this key, its certificate does not identify a user
+/// the calls of all its users. So if a call has this key, the certificate does not identify a user
 /// (CVE-2018-16886).
 const GATEWAY: &str = "grpcgateway-accept";
 

@@ -130,17 +130,17 @@ impl Authenticator {
         }
     }
 
-    /// Returns credentials that do not expire, for a call that can wait for hours (for example, for
-    /// a lock). The call's token could expire during the wait. The returned credentials stay valid
-    /// until the user gets a new password or is deleted.
+    /// Returns credentials that do not expire. Use them for a call that can wait for hours, for
+    /// example for a lock, because its token could expire during the wait. The returned credentials
+    /// stay valid until the user gets a new password or is deleted.
     pub(crate) fn long_lived(&self, credentials: &Credentials) -> Credentials {
         if matches!(credentials, Credentials::Token(_))
             && let Ok(Some(Caller { user, auth_revision })) = self.caller(credentials)
         {
             let now = self.reader.auth_status().revision;
-            // Convert the token only if its auth revision is current. A signed token can be
-            // outdated, and the store must refuse it. A `Login` with the current revision would
-            // bypass this check.
+            // Convert the token to a `Login` only if the token's auth revision is current. A signed
+            // token can have an outdated revision, and the store must then refuse it. The `Login`
+            // would have the current revision, so the store would accept it.
             if auth_revision >= now {
                 return Credentials::Login(Caller { user, auth_revision: now });
             }
@@ -162,7 +162,8 @@ impl Authenticator {
     /// revision.
     ///
     /// # Errors
-    /// This member cannot sign tokens, or the operating system provides no random numbers.
+    /// Fails if this member cannot sign tokens, or if the operating system provides no random
+    /// numbers.
     pub(crate) fn new_token(&self, user: &str, auth_revision: u64) -> Result<NewToken, Status> {
         match &self.tokens {
             Tokens::Simple(_) => Secret::random()

@@ -56,7 +56,8 @@ impl Passwords {
     /// Hashes a new password.
     ///
     /// # Errors
-    /// The password has more than 72 bytes, or too many other passwords are waiting.
+    /// Fails if the password has more than 72 bytes, or if too many other passwords wait for a
+    /// thread.
     pub(crate) async fn hash(&self, password: String) -> Result<Bytes, Status> {
         if password.len() > PASSWORD_BYTES_MAX {
             // The text of this error is the same as in etcd.
@@ -71,7 +72,7 @@ impl Passwords {
     /// takes as long as with a hash. So the duration does not reveal which users exist.
     ///
     /// # Errors
-    /// Too many other passwords are waiting.
+    /// Fails if too many other passwords wait for a thread.
     pub(crate) async fn verify(
         &self,
         password: String,

@@ -45,7 +45,7 @@ impl SignedTokens {
     }
 
     /// Whether a valid token has a higher auth revision than this member's data. If so, the token
-    /// can belong to a new user, and this member has no data about this user yet.
+    /// may belong to a new user that this member does not know yet.
     pub(super) fn is_ahead(&self, token: &[u8], reader: &Reader) -> bool {
         let claims = self.claims(token);
         claims.is_some_and(|claims| claims.auth_revision() > reader.auth_status().revision)

@@ -2,8 +2,8 @@
 //!
 //! The log contains only the digest of the secret. Each member reads new tokens from the log and
 //! keeps them in memory. A token expires if no request uses it during its time to live. After a
-//! restart, a member knows only the tokens that it reads from the log again. Clients with other
-//! tokens must authenticate again.
+//! restart, a member knows only the tokens in the part of the log that it replays. Clients with
+//! other tokens must authenticate again.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -128,8 +128,8 @@ impl SimpleTokens {
         caller
     }
 
-    /// Whether an unknown token may have been issued by a log entry that this member has not
-    /// applied yet. The token's slot must then be higher than `applied_slot`.
+    /// Whether a token is unknown, but may come from a log entry that this member has not applied
+    /// yet. This is possible only if the token's slot is higher than `applied_slot`.
     pub(super) fn may_be_ahead(&self, token: &[u8], applied_slot: u64) -> bool {
         SimpleToken::parse(token).is_some_and(|SimpleToken { secret, slot }| {
             slot > applied_slot && !self.known.lock().tokens.contains_key(&fingerprint(secret))

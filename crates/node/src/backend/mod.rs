@@ -54,9 +54,9 @@ pub trait Backend: Send + Sync {
     /// See [`BarrierError`].
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>>;
 
-    /// The maximum age of this member's copy of the store. With an age of two seconds, the copy
-    /// contains every write that any member acknowledged at least two seconds ago. `None` if the
-    /// age is unknown, which is the default.
+    /// An upper bound for how far this member's copy of the store lags behind. For example, two
+    /// seconds means that the copy contains every write that any member acknowledged at least two
+    /// seconds ago. `None` if the bound is unknown, which is the default.
     fn state_age(&self) -> Option<Duration> {
         None
     }
@@ -164,9 +164,9 @@ pub trait Backend: Send + Sync {
         None
     }
 
-    /// Returns when this member stops serving the store, for example because the store is deleted.
-    /// The server then ends the store's streams and drops this backend. For the store `default`,
-    /// this never returns, because that store runs as long as the server.
+    /// Completes when this member stops serving the store, for example because the store is
+    /// deleted. The server then ends the store's streams and drops this backend. For the store
+    /// `default`, the future never completes, because that store runs as long as the server.
     fn stopped(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }

@@ -32,11 +32,12 @@ pub trait Replicas: Send + Sync {
     /// the catalog has confirmed the removal.
     fn is_removed(&self, store: u64) -> BoxFuture<'_, bool>;
 
-    /// This node's replicas whose stores may have unfinished transactions: parts that are prepared,
-    /// or commits that other stores may not have carried out.
+    /// This node's replicas whose stores may have unfinished transactions. A transaction is
+    /// unfinished if its part is still prepared, or if other stores may not have carried out its
+    /// commit.
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>>;
 
-    /// Returns when [`in_transactions`](Self::in_transactions) may contain a new replica.
+    /// Completes when [`in_transactions`](Self::in_transactions) may contain a new replica.
     fn transactions_begin(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -50,7 +51,7 @@ pub trait Replica: Send + Sync {
     fn backend(&self) -> Option<Arc<dyn Backend>>;
 
     /// Replicates a command of a member (not of a client). Returns the reply of the state machine.
-    /// Retries for a limited time, but only after failures that certainly had no effect.
+    /// Retries for a limited time, but only if the failed attempt certainly had no effect.
     ///
     /// # Errors
     /// The errors of etcd.

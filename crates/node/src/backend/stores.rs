@@ -1,9 +1,9 @@
-//! Defines the interface between the server for clients and the stores of a cluster.
+//! Defines the interface between the client-facing server and the stores of a cluster.
 //!
 //! Each store has its own [`Backend`]. For a request to a store other than `default`, the server
 //! first calls [`running`](Stores::running). If the store does not run on this node, the server
 //! either forwards the request to a member that has the store, or calls [`open`](Stores::open). The
-//! server limits the time of `open`. All other methods limit their own time.
+//! server sets a timeout for `open`. All other methods have their own timeouts.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use tonic::Status;
 use super::{Backend, BoxFuture, FeatureError, Replicas};
 use crate::metrics::StoresMetrics;
 
-/// Gives the server for clients access to the stores of the cluster.
+/// Lets the client-facing server access the stores of the cluster.
 pub trait Stores: Send + Sync + fmt::Debug {
     /// The backend of a store that runs on this node. `default` always runs. The server calls this
-    /// method for each request to another store, so the method must be cheap and must not wait.
+    /// method for each request to a store other than `default`, so the method must be cheap and
+    /// must not wait.
     ///
     /// Do not return a backend whose [`Backend::stopped`] has completed.
     fn running(&self, name: &str) -> Option<Arc<dyn Backend>>;
@@ -91,9 +92,9 @@ pub trait Stores: Send + Sync + fmt::Debug {
         0
     }
 
-    /// Whether this node can report that it is ready. After a start, the node waits until all
-    /// stores have all their replicas, but only for a limited time. Once the result is true, it
-    /// stays true, even if replicas move later. By default, the result is always true.
+    /// Whether this node may report that it is ready. After a start, the node waits a limited time
+    /// for all stores to have all their replicas. Once the result is true, it stays true, even if
+    /// replicas move later. By default, the result is always true.
     fn is_ready(&self) -> bool {
         true
     }
@@ -200,10 +201,10 @@ pub struct NewStore {
     pub name: String,
     /// The consensus engine. `None` selects the engine of the store `default`.
     pub engine: Option<Engine>,
-    /// Maximum size of the store in bytes. 0 selects the quota that the nodes' flags set.
+    /// Maximum size of the store in bytes. With 0, the nodes' flags determine the quota.
     pub quota_bytes: u64,
     /// Restricts the store to clients whose certificate has one of these names. If the list is
-    /// empty, the store serves all clients except those listed by another store.
+    /// empty, the store serves every client that is not in the list of another store.
     pub client_names: Vec<String>,
     /// The number of replicas. 0 selects the default of three, or fewer in a smaller cluster.
     pub replica_count: u32,
@@ -215,8 +216,8 @@ pub struct NewStore {
 pub struct StoreChange {
     /// The new maximum size of the store. See [`NewStore::quota_bytes`].
     pub quota_bytes: Option<u64>,
-    /// The new names of the client certificates that can use the store. See
-    /// [`NewStore::client_names`].
+    /// The new list of certificate names. Only clients with one of these names can use the store.
+    /// See [`NewStore::client_names`].
     pub client_names: Option<Vec<String>>,
     /// See [`NewStore::replica_count`].
     pub replica_count: Option<u32>,

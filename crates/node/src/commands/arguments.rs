@@ -158,7 +158,7 @@ impl Arguments {
         Ok(Some(parsed))
     }
 
-    /// Reads the environment variables of the flags that several commands have.
+    /// Reads the environment variables for the flags that several commands share.
     fn read_environment(
         &mut self,
         command: &Command,
@@ -193,7 +193,7 @@ impl Arguments {
     /// The value of a flag as a number or another type, if it is given.
     ///
     /// # Errors
-    /// The text is not a valid value of this type.
+    /// Fails if the text is not a valid value of this type.
     pub(super) fn value<T: FromStr<Err: ToString>>(
         &self,
         flag: &'static str,

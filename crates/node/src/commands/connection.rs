@@ -57,18 +57,18 @@ impl Connection {
     /// Reads the flags.
     ///
     /// # Errors
-    /// A certificate is given without its private key, a private key without its certificate, or a
-    /// user name without a password.
+    /// Fails if the flags give a certificate without its private key, a private key without its
+    /// certificate, or a user name without a password.
     pub(super) fn of(arguments: &Arguments) -> Result<Self, UsageError> {
         Self::to(arguments.text("endpoints").unwrap_or("127.0.0.1:2379"), arguments, "")
     }
 
-    /// Reads all connection flags except `--endpoints`. The names of these flags begin with
+    /// Reads all connection flags except `--endpoints`. The names of the flags to read begin with
     /// `prefix`.
     ///
     /// # Errors
-    /// A certificate is given without its private key, a private key without its certificate, or a
-    /// user name without a password.
+    /// Fails if the flags give a certificate without its private key, a private key without its
+    /// certificate, or a user name without a password.
     pub(super) fn to(
         endpoints: &str,
         arguments: &Arguments,
@@ -114,7 +114,7 @@ impl Connection {
     /// A client that uses any of the endpoints.
     ///
     /// # Errors
-    /// An endpoint or a file is invalid.
+    /// Fails if an endpoint or a file is invalid.
     pub(super) async fn client(&self) -> Result<Client, Failure> {
         self.client_of(self.endpoints.clone(), REQUEST_TIMEOUT).await
     }
@@ -123,7 +123,7 @@ impl Connection {
     /// that answers.
     ///
     /// # Errors
-    /// An endpoint or a file is invalid.
+    /// Fails if an endpoint or a file is invalid.
     pub(super) async fn client_of(
         &self,
         endpoints: Vec<String>,
@@ -148,7 +148,7 @@ impl Connection {
 /// Runs the asynchronous part of a command on this thread.
 ///
 /// # Errors
-/// The operating system refuses the resources of a runtime, or the command fails.
+/// Fails if the Tokio runtime cannot be created, or if `work` fails.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(work);

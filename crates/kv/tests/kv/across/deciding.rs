@@ -141,9 +141,9 @@ fn an_abort_ends_the_wait_of_a_decision() {
     assert_eq!(store.texts(), ["a=4"]);
 }
 
-/// A transaction id must contain the number of its log, because every log counts its epochs from 1.
-/// Without this number, two transactions could get the same id. A vote for one would then also
-/// count for the other.
+/// A transaction id must contain the number of its anchor's log, because every log counts its
+/// epochs from 1. Without the log number, two transactions could get the same id. A vote for one
+/// would then also count for the other.
 #[test]
 fn transactions_of_two_anchors_have_different_ids() {
     let (mut other, mut participant) = (Store::new(), Store::new());

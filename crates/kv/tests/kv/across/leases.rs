@@ -1,4 +1,4 @@
-//! Tests the end of leases while the store has prepared its part of a transaction.
+//! Tests how leases end while the store has a prepared part of a transaction.
 
 use conclave_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use conclave_kv::{
@@ -26,8 +26,8 @@ fn put_with_lease(store: &mut Store, key: &str) {
     store.replica.put(put).unwrap();
 }
 
-/// A part of a transaction attaches a key to the lease. If the lease could end before the outcome,
-/// this put would fail although the transaction is committed.
+/// A part of a transaction puts a key with the lease. If the lease could end before the outcome is
+/// known, the put would fail even in a committed transaction.
 #[test]
 fn a_lease_does_not_end_while_a_part_wants_to_use_it() {
     let (mut store, granted) = leasing();
@@ -59,8 +59,8 @@ fn a_lease_does_not_take_away_a_key_that_a_part_has_read() {
     assert!(store.texts().is_empty());
 }
 
-/// If the expiry of a lease waited for a transaction, it could end a lease that a new leader has
-/// renewed in the meantime.
+/// The command that expires a lease must not wait for a transaction. During the wait, a new leader
+/// could renew the lease, and the command would then end the renewed lease.
 #[test]
 fn an_expiry_never_waits() {
     let (mut store, granted) = leasing();

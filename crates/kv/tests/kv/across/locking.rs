@@ -132,8 +132,9 @@ fn identified(sequence: u64, key: &str, value: &str) -> bytes::Bytes {
     command::identified(&command::put(Revision::Next, &crate::harness::put(key, value)), id)
 }
 
-/// A client that gets no answer repeats its request, at the same member or at another one. If the
-/// store checked the request id only before the wait, both copies would run.
+/// A client that gets no answer repeats its request, at the same member or at another one. So two
+/// copies can wait for locks. If the store checked the request id only before this wait, both
+/// copies would run.
 #[test]
 fn a_request_that_waits_twice_is_applied_once() {
     let mut store = Store::new();

@@ -56,7 +56,7 @@ enum Asking {
     Participant(TxnId),
     /// A request to the decision log of the store.
     Log(Option<TxnId>),
-    /// A participant that asks for an outcome.
+    /// A participant's request for an outcome.
     Blocked {
         store: usize,
         txn: TxnId,
@@ -383,7 +383,7 @@ impl World {
         }
     }
 
-    /// Lets the current coordinators finish the commits that crashed coordinators have left.
+    /// Lets the current coordinators finish the unfinished commits of crashed coordinators.
     fn adopt(&mut self) {
         for anchor in 1..STORES {
             let Some(epoch) = self.coordinators[&anchor].0.status().epoch else { continue };

@@ -25,7 +25,7 @@ use crate::harness::{Replica, bytes};
 pub(crate) struct Store {
     pub(crate) replica: Replica,
     replies: BTreeMap<ProposalId, Bytes>,
-    /// The clients whose replies come later.
+    /// The proposals whose replies come later.
     pub(crate) postponed: Vec<ProposalId>,
 }
 

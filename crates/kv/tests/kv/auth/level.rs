@@ -1,5 +1,5 @@
-//! Checks that a replica whose feature level does not include users treats every entry as the first
-//! released version of Conclave does.
+//! Checks a replica whose feature level is too low for users. It must treat every entry in the same
+//! way as Conclave's first release.
 
 use std::ops::Bound;
 
@@ -70,8 +70,8 @@ fn only_the_first_user_or_role_changes_a_new_store() {
     assert_eq!(changes_new_store(&add_user("")), Err(UserEmpty));
 }
 
-/// The list contains changes that need an existing user or role, so they all fail in a new store.
-/// Every kind of change with this need must be in the list.
+/// Each change below needs an existing user or role, so it fails in a new store. The list must
+/// contain every kind of change that needs a user or role.
 #[test]
 fn every_other_change_needs_a_user_or_role() {
     use conclave_api::authpb::permission::Type;

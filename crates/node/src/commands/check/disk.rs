@@ -32,7 +32,7 @@ const REMEDY: &str =
 /// Syncs small writes in this directory, as the log of a node does.
 ///
 /// # Errors
-/// The user has interrupted the command. Even then, the files are removed.
+/// Fails if the user interrupts the command. Even then, the files are removed.
 pub(super) async fn syncs(directory: &Path) -> Result<Finding, Failure> {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let (path, stop) = (directory.join(DIRECTORY), Arc::clone(&is_stopped));

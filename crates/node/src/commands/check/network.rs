@@ -31,7 +31,7 @@ struct Clock {
 /// bytes.
 ///
 /// # Errors
-/// No endpoint answers.
+/// Fails if no endpoint answers.
 pub(super) async fn check(
     connection: &Connection,
     findings: &mut Vec<Finding>,

@@ -61,7 +61,7 @@ impl Changes {
         self.len() + later.len() <= CHANGES_MAX && self.size_bytes + later.size_bytes <= BYTES_MAX
     }
 
-    /// The keys that the changes put, with their values.
+    /// The keys that these changes write, with their values. Deleted keys are left out.
     pub(super) fn puts(&self) -> impl Iterator<Item = &KeyValue> {
         self.keys.values().flatten()
     }
@@ -80,9 +80,9 @@ impl Changes {
         self.keys.iter().map(operation).collect()
     }
 
-    /// A condition that is true before these changes and false after them. So a repeated
-    /// transaction cannot apply the changes twice. The condition compares versions of keys, so it
-    /// works only if the target has the same history as the source.
+    /// A condition that is true before these changes and false after them. With this condition, a
+    /// repeated transaction cannot apply the changes twice. The condition compares versions of
+    /// keys, so it works only if the target has the same history as the source.
     pub(super) fn precondition(&self) -> Option<Compare> {
         let (key, put) = self.keys.first_key_value()?;
         Some(match put {

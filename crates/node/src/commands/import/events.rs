@@ -1,6 +1,6 @@
-//! Reads the changes of the source in a separate task as soon as they arrive, even if the import is
-//! still applying earlier changes. So the import does not lose changes that the source compacts in
-//! the meantime.
+//! Reads the changes of the source as soon as they arrive. A separate task does this, even while
+//! the import is still applying earlier changes. So the import does not lose changes that the
+//! source compacts in the meantime.
 
 use conclave_client::{Batch, Client, Keys, Revision, Watch, WatchError};
 use tokio::sync::mpsc;

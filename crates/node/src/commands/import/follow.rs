@@ -80,8 +80,8 @@ impl Import {
         }
     }
 
-    /// Converts the error that ended the watch into the reason why the import stops. Records
-    /// whether the source has compacted changes that the target lacks.
+    /// Converts the error that ended the watch into the reason why the import stops. Sets `has_gap`
+    /// if a compaction at the source has removed changes that the target still needs.
     pub(super) fn lost(&self, error: &WatchError) -> Stop {
         if matches!(error, WatchError::Compacted { .. }) {
             self.has_gap.set(true);
@@ -89,7 +89,7 @@ impl Import {
         Stop::of_watch(error)
     }
 
-    /// Applies a batch of changes. Records the position only from revision `consistent_at` on,
+    /// Applies a batch of changes. Records the position only once it has reached `consistent_at`,
     /// because the target is not consistent before that revision.
     ///
     /// To catch up with a busy source, the import combines several source revisions in one

@@ -78,8 +78,8 @@ impl Leases {
         self.held.borrow_mut().insert(lease, held);
     }
 
-    /// Creates the leases that the target lacks. The source had these leases at the revision
-    /// `seen`.
+    /// Creates those of the given leases that the target lacks. `seen` is a revision at which the
+    /// source had these leases.
     pub(super) async fn ensure(
         &self,
         leases: impl Iterator<Item = LeaseId>,
@@ -123,8 +123,8 @@ impl Leases {
     /// Compares the leases of both clusters, and updates the target:
     ///
     /// - Creates the leases that are new at the source.
-    /// - Revokes each lease that has ended at the source, once the target has all changes up to
-    ///   that end.
+    /// - Revokes the leases that have ended at the source. A lease is revoked only after the target
+    ///   has all changes up to the revision at which the lease ended.
     ///
     /// `applied` is the last source revision that the target has applied, or `None` during the
     /// copy.

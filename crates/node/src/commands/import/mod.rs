@@ -145,7 +145,7 @@ struct Import {
     leases: Leases,
     progress: Progress,
     interrupt: Interrupt,
-    /// Whether the source has compacted changes that the target lacks.
+    /// Whether a compaction at the source has removed changes that the target still needs.
     has_gap: Cell<bool>,
 }
 
@@ -190,7 +190,7 @@ impl Import {
     /// Connects to both clusters.
     ///
     /// # Errors
-    /// One of the clusters does not answer, or source and target are the same cluster.
+    /// Fails if one of the clusters does not answer, or if source and target are the same cluster.
     async fn begin(
         options: Options,
         source: &Connection,
@@ -204,8 +204,8 @@ impl Import {
             return Err("--from and --endpoints name the same cluster".into());
         }
         Ok(Self {
-            // If the import copies only a prefix, other clients can have leases at the target. So
-            // all leases at the target belong to the import only if there is no prefix.
+            // All leases at the target belong to the import only if there is no prefix. If the
+            // import copies only a prefix, other clients can have their own leases at the target.
             leases: Leases::new(source.clone(), target.clone(), options.prefix.is_empty()),
             target: Target::new(target, source_id, &options.prefix),
             progress: Progress::new(options.format),

@@ -15,9 +15,9 @@ const PAGE_KEYS_MAX: usize = 10_000;
 /// known yet.
 const PAGE_KEYS_FIRST: usize = 16;
 
-/// The keys of a part of the store.
+/// The keys in one key range of the store.
 pub(super) struct Page {
-    /// The first key of the part.
+    /// The start of the key range that this page covers.
     pub(super) from: Bytes,
     /// The end of the key range that this page covers, exclusive. `None` if the range has no end.
     pub(super) to: Option<Bytes>,

@@ -155,7 +155,7 @@ impl Import {
             let newest = self.source_revision().await;
             let applied = self.progress.line.get().applied_revision;
             // Do not compare the leases while `Starting`. The comparison can change the target, and
-            // the import has not yet checked that it may do so.
+            // the import has not yet checked that it is allowed to change the target.
             if newest.is_ok()
                 && self.progress.line.get().state != State::Starting
                 && let Err(stop @ Stop::Final(_)) = self.leases.compare(applied.map(Revision)).await

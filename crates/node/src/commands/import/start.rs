@@ -18,10 +18,10 @@ pub(super) enum Start {
 }
 
 impl Import {
-    /// Reads the import's position from the target, and decides how this attempt to import begins.
+    /// Reads the import's position from the target, and decides how this attempt begins.
     ///
     /// # Errors
-    /// The target has data that the import did not write, and `--overwrite` is not set.
+    /// Fails if the target has data that the import did not write, unless `--overwrite` is set.
     pub(super) async fn start(&self) -> Result<Start, Stop> {
         let seen = self.target.look().await?;
         let overwrites = self.options.overwrites;
@@ -92,8 +92,8 @@ impl Import {
         let is_equal = |(a, b): (&KeyValue, &KeyValue)| {
             (&a.key, &a.value, a.lease) == (&b.key, &b.value, b.lease)
         };
-        // The counts may differ by one, because only one cluster may contain the key with the
-        // import's position record.
+        // The counts may differ by one, because one cluster can have the key of the import's
+        // position record while the other does not.
         Ok(there.count.abs_diff(here.count) > 1 || !there.kvs.iter().zip(&here.kvs).all(is_equal))
     }
 
@@ -115,9 +115,9 @@ impl Import {
         })
     }
 
-    /// Describes the first difference between the target and the source, both read at the same
-    /// revision. The revisions of each key must match too. Returns `None` if the data is equal, for
-    /// example because the target was restored from a snapshot of the source.
+    /// Compares the target with the source at the same revision, and describes the first
+    /// difference. A key also differs if only its revisions differ. Returns `None` if the data is
+    /// equal, for example because the target was restored from a snapshot of the source.
     async fn difference_from_twin(&self, seen: &Seen) -> Result<Option<String>, Stop> {
         if !self.options.follows || !self.options.prefix.is_empty() {
             return Ok(Some(String::new()));

@@ -9,7 +9,7 @@ use crate::commands::output::first_cause;
 pub(super) const SOURCE: &str = "source";
 pub(super) const TARGET: &str = "target";
 
-/// The end of each error message after which the import can be resumed.
+/// The text at the end of an error message if the operator can resume the import.
 pub(super) const CONTINUE: &str = "run the same command again to continue";
 
 /// Why an attempt stops. Contains one line for the operator.

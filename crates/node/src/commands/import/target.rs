@@ -5,8 +5,8 @@
 //!    position.
 //! 2. Each transaction requires that the record is unchanged. So if two imports run, only the one
 //!    that started last continues.
-//! 3. The record contains the target revision that the import expects the transaction to create. If
-//!    the target has any other revision, a lease has expired there or a client has written there.
+//! 3. The record contains the revision that its transaction should create at the target. If the
+//!    target has any other revision, a lease has expired there or a client has written there.
 //! 4. A very large transaction leaves no room for the record. So the import first updates the
 //!    record to announce this transaction.
 //!
@@ -28,9 +28,9 @@ use super::stop::{CONTINUE, Stop, TARGET, is_too_large};
 /// The key of the record.
 pub(super) const RECORD: &str = "conclave-import/position";
 
-/// Maximum number of times that an import may find a new record from another process. A killed
-/// import can leave two: its last record, and one in a delayed transaction. More than two mean that
-/// another import is still running.
+/// Maximum number of new records from other processes that an import tolerates. A killed import can
+/// leave two records: the last one that it wrote, and one in a transaction that arrives late. More
+/// than two mean that another import is still running.
 const FOREIGN_RECORDS_MAX: u32 = 2;
 
 /// The position of an import, which the import writes to a key of the target. The value of this key
@@ -43,7 +43,7 @@ pub(super) struct Record {
     /// The target has all changes up to this revision of the source. `None` until all keys are
     /// copied.
     pub(super) revision: Option<i64>,
-    /// The revision of the target that the import expected to create when it wrote this record.
+    /// The target revision that the import expected for the transaction that wrote this record.
     creates: i64,
     /// Whether the next transaction is so large that it is written without a record.
     announces: bool,
@@ -147,15 +147,17 @@ impl Target {
         Ok(found.kvs.iter().all(|kv| kv.key == RECORD))
     }
 
-    /// Whether only the import has changed the target since it wrote this record.
+    /// Whether the target is unchanged since the import wrote this record.
     pub(super) fn is_untouched(&self, seen: &Seen, record: &Record, written: Revision) -> bool {
-        // Any later revision counts as a foreign change, even if the record announces a
-        // transaction. This function cannot tell that transaction from the expiry of a lease.
+        // Any revision after the record counts as a change by others, even if the record announces
+        // a transaction. The reason: this function cannot distinguish the announced transaction
+        // from the expiry of a lease.
         record.creates == written.0 && seen.revision == written
     }
 
-    /// Finds a key that another client has put. The search begins at `record.creates`, not at
-    /// `written`, because the client may have written just before the import wrote the record.
+    /// Finds a key that another client has put. The search begins at `record.creates`, which can be
+    /// earlier than the record's actual revision `written`. This also finds keys that a client put
+    /// just before the import wrote the record.
     pub(super) async fn foreign_key(
         &self,
         record: &Record,
@@ -186,7 +188,8 @@ impl Target {
         Ok(None)
     }
 
-    /// From now on, a write fails unless it creates the same revision as it did at the source.
+    /// Treats the target as a twin: from now on, each write must create the same revision at the
+    /// target as at the source, or it fails.
     pub(super) fn require_same_revisions(&self) {
         self.is_twin.set(true);
     }
@@ -209,8 +212,8 @@ impl Target {
         self.write_record(changes, position.map(|revision| revision.0), false).await
     }
 
-    /// Writes the import's position in the source to the record, unless the record already contains
-    /// it.
+    /// Writes `position`, a revision of the source, to the record. Does nothing if the record
+    /// already contains it.
     pub(super) async fn record(&self, position: Revision) -> Result<(), Stop> {
         if self.is_twin() || self.recorded.get() == Some(position.0) {
             return Ok(());
@@ -274,16 +277,16 @@ impl Target {
     ) -> Result<Result<(), Stop>, Error> {
         let txn = operations.into_iter().fold(Txn::new().when(condition), Txn::then);
         let answer = self.client.txn(txn).await?;
-        // A failed condition has two possible causes: the target has already applied this
-        // transaction, or another import has started. The next attempt finds out which.
+        // If the condition is false, there are two possible causes: the target has already applied
+        // this transaction, or another import has started. The next attempt finds out which.
         Ok(match answer.succeeded {
             true => self.expect_next(answer.revision),
             false => Err(Stop::Again("the target is not in the expected state".to_owned())),
         })
     }
 
-    /// Checks that only the import has changed the target. `revision` is the target's revision
-    /// after a write.
+    /// Checks that no one except the import has changed the target. `revision` is the target's
+    /// revision after a write.
     pub(super) fn expect_next(&self, revision: Revision) -> Result<(), Stop> {
         let before = self.revision.replace(revision);
         // A transaction that only deletes missing keys creates no revision. So the revision can
