@@ -29,7 +29,7 @@ const ARENA_BYTES: usize = 64 << 10;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
-/// Number of pending bytes per key at which a large store begins a checkpoint.
+/// A large store begins a checkpoint once it has this many pending bytes for each of its keys.
 const PENDING_BYTES_A_KEY: u64 = 12;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
@@ -57,14 +57,14 @@ pub(crate) struct CheckpointJob {
     /// the checkpoint also writes that version as a separate key-value pair.
     pub(crate) stores_once: bool,
     pub(crate) outcomes: Arc<Frozen>,
-    /// The key-value pairs about leases that the checkpoint replaces or removes in the state
-    /// engine, in ascending order.
+    /// The lease records to write to the state engine, in ascending key order. `None` removes a
+    /// record.
     pub(crate) leases: Vec<(Bytes, Option<Bytes>)>,
-    /// The key-value pairs about users and roles that the checkpoint replaces or removes in the
-    /// state engine, in ascending order.
+    /// The user and role records to write to the state engine, in ascending key order. `None`
+    /// removes a record.
     pub(crate) auth: Vec<(Bytes, Option<Bytes>)>,
-    /// The key-value pairs about transactions across stores that the checkpoint replaces or removes
-    /// in the state engine, in ascending order.
+    /// The records of cross-store transactions to write to the state engine, in ascending key
+    /// order. `None` removes a record.
     pub(crate) transactions: Vec<(Bytes, Option<Bytes>)>,
     pub(crate) garbage: Arc<Garbage>,
 }
@@ -185,9 +185,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
     Order { order: order.into_iter().map(|(_, at)| at).collect(), firsts, superseded }
 }
 
-/// Finds old versions of keys that this checkpoint would destroy. Such a version is stored only in
-/// the index, and the checkpoint replaces its index entry. Returns these versions as separate
-/// key-value pairs, which the checkpoint must write too.
+/// Preserves old versions of keys that are stored only in the index. This checkpoint replaces their
+/// index entries, which would destroy them. Returns these versions as separate key-value pairs,
+/// which the checkpoint must write too.
 fn replaced_alone(
     store: &dyn StateStore,
     entries: &[HeadEntry],
@@ -206,7 +206,7 @@ fn replaced_alone(
     Ok(moved)
 }
 
-/// Iterates over `entries` in the order that `order` contains.
+/// Iterates over `entries` in the order given by `order`.
 struct Sorted<'a> {
     entries: &'a [HeadEntry],
     order: &'a [u32],

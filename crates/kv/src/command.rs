@@ -103,8 +103,8 @@ pub fn lease_revoke(revision: Revision, request: &LeaseRevokeRequest) -> Bytes {
 /// Encodes a command that ends expired leases. The keys of all these leases are deleted at one
 /// revision. The command skips leases that have already ended.
 ///
-/// The leader must find the expired leases and propose the command in the same ballot. By a later
-/// ballot, another leader may have renewed the leases.
+/// The leader must find the expired leases and propose the command within one ballot. Between two
+/// ballots of this leader, another leader may have renewed the leases.
 #[must_use]
 pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
     let leases = leases.iter().copied().map(Into::into).collect();
@@ -114,8 +114,8 @@ pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
 /// Encodes a command that records the remaining seconds of leases; 0 means the full time to live.
 /// The command creates no revision, and skips leases that have already ended.
 ///
-/// The leader must compute the remaining seconds and propose the command in the same ballot. By a
-/// later ballot, another leader may have renewed the leases.
+/// The leader must compute the remaining seconds and propose the command within one ballot. Between
+/// two ballots of this leader, another leader may have renewed the leases.
 #[must_use]
 pub fn checkpoint_leases(leases: &[(Granted, i64)]) -> Bytes {
     let remaining = |(lease, remaining_seconds): &(Granted, i64)| LeaseRemaining {
@@ -160,8 +160,8 @@ pub fn raise_alarm(alarm: &Alarm) -> Bytes {
 }
 
 /// Encodes a command that ends an alarm. The command creates no revision. The reply is
-/// [`Reply::Registry`], even if the alarm is not active. If [`Alarm::by_quota`] is set, an alarm
-/// that a client has raised stays active.
+/// [`Reply::Registry`], even if the alarm is not active. If [`Alarm::by_quota`] is set, the command
+/// does not end an alarm raised by a client.
 #[must_use]
 pub fn end_alarm(alarm: &Alarm) -> Bytes {
     encode(Revision::Next, 22, &ChangeAlarm { alarm: Some(*alarm), ends: true })
@@ -183,8 +183,8 @@ pub fn seal(seal: Seal) -> Bytes {
     encode(Revision::Next, 25, &seal)
 }
 
-/// Adds the caller to a client's command. While authentication is enabled, the store refuses a
-/// client's command without a caller.
+/// Adds the caller's identity to a client's command. While authentication is enabled, the store
+/// refuses a client's command that names no caller.
 #[must_use]
 pub fn called_by(command: &[u8], caller: &Caller) -> Bytes {
     extended(command, &Command { caller: Some(caller.clone()), ..Command::default() })
@@ -335,9 +335,12 @@ pub enum Reply {
     Txn(TxnResponse),
     /// The reply to a compaction.
     Compaction(CompactionResponse),
-    /// The reply to a command that returns no data. Such a command registers or unregisters a node,
-    /// raises the feature level, marks a log position, or changes users, roles, permissions, alarms
-    /// or stores.
+    /// The reply to a command that returns no data. These are the commands that:
+    ///
+    /// - register or unregister a node,
+    /// - raise the feature level,
+    /// - mark a log position,
+    /// - change users, roles, permissions, alarms or stores.
     Registry,
     /// The reply to the grant of a lease.
     LeaseGrant(LeaseGrantResponse),

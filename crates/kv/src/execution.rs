@@ -182,8 +182,8 @@ impl Execution<'_> {
         };
         let before = View { revision: state.top, incarnation: state.incarnation };
         let minted = || match revision {
-            // In practice, the revision never gets high enough for this addition to overflow. So
-            // any error is good enough here.
+            // In practice, this addition never overflows, so it does not matter which error it
+            // returns.
             Revision::Next => before.revision.checked_add(1).ok_or(KvError::RevisionPassed),
             Revision::At(revision) if revision > before.revision => Ok(revision),
             Revision::At(_) => Err(KvError::RevisionPassed),
@@ -341,8 +341,8 @@ impl State {
     }
 }
 
-/// Whether a put needs neither the previous value nor a lease. The store can then write the value
-/// directly.
+/// Whether a put can write its value directly, because it needs neither the previous value nor a
+/// lease.
 fn is_plain(request: &PutRequest, answers: bool) -> bool {
     let reads_before = request.ignore_value || request.ignore_lease || (request.prev_kv && answers);
     request.lease == 0 && !reads_before

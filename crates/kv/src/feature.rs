@@ -2,10 +2,10 @@
 //! feature.
 //!
 //! A replica skips commands that it does not know. If only some replicas know a command, the states
-//! of the replicas diverge. So a group has a replicated *feature level*, and a command of a newer
-//! feature has no effect below that feature's level. [`command::raise_feature_level`] raises the
-//! level. The proposer must first make sure that older versions can no longer take part in the
-//! group.
+//! of the replicas diverge. So a group has a replicated *feature level*, and a feature's commands
+//! have no effect until the group has reached that feature's level.
+//! [`command::raise_feature_level`] raises the level. The proposer must first make sure that older
+//! versions can no longer take part in the group.
 //!
 //! # To add a feature
 //!
@@ -14,9 +14,9 @@
 //!    directory follows from the level.
 //! 2. Add the feature's commands to `feature_operation` in `kv.proto`, and to `needed_level` in
 //!    this file.
-//! 3. Below the level, a replica must treat every entry as the older version does. That version
-//!    skips unknown commands, but it *ignores* unknown fields of known commands. So a new field of
-//!    an old command must have no effect below the level.
+//! 3. Below the feature's level, a replica must treat every entry as the older version does. That
+//!    version skips unknown commands, but it *ignores* unknown fields of known commands. So a new
+//!    field of an old command must have no effect below the level.
 //! 4. If the feature needs another layout of the stored state, write this layout only at the
 //!    feature's level.
 //!
@@ -73,8 +73,8 @@ fn needed_level(operation: &FeatureOperation) -> u32 {
     }
 }
 
-/// Refuses a command if the group's feature level is too low for it. Replicas of older versions
-/// skip the same command, so it has no effect on any replica.
+/// Refuses a command if the group's feature level is too low for it. Replicas that run an older
+/// version skip the command, so it has no effect on any replica.
 pub(crate) fn check(operation: &AnyOperation, level: u32) -> Result<(), KvError> {
     match operation {
         AnyOperation::Feature(operation) if needed_level(operation) > level => {

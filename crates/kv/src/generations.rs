@@ -51,8 +51,8 @@ pub(crate) fn alone(store: &dyn StateStore, key: &[u8]) -> Result<Option<Pair>, 
     }
 }
 
-/// The generation that a revision created for a key. `None` if the generation is missing or is a
-/// deletion.
+/// The generation (version) of a key that was written at exactly this revision. `None` if the
+/// generation is missing or is a deletion.
 pub(crate) fn generation_at(
     store: &dyn StateStore,
     key: &[u8],
@@ -198,8 +198,8 @@ impl Iterator for Generations {
     type Item = Result<Pair, StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // Read the index only up to the next separate pair. Searching ahead for the next index-only
-        // generation could read the whole index if there are few of them.
+        // Read the index only up to the next separate pair. Do not search ahead for the next
+        // index-only generation: if these are rare, the search could read the whole index.
         loop {
             let order = match (self.index.peek(), self.own.peek()) {
                 // Compare without the first byte, which only marks the kind of the pair. The index

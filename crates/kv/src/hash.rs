@@ -13,9 +13,9 @@
 //! only this index. If an index entry contradicts the history, the checksum includes that entry
 //! too. So the checksum also reveals a wrong index.
 //!
-//! A calculation can cover only a *part* of the keys. A part begins after a given key, and ends
-//! with the key at which it reaches the requested size. Ignored generations do not count towards
-//! this size. So replicas with the same history end the part at the same key.
+//! A calculation can cover only a *part* of the keys. A part begins after a given key. Once it has
+//! reached the requested size, it ends with the current key. Ignored generations do not count
+//! towards this size. So replicas with the same history end the part at the same key.
 
 mod mark;
 
@@ -37,9 +37,9 @@ use crate::{
     state::{Shared, State},
 };
 
-/// Bytes that each version of a key adds to the size of a checksum's part, on top of its key and
-/// value. A *part* is the range of keys that one calculation covers. Even a tiny version takes time
-/// to hash. Without this extra cost, a part with many tiny versions would take too long.
+/// Fixed cost of hashing one version of a key, in bytes. It counts towards the size of a *part*,
+/// the range of keys that one calculation covers. Without this cost, a part with many tiny versions
+/// would take too long.
 const GENERATION_BYTES: usize = 100;
 
 /// A checksum and the revisions that it covers.
@@ -73,7 +73,7 @@ pub(crate) fn history(shared: &Shared, asked: i64) -> Result<Hashed, KvError> {
 /// changes do not affect. As long as this value exists, the state engine keeps the data of the
 /// view.
 pub(crate) struct Hashing {
-    /// The generations that might be missing in the state engine, ordered by key and revision.
+    /// The generations that the state engine might not have yet, ordered by key and revision.
     pending: Peekable<vec::IntoIter<HeadEntry>>,
     engine: Engine,
     counted: Counted,
@@ -84,9 +84,9 @@ pub(crate) struct Hashing {
 }
 
 impl Hashing {
-    /// Begins a checksum of the current state. It covers about `part_bytes` bytes of keys, starting
-    /// after the key `after`. `choose` returns the last revision to include, or the reason why the
-    /// checksum is not possible.
+    /// Begins a checksum of the current state. The checksum covers about `part_bytes` bytes of
+    /// keys, starting after the key `after`. `choose` returns the last revision to include, or the
+    /// reason why the checksum is not possible.
     pub(crate) fn begin(
         shared: &Shared,
         after: &[u8],
@@ -99,9 +99,9 @@ impl Hashing {
             revision = choose(&state)?;
             compacted = state.compacted;
             pages = Arc::clone(&state.pages);
-            // Hold one lock for both steps: copying the head (the newest changes, in memory) and
-            // taking the view of the state engine. Without it, a change could move from the head to
-            // the engine between the steps, and the checksum would miss it.
+            // Copy the head (the newest changes, in memory) and take the view of the state engine
+            // under one lock. Without the lock, a change could move from the head to the engine
+            // between these steps, and the checksum would miss it.
             let counts =
                 |entry: &&HeadEntry| entry.numbers.modified <= revision && entry.key() > after;
             pending = state.head.pending().filter(counts).cloned().collect::<Vec<_>>();
@@ -138,8 +138,9 @@ impl Hashing {
             if order.is_ge() {
                 let Some(stored) = self.engine.take(&mut self.counted.hasher)? else { continue };
                 bytes += stored.key.len() + stored.value.len();
-                // Hash a generation only once if it is both in memory and in the state engine. This
-                // happens after a checkpoint, until the written entries are removed from memory.
+                // A generation can be both in memory and in the state engine. Hash it only once.
+                // The overlap begins when a checkpoint writes the generation, and ends when it is
+                // removed from memory.
                 if order.is_gt() && !self.counted.add(&stored.key, &stored.numbers, &stored.value) {
                     return Ok(false);
                 }
@@ -153,8 +154,8 @@ impl Hashing {
         Ok(true)
     }
 
-    /// Returns the checksum. Call this function after the last generation was added. If the part
-    /// has reached its size, also returns the last key of the part, because more keys can follow.
+    /// Returns the checksum. Call this function after the last generation was added. If the part is
+    /// full, more keys may follow, so the function also returns the part's last key.
     pub(crate) fn finish(mut self) -> (u32, Option<Bytes>) {
         let last_key = self.counted.last_key.take();
         (self.counted.finish(), last_key)
@@ -166,8 +167,8 @@ struct Counted {
     hasher: Hasher,
     compacted: i64,
     revision: i64,
-    /// The current key's newest generation at or below the compaction revision, as far as read. The
-    /// checksum ignores all older generations of the key.
+    /// The newest generation of the current key found so far at or below the compaction revision.
+    /// The checksum ignores all older generations of the key.
     candidate: Option<(Bytes, Numbers, Bytes)>,
     /// The number of bytes left until the current part (range of keys) is full.
     bytes_left: usize,
@@ -246,8 +247,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Returns the current generation and moves to the next generation. If entries of the index
-    /// contradict the generations, also hashes these entries.
+    /// Returns the current generation and moves to the next one. Also hashes any index entries that
+    /// contradict the generations.
     fn take(&mut self, hasher: &mut Hasher) -> Result<Option<Generation>, StateError> {
         let next = self.read()?;
         let taken = std::mem::replace(&mut self.next, next);

@@ -13,7 +13,8 @@
 //!                 being removed       a checkpoint's job     last freeze
 //! ```
 //!
-//! Entries are removed in small batches, so that no reader waits until a whole checkpoint is freed.
+//! Entries are removed in small batches, so that no reader waits until all entries of a checkpoint
+//! are freed.
 
 use std::{collections::VecDeque, sync::Arc, vec};
 
@@ -156,7 +157,7 @@ impl Head {
         self.active_at + self.active.len() as u64
     }
 
-    /// The revision of the oldest entry that might be missing in the engine.
+    /// The revision of the oldest entry that the engine might not have yet.
     pub(crate) fn first_pending(&self) -> Option<i64> {
         self.pending().next().map(|entry| entry.numbers.modified)
     }
@@ -174,7 +175,7 @@ impl Head {
         self.active_at - (frozen.len() - of_frozen) as u64 + of_active as u64
     }
 
-    /// The entries that might be missing in the engine, oldest first.
+    /// The entries that the engine might not have yet, oldest first.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &HeadEntry> {
         self.frozen.iter().flat_map(|frozen| frozen.iter()).chain(&self.active)
     }

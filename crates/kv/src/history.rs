@@ -12,8 +12,8 @@
 //! Numbers are LEB128 varints. A block ends as soon as it has [`BLOCK_BYTES`], even within a
 //! revision. A new checkpoint continues the last block of the previous checkpoint. So the blocks
 //! depend only on the changes, not on when each replica took its checkpoints. If a key changes
-//! several times in one revision, the block contains only the last change, because the engine has
-//! only this one.
+//! several times in one revision, the block contains only the last change, because the engine
+//! stores only that change.
 //!
 //! A compaction makes blocks obsolete if all their changes are older than the compaction revision.
 //! Each checkpoint removes some of the obsolete blocks, oldest first.
@@ -28,8 +28,8 @@ use crate::{head::HeadEntry, keymap::common_bytes, layout::damaged};
 
 /// The first byte of every block's key.
 pub(crate) const HISTORY: u8 = b'h';
-/// Minimum length of a complete block in bytes. New changes go into the last block until it has
-/// this length.
+/// Length in bytes at which a block is complete. New changes go into the last block until it
+/// reaches this length.
 const BLOCK_BYTES: usize = 1 << 10;
 /// Maximum number of blocks that one checkpoint removes.
 pub(crate) const REMOVED_MAX: usize = 16 << 10;
@@ -188,8 +188,8 @@ impl Names {
 /// Reads the changes of the revisions `from..to`, in order. Also returns the last revision that the
 /// result covers.
 ///
-/// The result contains only whole revisions. It ends early, after the revision at which it reaches
-/// `bytes_max` bytes of memory. Afterwards, the caller must check that no compaction has removed
+/// The result contains only whole revisions. Once it takes `bytes_max` bytes of memory, it ends
+/// with the current revision. After the call, the caller must check that no compaction has removed
 /// changes during the read.
 pub(crate) fn names(
     store: &dyn StateStore,
@@ -229,8 +229,8 @@ pub(crate) fn names(
 }
 
 /// Finds blocks whose changes are all older than `compacted`. Returns the keys of at most
-/// [`REMOVED_MAX`] such blocks, oldest first. Also returns the revision at which the next call must
-/// continue. Pass it as `from`.
+/// [`REMOVED_MAX`] such blocks, oldest first. Also returns the revision to pass as `from` in the
+/// next call.
 pub(crate) fn superfluous(
     store: &dyn StateStore,
     from: i64,

@@ -25,8 +25,9 @@
 //!    applied. After that, no proposal of an earlier leader is pending.
 //! 2. Before the keeper proposes to end a lease, a read barrier must be confirmed. This barrier
 //!    must have started after the lease's deadline.
-//! 3. Only one command that ends leases is pending at a time, and its leases, keys and bytes are
-//!    limited. So the log has room for other commands even if many leases expire at the same time.
+//! 3. Only one command that ends leases is pending at a time, and it covers a limited number of
+//!    leases, keys and bytes. So the log has room for other commands even if many leases expire at
+//!    the same time.
 
 use std::time::Duration;
 
@@ -42,15 +43,15 @@ use crate::{
 
 /// Maximum number of expired leases that one command ends.
 const EXPIRED_LEASES_MAX: usize = 128;
-/// Maximum number of keys that one command for expired leases deletes. If a single lease has more
-/// keys, its command still deletes all of them.
+/// Maximum number of keys deleted by one command that ends expired leases. If a single lease has
+/// more keys, the command still deletes all of them.
 const EXPIRED_KEYS_MAX: usize = 256;
-/// Maximum total length, in bytes, of the keys that one command for expired leases deletes. If the
-/// keys of a single lease are longer, its command still deletes all of them.
+/// Maximum total length, in bytes, of the keys deleted by one command that ends expired leases. If
+/// a single lease exceeds this limit, the command still deletes all its keys.
 const EXPIRED_BYTES_MAX: usize = 64 << 10;
-/// Length of the pause after a command that ended leases. The pause is `REST` times the duration of
-/// the read barrier and the command together. A busy cluster answers slowly, so it gets longer
-/// pauses.
+/// Factor for the pause after a command has ended leases:
+/// `pause = REST * (duration of the read barrier + duration of the command)`. A busy cluster
+/// answers slowly, so it gets longer pauses.
 const REST: u32 = 2;
 /// Maximum pause after a command that ended leases.
 const REST_MAX: Duration = Duration::from_millis(500);
@@ -62,7 +63,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The next action for the caller of [`Keeper::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Wait until leases change or a renewal is requested, but at most until this time. `None`
+    /// Wait until a lease changes, a client requests a renewal, or this time is reached. `None`
     /// means no time limit.
     Rest(Option<Time>),
     /// Start a read barrier now. Report to [`Keeper::confirmed`] whether the barrier was confirmed
@@ -96,8 +97,8 @@ enum Doing {
     Confirmed(Time),
     TakingOver,
     Checkpointing(Vec<(Granted, i64)>),
-    /// The leader has proposed the command that ends these leases. The time is the start of the
-    /// read barrier that confirmed its leadership.
+    /// The leader has proposed the command that ends these leases. The time says when the preceding
+    /// read barrier started.
     Ending(Vec<Granted>, Time),
 }
 
@@ -110,8 +111,8 @@ pub struct Keeper {
     patience: Duration,
     /// The lessor, which knows the deadlines. `None` until this leader has taken over the leases.
     lessor: Option<Lessor>,
-    /// Changes of leases that were applied during [`Duty::TakeOver`]. The new lessor gets them
-    /// later.
+    /// Lease changes that were applied during [`Duty::TakeOver`]. The keeper passes them to the new
+    /// lessor once it exists.
     untold: Vec<LeaseChange>,
     doing: Doing,
     /// Leases that the last applied command tried to end. They may still exist, because the store
@@ -122,8 +123,8 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Creates a keeper for a leader that starts to serve. After the time `patience`, the outcome
-    /// of a proposal is treated as unknown.
+    /// Creates a keeper for a leader that starts to serve. `patience` limits the wait for the
+    /// outcome of a proposal. After that, the outcome is treated as unknown.
     #[must_use]
     pub fn new(election_timeout: Duration, patience: Duration) -> Self {
         Self {
@@ -221,8 +222,8 @@ impl Keeper {
         }
     }
 
-    /// Call this function when this replica has applied grants or ends of leases. Returns true if
-    /// the next deadline is now earlier than before.
+    /// Call this function after this replica has applied commands that grant or end leases. Returns
+    /// true if the next deadline is now earlier than before.
     pub fn changed(&mut self, now: Time, changes: &[LeaseChange]) -> bool {
         let Some(lessor) = &mut self.lessor else {
             if matches!(self.doing, Doing::TakingOver) {

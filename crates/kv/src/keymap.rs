@@ -1,9 +1,10 @@
 //! An ordered map of byte strings that is fast to search even if it is large.
 //!
 //! A search in a large ordered map mostly waits for memory, because each key that it compares is in
-//! a different place. So each node of this map has an array with eight bytes per key: the bytes
-//! after the prefix that all keys of the node share. A search compares whole keys only if these
-//! eight bytes are equal. In a map of a million keys, a search reads three or four whole keys.
+//! a different place. So each node of this map keeps eight bytes of each key in one array. These
+//! are the bytes that follow the common prefix of the node's keys. A search compares whole keys
+//! only if these eight bytes are equal. In a map of a million keys, a search reads three or four
+//! whole keys.
 //!
 //! The tree has three levels of the same structure: the root contains branches, a branch contains
 //! leaves, and a leaf contains values. Nodes are filled and split like those of a B+-tree. If keys

@@ -148,7 +148,7 @@ fn unescape(mut stored: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Splits the stored key of a generation into the prefix of [`put_generation_prefix`] and the
+/// Splits the stored key of a generation into its prefix (see [`put_generation_prefix`]) and its
 /// revision.
 pub(crate) fn split_generation_key(stored: &[u8]) -> Result<(&[u8], i64), StateError> {
     let (prefix, mut revision) = stored

@@ -1,9 +1,9 @@
 //! Keeps the leases that a group has granted, and the keys attached to each lease.
 //!
-//! All replicas have the same leases, and none of them uses a clock: a lease ends only by a command
-//! in the log. The leader finds out when a lease expires ([`Lessor`](crate::Lessor)). Only two
-//! durations are replicated: the granted time to live, and the remaining time that the leader last
-//! recorded in the log.
+//! All replicas have the same leases, and no replica uses a clock to end them: a lease ends only by
+//! a command in the log. The leader finds out when a lease expires ([`Lessor`](crate::Lessor)).
+//! Only two durations are replicated: the granted time to live, and the remaining time that the
+//! leader last recorded in the log.
 //!
 //! # Rules
 //!
@@ -39,8 +39,8 @@ pub const LEASES_MAX: usize = 1 << 20;
 /// Maximum time to live of a lease, in seconds. This is etcd's limit.
 pub const LEASE_TTL_MAX_SECONDS: i64 = 9_000_000_000;
 
-/// Estimated memory of a pending change of a lease, including the pair that a checkpoint writes for
-/// it.
+/// Estimated memory for each pending lease change, including the key-value pair that the next
+/// checkpoint writes for it.
 const CHANGE_COST_BYTES: usize = 96;
 
 /// Identifies one grant of a lease. The lease's id alone is not enough, because it can be granted
@@ -74,8 +74,8 @@ pub enum LeaseChange {
     Ended(Granted),
 }
 
-/// Receives granted and ended leases, after readers can see the changes. The apply thread calls the
-/// observer, so the observer must not block.
+/// An observer that is told when leases are granted or end. The apply thread calls it once readers
+/// can see the changes, so it must not block.
 pub trait LeaseObserver: Send + Sync + std::fmt::Debug {
     /// Called after leases were granted or have ended. The changes are in the order in which they
     /// were applied, and include changes that are replayed at startup. Changes that come from a
@@ -152,7 +152,8 @@ impl Leases {
     }
 
     /// Ends a lease and returns its keys, which the caller must delete. Returns `None` if the lease
-    /// does not exist, or if `slot` is given and the lease was granted at another slot.
+    /// does not exist. If `slot` is given, also returns `None` for a lease that was granted at
+    /// another slot.
     pub(crate) fn end(&mut self, id: i64, slot: Option<Slot>) -> Option<Ended> {
         let granted = self.all.get(&id)?.granted;
         if slot.is_some_and(|slot| slot != granted) {
@@ -178,8 +179,8 @@ impl Leases {
         }
     }
 
-    /// Call this after a key was moved from the lease `before` to the lease `now`; 0 means no
-    /// lease.
+    /// Call this after a key has moved to another lease. `before` is the old lease and `now` is the
+    /// new one; 0 means no lease.
     pub(crate) fn attach(&mut self, key: &[u8], before: i64, now: i64) {
         if before == now {
             return;
@@ -253,13 +254,13 @@ impl Leases {
         !ranges.gaps().any(outside)
     }
 
-    /// Estimated memory of the changes that no checkpoint contains.
+    /// Estimated memory of the changes that are not in a checkpoint yet.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.changed.len() * CHANGE_COST_BYTES
     }
 
-    /// Returns the key-value pairs that a checkpoint must replace in the state engine or remove
-    /// from it, in ascending order. The next call returns only later changes.
+    /// Returns the changed lease records for a checkpoint, in ascending key order. `None` removes a
+    /// record from the state engine. The next call returns only later changes.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();

@@ -30,8 +30,9 @@
 //! proposals of earlier leaders. From then on, no decision of an earlier leader is pending. Drop
 //! the lessor when the ballot ends. Report each granted or ended lease when the change is applied
 //! ([`changed`](Lessor::changed)). Confirm leadership before each renewal, and before you propose
-//! to end a lease. This confirmation must start after the renewal request has arrived, or after the
-//! deadline has passed. For a renewal, read the clock after the confirmation.
+//! to end a lease. For a renewal, start the confirmation after the request has arrived, and read
+//! the clock after the confirmation. To end a lease, start the confirmation after the deadline has
+//! passed.
 //!
 //! ```text
 //!            grant                  deadline              expiring()             Ended
@@ -39,9 +40,9 @@
 //!                    ▲        renew()            │                       │
 //!                    └───────────────────────────┘◄──────────────────────┘ not_expired(), unless in doubt
 //! ```
-//! Two kinds of commands share a rule: those that record checkpoints, and those that end leases.
-//! Propose only one such command at a time, and only in the lessor's ballot. So the log has these
-//! commands in the order in which they were proposed.
+//! The leader proposes commands that record checkpoints and commands that end leases. Propose only
+//! one command at a time, of either kind, and only in the lessor's ballot. This keeps the commands
+//! in the log in the order in which they were proposed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -88,7 +89,7 @@ struct Held {
     expiring: bool,
     /// Whether the leader has proposed to end the lease, and does not know the outcome.
     in_doubt: bool,
-    /// Whether the lease's remaining time in the log can be shorter than its full time.
+    /// Whether the log may record a remaining time that is shorter than the lease's full time.
     checkpointed: bool,
     /// The time at which the leader next records the lease's remaining time in the log. The lease
     /// has an entry with this time in [`Lessor::checkpoints`].
@@ -101,8 +102,8 @@ pub struct Lessor {
     leases: BTreeMap<i64, Held>,
     deadlines: BTreeSet<(Time, i64)>,
     checkpoints: BTreeSet<(Time, i64)>,
-    /// Leases with a waiting renewal. Each renewal waits until a command has reset the lease's
-    /// remaining time in the log to the full time.
+    /// Leases for which a renewal is waiting. The renewal waits until a command has reset the
+    /// recorded remaining time to the full time.
     wanted: BTreeSet<i64>,
     checkpoint_every: Duration,
 }
@@ -115,16 +116,16 @@ impl Default for Lessor {
 }
 
 impl Lessor {
-    /// Creates a lessor for a new leader, which takes over all leases. `extension` must be at least
-    /// an election timeout. The extension compensates for renewals that only the previous leader
-    /// knew about.
+    /// Creates a lessor for a new leader, which takes over all leases. Each lease gets `extension`
+    /// as extra time, because only the previous leader knew about the last renewals. `extension`
+    /// must be at least an election timeout.
     #[must_use]
     pub fn new(now: Time, extension: Duration, leases: &[LeaseInfo]) -> Self {
         Self::checkpointing_every(CHECKPOINT_EVERY, now, extension, leases)
     }
 
-    /// Like [`new`](Self::new), with a different interval at which the leader records the remaining
-    /// time of a lease in the log.
+    /// Like [`new`](Self::new), but also sets how often the leader records a lease's remaining time
+    /// in the log.
     #[must_use]
     pub fn checkpointing_every(
         checkpoint_every: Duration,
@@ -232,8 +233,8 @@ impl Lessor {
         Some(left.min(held.ttl_seconds))
     }
 
-    /// The time at which the next lease expires, or at which the leader must next record the
-    /// remaining time of a lease in the log.
+    /// The next time at which the leader must act: a lease expires, or its remaining time must be
+    /// recorded in the log.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         if !self.wanted.is_empty() {
@@ -263,7 +264,7 @@ impl Lessor {
     }
 
     /// Call this function if the last proposal to end these leases has certainly failed. Clients
-    /// can then renew them again. A lease stays blocked if an earlier proposal may still end it.
+    /// can then renew the leases again, except those that an earlier proposal may still end.
     pub fn not_expired(&mut self, leases: &[Granted]) {
         self.put_off(leases, |held| {
             held.expiring = held.in_doubt;
@@ -291,8 +292,8 @@ impl Lessor {
         }
     }
 
-    /// The leases whose remaining time must be recorded in the log, each with this time in seconds;
-    /// 0 means the full time. Returns at most `leases_max` leases. Leases with a waiting renewal
+    /// Returns at most `leases_max` leases whose remaining time must be recorded in the log. Each
+    /// lease comes with this time in seconds; 0 means the full time. Leases with a waiting renewal
     /// come first.
     pub fn checkpoints_due(&mut self, now: Time, leases_max: usize) -> Vec<(Granted, i64)> {
         let mut told = Vec::new();
@@ -321,8 +322,8 @@ impl Lessor {
         told
     }
 
-    /// Call this function after the store has applied the command that records the last result of
-    /// [`checkpoints_due`](Self::checkpoints_due).
+    /// Call this function after the last result of [`checkpoints_due`](Self::checkpoints_due) was
+    /// proposed and applied.
     pub fn checkpointed(&mut self, told: &[(Granted, i64)]) {
         for (granted, remaining_seconds) in told {
             if let Some(held) =

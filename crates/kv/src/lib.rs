@@ -4,10 +4,11 @@
 //!
 //! A *revision* is the number of a transaction that changed the store. All changes of the
 //! transaction have this revision. A *generation* is the result of one change of one key: a value
-//! with its *numbers* (revisions, version and lease), or a *deletion*. In `conclave-storage`, a
-//! generation is a complete state of the store. In this crate, only the code for checkpoints and
-//! snapshots uses the word in that sense. A store that is *compacted* to `c` can be read at `c` and
-//! later revisions, but not at earlier revisions.
+//! with its *numbers* (revisions, version and lease), or a *deletion*. A store that is *compacted*
+//! to `c` can be read at `c` and later revisions, but not at earlier revisions.
+//!
+//! In `conclave-storage`, *generation* has another meaning: a complete state of the store. In this
+//! crate, only the code for checkpoints and snapshots uses the word in that sense.
 //!
 //! # Where data is stored
 //!
@@ -25,8 +26,8 @@
 //!
 //! # Invariants
 //!
-//! 1. The effect of commands depends only on the commands. No answer and no hash depends on whether
-//!    data is in memory, in the engine, cached or physically removed.
+//! 1. Commands are deterministic. No answer and no hash depends on whether data is in memory, in
+//!    the engine, cached or physically removed.
 //! 2. Each read sees the store at one revision. All changes of a command become readable together,
 //!    when its revision is published. A long read can release the lock of the data in memory
 //!    between two pages.
@@ -56,9 +57,9 @@
 //!
 //! # Data outside the key space
 //!
-//! A group also stores the nodes that can have its replicas ([`registry`]), and its users, roles
-//! and permissions ([`auth`]). This data is replicated. Checkpoints and snapshots contain this
-//! data, but the history and its hashes do not.
+//! A group also stores its users, roles and permissions ([`auth`]), and the nodes that may host its
+//! replicas ([`registry`]). This data is replicated. Checkpoints and snapshots contain this data,
+//! but the history and its hashes do not.
 //!
 //! The group stores its feature level ([`feature`]), its [`alarms`] and its data about [`stores`]
 //! in the same way.

@@ -34,8 +34,8 @@ use crate::{
 /// Number of applied entries after which the apply thread releases the lock, so that readers do not
 /// wait for long.
 const SLICE_ENTRIES: usize = 64;
-/// Maximum number of entries that are removed from the head (the newest changes, in memory) in one
-/// step after a checkpoint. The lock is released between the steps.
+/// Maximum number of entries to remove from the head (the newest changes, in memory) in one step.
+/// The removal follows a checkpoint, and releases the lock between its steps.
 const RETIRED_MAX: usize = 1024;
 
 /// Default of [`Machine::store_once_from`]. If a store has at least this number of keys, the engine
@@ -51,9 +51,9 @@ pub struct Options {
     pub value_cache_bytes: usize,
     /// Receives changes of the nodes that are registered in this store. Default none.
     pub observer: Option<Arc<dyn StoreObserver>>,
-    /// Receives granted and ended leases. Default none.
+    /// Is notified when leases are granted or end. Default none.
     pub lease_observer: Option<Arc<dyn LeaseObserver>>,
-    /// Receives notifications about the keys for which callers wait. Default none.
+    /// Is notified when a key changes while a caller waits for it. Default none.
     pub key_observer: Option<Arc<dyn KeyObserver>>,
 }
 
@@ -98,11 +98,11 @@ pub struct Machine {
 
 impl Machine {
     /// Opens the store at its last checkpoint. The caller must then apply the log entries after
-    /// this checkpoint. The duration depends on the number of keys, not on the length of their
-    /// history.
+    /// this checkpoint. The time to open a store depends on the number of keys, not on the length
+    /// of their history.
     ///
     /// # Errors
-    /// Errors of the engine, and a checkpoint with an unknown layout.
+    /// Fails if the engine fails, or if the checkpoint has an unknown layout.
     pub fn open(store: Arc<dyn StateStore>, options: Options) -> Result<(Self, Reader), OpenError> {
         Self::open_at_level(store, options, feature::LEVEL_FIRST)
     }
@@ -205,9 +205,9 @@ impl Machine {
         }
     }
 
-    /// Notifies the key observer of all changes in the head (the changes since the last
-    /// checkpoint), starting at the position `from`. The head still has all these changes, because
-    /// only this thread removes entries.
+    /// Notifies the key observer of the changes from the position `from` on. The changes are still
+    /// in the head (the recent changes in memory), because only this thread removes entries from
+    /// it.
     fn notify_keys_changed(&self, from: u64) {
         let Some(observer) = &self.options.key_observer else { return };
         let state = self.shared.state.read();
@@ -243,8 +243,8 @@ impl StateMachine for Machine {
         replies: &mut Replies,
     ) {
         for slice in entries.chunks(SLICE_ENTRIES) {
-            // Handle entries without a command here, so that they do not load an idle store's keys
-            // into memory. Each new leader adds such an entry.
+            // Handle entries without a command separately, so that they do not load an idle store's
+            // keys into memory. Each new leader adds an entry without a command.
             if slice.iter().all(|entry| entry.kind != Kind::Command) {
                 for entry in slice {
                     advance(&mut self.applied, entry);
@@ -359,9 +359,9 @@ impl StateMachine for Machine {
         }))
     }
 
-    /// Removes the changes that the checkpoint has written from memory (from the head). The method
-    /// does this now instead of during later commands, so that an idle store frees the memory too.
-    /// It releases the lock regularly, so that readers can continue.
+    /// Frees the changes in memory (the head) that the checkpoint has written. The method does this
+    /// now instead of during later commands, so that an idle store frees the memory too. It
+    /// releases the lock regularly, so that readers can continue.
     fn checkpointed(&mut self) {
         let last = self.shared.store.checkpoint().map(|last| read_record(&last.record));
         let mut state = self.shared.state.write();

@@ -21,8 +21,8 @@ use crate::{
 
 /// The data of a store at one moment. Later changes do not affect it.
 pub(crate) struct Moment {
-    /// The generations in memory, which are the results of recent changes. They can be missing in
-    /// `view`.
+    /// The recent generations (results of single changes), copied from memory. `view` might not
+    /// contain them yet.
     pending: Vec<HeadEntry>,
     view: Arc<dyn StateView>,
     pub(crate) compacted: i64,
@@ -72,8 +72,8 @@ impl Moment {
     }
 }
 
-/// Sorts generations (results of single changes) by key and revision. If a revision has several
-/// generations of a key, only the last one stays.
+/// Sorts generations (results of single changes) by key and revision. If one revision changed a key
+/// several times, keeps only the last of these generations.
 pub(crate) fn sort(pending: &mut Vec<HeadEntry>) {
     // The sort is stable, so generations of one revision keep the order in which they were applied.
     pending.sort_by(|a, b| (a.key(), a.numbers.modified).cmp(&(b.key(), b.numbers.modified)));
@@ -113,8 +113,7 @@ impl Iterator for History {
     }
 }
 
-/// Merges the generations (results of single changes) in memory with those that the engine has
-/// stored.
+/// Merges the generations (results of single changes) from two sources: memory and the engine.
 struct Merged {
     pending: vec::IntoIter<HeadEntry>,
     engine: Generations,
@@ -148,8 +147,8 @@ impl Iterator for Merged {
         if order.is_gt() {
             return self.stored.take().map(Ok);
         }
-        // Return a generation only once if it is both in memory and in the engine. This happens
-        // after a checkpoint, until the written entries are removed from memory.
+        // A generation can be both in memory and in the engine. Return it only once. The overlap
+        // begins when a checkpoint writes the generation, and ends when it is removed from memory.
         if order.is_eq() {
             self.stored = None;
         }

@@ -9,9 +9,9 @@
 //! 2. If a client already has this many outcomes, a request with a lower sequence number than all
 //!    of them is too old. Such a request is refused, because it may have been applied before.
 //! 3. Outcomes are kept for at most [`CLIENTS_MAX`] clients. When a further client appears, the
-//!    client whose last request is oldest in the log is removed, with all its outcomes. A repeated
-//!    or refused request also counts as the last request of its client. A removed client that
-//!    returns is treated as a new client.
+//!    least recently active client is removed, with all its outcomes. The order in the log decides,
+//!    and repeated or refused requests also count as activity. A removed client that returns is
+//!    treated as a new client.
 //!
 //! # Where data is stored
 //!
@@ -47,8 +47,8 @@ pub const CLIENTS_MAX: usize = 100_000;
 /// together take at most 25 GiB in the engine. For a larger answer only the revision is kept.
 pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum number of clients that a store can have and still be unloaded from memory. With more
-/// clients, reloading them would take too long.
+/// Maximum number of clients in a store that may be unloaded from memory. With more clients,
+/// reloading would take too long.
 const UNLOADED_CLIENTS_MAX: usize = 10_000;
 
 /// Estimated memory overhead of an outcome that is not in a checkpoint yet, on top of its bytes.
@@ -81,8 +81,8 @@ struct Client {
 struct Change {
     /// The encoded outcome. `None` if the outcome was dropped.
     outcome: Option<Bytes>,
-    /// Whether a completed or running checkpoint can contain an earlier outcome with the same id.
-    /// If so, the next checkpoint must replace or remove it.
+    /// Whether a completed or running checkpoint may contain an earlier outcome with the same id.
+    /// If so, the next checkpoint must replace or remove that outcome.
     is_below: bool,
 }
 
@@ -143,7 +143,8 @@ impl Outcomes {
     /// Loads the clients from a checkpoint with one scan.
     ///
     /// # Errors
-    /// Errors of the state engine, and records that exceed the limits or contradict the checkpoint.
+    /// Fails if the state engine fails, or if a record exceeds the limits or contradicts the
+    /// checkpoint.
     pub(crate) fn load(view: &dyn StateView) -> Result<Self, StateError> {
         Self::load_within(view, BOUNDS)
     }
@@ -221,8 +222,8 @@ impl Outcomes {
     }
 
     /// Records that a client has sent a request in `slot`. Call this function also for repeated
-    /// requests and for requests that are too old. The recorded slot never decreases, although a
-    /// request that waited for locks can have an older slot.
+    /// requests and for requests that are too old. If a request waited for locks, `slot` can be
+    /// older than the recorded slot. In that case, the recorded slot stays.
     pub(crate) fn touch(&mut self, id: ClientId, slot: Slot) {
         if let Some(client) = self.clients.get_mut(&id) {
             self.by_use.remove(&client.used);
@@ -232,7 +233,8 @@ impl Outcomes {
         }
     }
 
-    /// Keeps the outcome of a new request, and drops outcomes and clients above the limits.
+    /// Keeps the outcome of a new request. If this exceeds a limit, drops the oldest outcome or
+    /// client.
     pub(crate) fn keep(&mut self, id: RequestId, slot: Slot, outcome: Bytes) {
         let outcomes_max = self.bounds.outcomes_max;
         let new = || Client { used: slot, sequences: Vec::new() };
@@ -298,8 +300,8 @@ impl Changes {
         self.outcomes.insert(id, Change { outcome: Some(outcome), is_below });
     }
 
-    /// Drops an outcome. If a checkpoint can contain this outcome, the next checkpoint removes it
-    /// from the engine.
+    /// Drops an outcome. If the outcome may already be in a checkpoint, the next checkpoint removes
+    /// it from the engine.
     fn drop_outcome(&mut self, id: RequestId) {
         if self.forget(id).is_none_or(|kept| kept.is_below) {
             self.bytes += OUTCOME_COST_BYTES;

@@ -12,8 +12,8 @@
 //! 2. A waiter waits only for changes of its key and of the key before it. So each deletion wakes
 //!    only one waiter.
 //! 3. A waiter becomes the owner only if its key still exists with the same creation revision, and
-//!    no key is before it. After a wait, the replica's state must be at most [`TURN_AGE_MAX`] old.
-//!    In an older state, the key can exist although its lease ended long ago.
+//!    no key is before it. After a wait, this check needs a state that is at most [`TURN_AGE_MAX`]
+//!    old. An older state may still contain the key although its lease ended long ago.
 //!
 //! # How to drive a waiter
 //!
@@ -65,8 +65,8 @@ pub fn withdrawal(key: Bytes, modified: i64) -> TxnRequest {
     deletion_if(modified_at(key.clone(), modified), key)
 }
 
-/// Like [`withdrawal`], but keeps the key if it is the first in the queue. The first key owns the
-/// lock, and its client must not lose the lock. `created` is the key's creation revision.
+/// Like [`withdrawal`], but keeps the key if it is the first in the queue, so that the owner does
+/// not lose its lock. `created` is the key's creation revision.
 #[must_use]
 pub fn withdrawal_of_waiter(folder: &Bytes, key: Bytes, created: i64, modified: i64) -> TxnRequest {
     let RangeRequest { key: first, range_end, .. } = keys_of(folder);
@@ -114,8 +114,8 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
     RangeRequest { key: folder.clone(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
-/// Maximum age of a replica's state when the replica tells a waiter that it has got the lock or won
-/// the election.
+/// Maximum age of the state from which a replica may tell a waiter that it holds the lock or has
+/// won the election.
 ///
 /// A disconnected or paused replica may not know that the waiter's lease has ended. The limit stops
 /// such a replica from reporting the waiter as the owner. An age below the limit is acceptable,
@@ -217,7 +217,7 @@ impl Waiter {
     }
 }
 
-/// Checks that a key exists with this creation revision. Returns the store's revision at the check.
+/// If `key` exists and was created at the revision `created`, returns the store's current revision.
 fn found(reader: &Reader, key: &Bytes, created: i64) -> Result<Option<i64>, KvError> {
     let get = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
     let response = reader.range(&get)?;

@@ -23,10 +23,10 @@
 //!    grows more, the alarm is raised immediately.
 //! 6. After a client has ended the alarm, the leader raises it again only after another write.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
-//!    The store then comes from a version without quotas. Exception: the default quota applies if
-//!    it has ever raised an alarm in this store.
-//! 8. The default quota does not apply if a new leader finds a store of more than 150% of the quota
-//!    without an alarm. The store has then grown under a leader that had no quota.
+//!    Such a store comes from a version without quotas. Exception: the default quota applies if it
+//!    has ever raised an alarm in this store.
+//! 8. The default quota does not apply if a new leader finds that the store exceeds 150% of the
+//!    quota and has no alarm. Such a store has grown under a leader that had no quota.
 //!
 //! # How to drive the keeper
 //!
@@ -40,8 +40,8 @@ use crate::reader::Reader;
 
 /// Maximum growth of a store while data is removed or merged: the quota divided by this number.
 const EXCESS_SHARE: u64 = 4;
-/// Minimum free space at which the alarm ends: `quota / ROOM_SHARE`. The store must also grow by
-/// this amount before the keeper requests another merge.
+/// Minimum free space at which the alarm ends: `quota / ROOM_SHARE`. While there is no alarm, the
+/// store must grow by the same amount between two merges.
 const ROOM_SHARE: u64 = 16;
 /// Length of the first pause between two merges while the alarm is active, in calls of
 /// [`next`](QuotaKeeper::next). At ten calls a second, the pause lasts five minutes. Each further
@@ -60,7 +60,7 @@ pub enum QuotaDuty {
     /// End all alarms that the quota has raised.
     End,
     /// Tell the operator that the default quota does not apply to this store. The [`QuotaKeeper`]
-    /// returns this duty only once, and then always [`Rest`](Self::Rest).
+    /// returns this duty only once. Afterwards it always returns [`Rest`](Self::Rest).
     Exempt,
 }
 
@@ -122,9 +122,8 @@ pub struct QuotaKeeper {
     /// Whether the store was larger than the quota when this member started. `None` if the member
     /// had no data then. In that case, the first call of `next` sets this value.
     began_above: Option<bool>,
-    /// Whether the first call of `next` found a store of more than 150% of the quota without an
-    /// alarm. `None` before the first call. A store only grows so large under a leader that has no
-    /// quota.
+    /// Whether the store exceeded 150% of the quota and had no alarm at the first call of `next`.
+    /// `None` before the first call. A store only grows so large under a leader that has no quota.
     began_unlimited: Option<bool>,
     is_exempt: bool,
     /// Whether the keeper has requested a merge of all data and this merge has not ended yet.
@@ -146,7 +145,7 @@ pub struct QuotaKeeper {
     excess_bytes: Option<u64>,
     /// Whether the alarm was active at the last call of `next`.
     was_full: bool,
-    /// The store's revision at the last call of `next` with an active alarm.
+    /// The store's revision when `next` last saw the alarm active.
     full_at: Option<i64>,
 }
 
@@ -191,8 +190,8 @@ impl QuotaKeeper {
         }
         if !std::mem::replace(&mut self.was_full, usage.is_full) && usage.is_full {
             // The alarm has just become active, so request a new merge. Writes during the last
-            // merge may have replaced data whose space is not freed yet. The new merge can free
-            // this space, because the replicas now refuse writes.
+            // merge may have replaced data that still takes space. The replicas now refuse writes,
+            // so the new merge leaves no such data behind.
             (self.awaits_merge, self.merged_bytes) = (false, None);
         }
         // If a client has raised the alarm, only a client can end it. The quota does not matter in

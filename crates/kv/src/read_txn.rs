@@ -1,8 +1,8 @@
 //! Reads at a revision that the caller has already chosen, and evaluates read-only transactions.
 //!
-//! A linearizable read first chooses its revision, and then reads the keys at this revision. The
-//! store chooses the newest revision and checks that it is recent enough for the read. Both happen
-//! in one atomic step.
+//! A linearizable read first chooses its revision, and then reads the keys at this revision. In one
+//! atomic step, the store chooses the newest revision and checks that it is recent enough for the
+//! read.
 //!
 //! A read-only transaction needs no entry in the log. A reader evaluates it with the same code as a
 //! transaction from the log, so the answer is the same.
@@ -25,7 +25,7 @@ use crate::{
     validate::{Limits, validate_range, validate_range_stream, validate_txn},
 };
 
-/// Whether a transaction only reads keys, whatever the result of its comparisons is.
+/// Whether a transaction only reads keys, in both its success and its failure branch.
 #[must_use]
 pub fn only_reads(txn: &TxnRequest) -> bool {
     let reads = |op: &RequestOp| match &op.request {

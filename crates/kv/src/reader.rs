@@ -26,8 +26,10 @@ const ATTEMPTS_MAX: usize = 8;
 const LEASES_PAGE: usize = 4096;
 
 /// Reads a store while its state machine continues to apply commands. A reader is cheap to clone,
-/// and all threads can share it. The caller decides how recent an answer must be: before the read,
-/// the caller waits until the state machine has applied the log up to the required position.
+/// and all threads can share it.
+///
+/// The caller decides how recent an answer must be. Before the read, it waits until the state
+/// machine has applied the log up to the required position.
 #[derive(Clone, Debug)]
 pub struct Reader {
     pub(crate) shared: Arc<Shared>,
@@ -110,8 +112,8 @@ impl Reader {
         self.shared.state.peek().registry.nodes()
     }
 
-    /// The number of changes of [`nodes`](Self::nodes) since the store was opened. A caller that
-    /// polls can compare this number to notice changes.
+    /// How often the list of [`nodes`](Self::nodes) has changed since the store was opened. Poll
+    /// this number to notice changes.
     #[must_use]
     pub fn nodes_version(&self) -> u64 {
         self.shared.state.peek().registry.version
@@ -146,8 +148,8 @@ impl Reader {
         self.shared.state.read().leases.info(id)
     }
 
-    /// All leases, in the order of their ids. Leases that are granted or end during the call can be
-    /// missing or included.
+    /// All leases, in the order of their ids. If a lease is granted or ends during the call, the
+    /// result may or may not include it.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseInfo> {
         // Every new leader calls this method, even for an idle store. Return early if there are no
@@ -183,8 +185,8 @@ impl Reader {
         self.shared.state.read().leases.keys(granted, None, keys_max)
     }
 
-    /// The keys attached to a lease, in order. Keys that are attached or detached during the call
-    /// can be missing or included. `None` if the lease has ended.
+    /// The keys attached to a lease, in order. `None` if the lease has ended. If a key is attached
+    /// or detached during the call, the result may or may not include it.
     #[must_use]
     pub fn lease_keys(&self, granted: Granted) -> Option<Vec<Bytes>> {
         let mut all: Vec<Bytes> = Vec::new();
@@ -202,9 +204,9 @@ impl Reader {
         }
     }
 
-    /// Returns how many leases from the start of the list fit into the limits. Together, these
-    /// leases have at most `keys_max` keys, and the total length of these keys is at most
-    /// `bytes_max`. The first lease is always included, even if it exceeds the limits.
+    /// Returns how many leases from the start of the list fit into two limits: `keys_max` keys in
+    /// total, and `bytes_max` bytes of keys in total. The first lease is always included, even if
+    /// it exceeds the limits.
     #[must_use]
     pub fn leases_within(&self, leases: &[Granted], keys_max: usize, bytes_max: usize) -> usize {
         let state = self.shared.state.read();

@@ -22,14 +22,14 @@ pub const PEER_URL_BYTES_MAX: usize = 1024;
 /// The apply thread calls the observer, so the observer must not block. The observer can read the
 /// store.
 pub trait StoreObserver: Send + Sync + fmt::Debug {
-    /// The store calls this method after a snapshot or commands have changed the registered nodes,
-    /// and also when it replays such commands at startup. One call can report several changes.
+    /// The store calls this method after the registered nodes have changed, through commands or
+    /// through a snapshot. This includes commands that are replayed at startup. One call can report
+    /// several changes.
     fn nodes_changed(&self);
 
-    /// The store calls this method when a snapshot or commands may have changed the
-    /// [seal](crate::Reader::is_sealed) of the store, or the
-    /// [founders](crate::Reader::catalog_founders) of the catalog. The default implementation does
-    /// nothing.
+    /// The store calls this method when its [seal](crate::Reader::is_sealed) or the catalog's
+    /// [founders](crate::Reader::catalog_founders) may have changed, through commands or through a
+    /// snapshot. The default implementation does nothing.
     fn stores_changed(&self) {}
 
     /// Reports that the store has pending data of transactions across stores: a [prepared

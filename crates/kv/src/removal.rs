@@ -40,7 +40,7 @@ const COST_BYTES: usize = 256;
 /// `engine size / GARBAGE_SHARE` bytes.
 const GARBAGE_SHARE: u64 = 4;
 /// A cursor at the end of the generations. It means that only history blocks are left to remove. A
-/// scan that starts here finds almost nothing. Older versions of Conclave accept this cursor too.
+/// scan from this cursor finds almost nothing. Older versions of Conclave accept this cursor too.
 const GENERATIONS_END: &[u8] = b"g\xff\xff\xff\xff\xff\xff\xff\xff";
 
 /// The pairs that a checkpoint removes.
@@ -54,16 +54,16 @@ pub(crate) struct Removed {
     pub(crate) bytes: u64,
 }
 
-/// The generation (version of a key) that the scan may keep for the current key. It is the newest
-/// one found so far at or below the compaction revision.
+/// The newest generation (version) of the current key found so far at or below the compaction
+/// revision. The scan may keep this generation.
 struct Candidate {
     key: Bytes,
     bytes: usize,
     is_deletion: bool,
 }
 
-/// The budget for a checkpoint's scan for compacted data. `entries` are the changes that the
-/// checkpoint writes. [`COST_MIN`] explains the unit.
+/// How much one checkpoint may scan in search of compacted data. [`COST_MIN`] explains the unit of
+/// this budget. `entries` are the changes that the checkpoint writes.
 ///
 /// The budget is at least twice the cost of `entries`. So the scan advances faster than the store
 /// grows, and eventually reaches the last key.
@@ -83,7 +83,7 @@ pub(crate) fn removed_to(record: &CheckpointRecord) -> i64 {
 }
 
 /// Finds the data that the next checkpoint removes. The search continues where the previous
-/// checkpoint's search stopped. The function stores in `record` where this search stops.
+/// checkpoint stopped. The function saves the new position in `record`.
 pub(crate) fn next_part(
     store: &dyn StateStore,
     record: &mut CheckpointRecord,
@@ -161,8 +161,8 @@ impl Removed {
     }
 
     /// Keeps or removes `newest`, a key's newest generation at or below the compaction revision. A
-    /// value is kept. A deletion is removed, because a key without generations also counts as
-    /// missing. The blocks of the history still contain the deletion.
+    /// value is kept. A deletion is removed, because readers treat a key without generations as
+    /// missing anyway. The blocks of the history still contain the deletion.
     fn keep(&mut self, newest: Option<Candidate>) {
         if let Some(deletion) = newest.filter(|newest| newest.is_deletion) {
             self.remove(&deletion);
@@ -170,7 +170,7 @@ impl Removed {
     }
 
     fn remove(&mut self, Candidate { key, bytes, .. }: &Candidate) {
-        // Copy the key, because it can share its memory with a whole block of the engine.
+        // Copy the key. A shared reference could keep a whole block of the engine in memory.
         self.generations.push(Bytes::copy_from_slice(key));
         self.bytes += *bytes as u64;
     }
@@ -179,7 +179,7 @@ impl Removed {
 /// Counts the data that checkpoints have removed from the engine or are removing now.
 #[derive(Debug)]
 pub(crate) struct Garbage {
-    /// The size of the removed pairs that can still take space in the engine.
+    /// The size of the pairs that were removed but may still take space in the engine.
     bytes: AtomicU64,
     /// The highest compaction revision for which checkpoints have removed data, or are removing it
     /// now.
@@ -206,8 +206,8 @@ impl Garbage {
         self.removing_to.fetch_max(record.compact_target, Ordering::SeqCst);
     }
 
-    /// Whether the engine may lack data because a checkpoint has started to remove what was
-    /// compacted up to `revision`.
+    /// Whether a checkpoint has started to remove the compacted data up to `revision`. If so, the
+    /// engine may no longer have this data.
     pub(crate) fn may_lack(&self, revision: i64) -> bool {
         self.removing_to.load(Ordering::SeqCst) >= revision
     }

@@ -36,13 +36,13 @@ use crate::{
 
 /// The revision of an empty store.
 const FIRST_REVISION: i64 = 1;
-/// Maximum number of keys plus leases at which a store can be unloaded from memory. A store of this
-/// size loads again within a few milliseconds. A larger store stays in memory.
+/// Maximum size of a store that may be unloaded from memory, counted in keys plus leases. A store
+/// of this size loads again within a few milliseconds. A larger store stays in memory.
 const UNLOADED_MAX: u64 = 10_000;
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
-/// Minimum size of the value cache, in bytes per key. A smaller cache is not used, because an
-/// eviction would have to examine many keys to find one cached value.
+/// Minimum size of the value cache, in bytes per key. Below this size, the store stops caching new
+/// values, because eviction would have to examine many keys to find one cached value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
 /// The compaction revision of a store that was never compacted. The value is below 0, so that a
 /// client can begin with a compaction to revision 0, as in etcd.
@@ -144,8 +144,8 @@ pub(crate) struct State {
     /// The compaction revision up to which the state engine has removed all compacted data.
     pub(crate) removed_to: i64,
     /// The revision of the newest deletion that the map has dropped. The map drops a deleted key
-    /// once the state engine has stored the deletion. A read below this revision must also search
-    /// the state engine, because a dropped key may still have existed then.
+    /// once the state engine has stored the deletion. A read at an older revision must also search
+    /// the state engine, because a dropped key may have existed at that revision.
     pub(crate) forgotten: i64,
     /// The revision of the last deletion.
     pub(crate) last_deletion: i64,
@@ -158,7 +158,7 @@ pub(crate) struct State {
     /// The last applied [`Mark`] (a log position at which replicas compare checksums). `None` if no
     /// mark was applied since the store was opened or replaced by a snapshot.
     pub(crate) mark: Option<Mark>,
-    /// The level of the features that commands can use.
+    /// The group's feature level, which determines the allowed commands.
     pub(crate) feature_level: u32,
     /// The layout of the data in the state engine. While a checkpoint is being written, this is
     /// already the layout of that checkpoint.
@@ -176,9 +176,9 @@ pub(crate) struct State {
     /// The number of installed snapshots. If this number changes during a read, the read must start
     /// again.
     pub(crate) incarnation: u64,
-    /// Counts the readers that share payloads (keys and values) with the [`Head`]: history pages,
-    /// checksums and backups. Each reader holds a clone of this `Arc`. [`retire`](Self::retire)
-    /// checks the reference count to see whether any payloads are shared.
+    /// Counts the readers that share payloads (keys and values) with the [`Head`]. Readers of
+    /// history pages, checksums and backups each hold a clone of this `Arc`.
+    /// [`retire`](Self::retire) checks the reference count to see whether any payloads are shared.
     pub(crate) pages: Arc<()>,
     /// Reusable buffer to join key and value.
     joint: Vec<u8>,
@@ -277,7 +277,7 @@ impl State {
         self.across.as_ref().is_some_and(|across| across.has_locks())
     }
 
-    /// Returns the state of transactions across stores to a caller that will change it.
+    /// Returns the state of cross-store transactions for modification.
     pub(crate) fn across(&mut self) -> &mut Across {
         self.across.get_or_insert_default().changing()
     }
@@ -340,9 +340,9 @@ impl State {
         true
     }
 
-    /// Examines at most `keys_max` keys of a range and deletes those that exist. Returns the number
-    /// of deleted keys, and the key at which to continue if the range can have more keys. Each
-    /// deletion uses the next operation index.
+    /// Examines at most `keys_max` keys of a range and deletes those that exist. Each deletion uses
+    /// the next operation index. Returns the number of deleted keys. If the range may have more
+    /// keys, also returns the key at which to continue.
     pub(crate) fn delete_some(
         &mut self,
         interval: &Interval,
@@ -420,9 +420,9 @@ impl State {
             let Some((position, entry)) = self.head.retire() else { return false };
             let is_deletion = entry.numbers.is_deletion();
             // The entry is the newest version of its key if `self.keys` still shares its payload.
-            // If no reader holds payloads, a reference count above 1 proves this. The count is
-            // cheaper than a lookup in `self.keys`, which costs about a third as much as applying
-            // the entry.
+            // While no reader holds payloads, a reference count above 1 means that `self.keys`
+            // does. Reading the count avoids a lookup in `self.keys`, which costs about a third as
+            // much as applying the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
                     newest.position == position && (is_deletion || newest.payload.is_some())
@@ -559,8 +559,8 @@ pub(crate) fn read_record(record: &[u8]) -> Result<CheckpointRecord, StateError>
 pub(crate) struct Shared {
     pub(crate) state: StateLock,
     pub(crate) store: Arc<dyn StateStore>,
-    /// Number of values and of older versions of keys that were read from the state engine. Used
-    /// for metrics.
+    /// How many values and older versions of keys were read from the state engine. Used for
+    /// metrics.
     pub(crate) engine_reads: AtomicU64,
     /// Observers of the newest revision.
     pub(crate) observers: Observers,

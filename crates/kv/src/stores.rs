@@ -1,11 +1,11 @@
 //! Keeps what a group knows about the stores of its cluster.
 //!
-//! - The *catalog* is the group that lists all stores. The group of the store `default` records the
-//!   founders of the catalog, which are its first replicas. Only the first
+//! - The *catalog* is the group that lists all stores. The catalog's first replicas are its
+//!   *founders*. They are recorded in the store `default`. Only the first
 //!   [`command::found_catalog`] has an effect.
-//! - The group of any other store is *sealed* after the store was deleted ([`command::seal`]). From
-//!   then on, all replicas refuse the commands of clients. So a node that does not know of the
-//!   deletion yet cannot write to the store. The leases of a sealed store can still end.
+//! - When any other store is deleted, its group is *sealed* ([`command::seal`]). From then on, all
+//!   replicas refuse the commands of clients. So a node that does not know of the deletion yet
+//!   cannot write to the store. The leases of a sealed store can still end.
 //!
 //! This data is replicated state, like the registered nodes. Checkpoints and snapshots contain it,
 //! but the history and its hashes do not.
@@ -59,8 +59,8 @@ impl Stores {
         Ok(Self { founders, seal, version: 0 })
     }
 
-    /// Records the founders of the catalog, which are its first replicas. If the catalog already
-    /// has founders, nothing changes.
+    /// Records the catalog's founders (its first replicas). If the catalog already has founders,
+    /// nothing changes.
     pub(crate) fn found_catalog(&mut self, founders: Vec<CatalogFounder>) -> Result<(), KvError> {
         if !are_valid(&founders) {
             return Err(KvError::Malformed);
@@ -72,9 +72,9 @@ impl Stores {
         Ok(())
     }
 
-    /// Seals the store, so that it refuses its clients, or removes the seal. Ignores `seal` unless
-    /// its version is higher than the current version. So a delayed seal from an earlier deletion
-    /// cannot seal a store that has been restored.
+    /// Seals or unseals the store. A sealed store refuses its clients. The method ignores `seal`
+    /// unless its version is higher than that of the current seal. So if a deleted store was
+    /// restored, a delayed seal from the deletion has no effect.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::OldSealWins.is_on() {
@@ -140,8 +140,8 @@ impl SealFront {
 }
 
 impl Reader {
-    /// The founders of the catalog, which are its first replicas, by ascending id. Empty if the
-    /// catalog does not exist yet.
+    /// The catalog's founders (its first replicas), by ascending id. Empty if the catalog does not
+    /// exist yet.
     #[must_use]
     pub fn catalog_founders(&self) -> Vec<CatalogFounder> {
         self.shared.state.peek().stores.founders.clone()

@@ -1,5 +1,5 @@
-//! Evaluates the commands that change keys. There is one exception: the state machine applies plain
-//! puts directly.
+//! Evaluates the commands that change keys, except plain puts, which the state machine applies
+//! directly.
 //!
 //! A transaction runs in three steps. First, all comparisons, including nested ones, are evaluated
 //! on the state before the transaction. Then the chosen operations are checked, so that none can
@@ -152,8 +152,8 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates the comparisons of `part`, this store's share of a [transaction across
-    /// stores](crate::across). Returns their result and, for each branch (success and failure), the
-    /// error that the branch would cause.
+    /// stores](crate::across). Returns whether the comparisons hold. Also returns the error, if
+    /// any, that each branch (success and failure) would cause.
     pub(crate) fn judge(&self, part: &TxnRequest) -> Result<(bool, [Option<KvError>; 2]), KvError> {
         let error_of = |succeeds| {
             let mut path = Vec::new();
@@ -295,8 +295,8 @@ impl<'a> Evaluation<'a> {
             }
             rest = page.resume.map(|key| interval.rest(key));
         }
-        // A missing key has no value, but comparisons treat its revisions, version and lease as
-        // zero.
+        // If the key is missing, a comparison of its value fails. Other comparisons treat its
+        // revisions, version and lease as zero.
         Ok(any || (!by_value && relates(compare, &KeyValue::default())))
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct StateLock {
     is_loaded: AtomicBool,
     /// Whether the keys or leases were used since the last attempt to unload them.
     is_used: AtomicBool,
-    /// Locked while the state is loaded, unloaded or replaced. [`peek`](Self::peek) does not wait
+    /// Held while a thread loads, unloads or replaces the state. [`peek`](Self::peek) does not wait
     /// for this lock.
     moving: Mutex<()>,
 }
@@ -56,7 +56,7 @@ impl StateLock {
     }
 
     /// # Panics
-    /// If the state must be loaded and the state engine fails. To get an error instead, call
+    /// If the state engine fails while this method loads the state. To get an error instead, call
     /// [`load`](Self::load) first.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
         loop {
@@ -90,7 +90,8 @@ impl StateLock {
         self.state.read()
     }
 
-    /// Like [`peek`](Self::peek), for changes of data that is never unloaded.
+    /// Like [`peek`](Self::peek), but takes the write lock. Use it to change data that is never
+    /// unloaded.
     pub(crate) fn peek_mut(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write()
     }
@@ -125,7 +126,7 @@ impl StateLock {
     /// Unloads the keys and leases if they were not used since the last call. The caller must
     /// ensure that the last checkpoint contains them. Returns whether they are unloaded now.
     pub(crate) fn unload(&self) -> bool {
-        // If another thread loads the state, the state is in use.
+        // If another thread is loading the state, the state is in use and must stay in memory.
         let Some(_moving) = self.moving.try_lock() else { return false };
         if !self.is_loaded() {
             return true;

@@ -27,8 +27,8 @@ pub const KEY_BYTES_MAX: usize = 32_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of comparisons in a transaction, and of operations in each of its branches
-    /// (default 128). For a nested transaction, the limit is reduced by the length of its parent's
-    /// longest list (comparisons or either branch).
+    /// (default 128). A nested transaction has a lower limit: its parent's limit minus the length
+    /// of the parent's longest list (comparisons or either branch).
     pub txn_ops_max: usize,
     /// Maximum length of an encoded request in bytes. Default 1.5 MiB.
     pub request_bytes_max: usize,

@@ -23,7 +23,7 @@ use super::Hashing;
 use crate::{command::KvError, reader::Reader, state::State};
 
 /// Version of the checksum calculation. Replicas with different versions must not compare their
-/// checksums. If a change of the code changes the checksum of a state, increase this number.
+/// checksums. Increase this number whenever new code gives the same state a different checksum.
 pub const CHECKSUM_FORMAT: u32 = 2;
 
 /// The checksum of a part of the keys, and of all data outside the key space.
@@ -100,8 +100,8 @@ impl Checksumming {
 
 impl Reader {
     /// The log position of the last *mark* that this replica has applied. A mark is a command at
-    /// which all replicas compare their states; see [`command::mark`](crate::command::mark). Only
-    /// marks since the replica was opened or last received a snapshot count.
+    /// which all replicas compare their states; see [`command::mark`](crate::command::mark). The
+    /// replica forgets the mark when it is reopened or receives a snapshot.
     #[must_use]
     pub fn last_mark(&self) -> Option<Slot> {
         self.shared.state.peek().mark.map(|mark| mark.slot)
@@ -111,10 +111,11 @@ impl Reader {
     /// which all replicas compare their states, and `last_mark` is its log position.
     ///
     /// The checksum covers about `part_bytes` bytes of keys, starting after the key `after`. If
-    /// `after` is empty, it starts at the first key.
+    /// `after` is empty, the checksum starts at the first key.
     ///
     /// # Errors
-    /// `Compacted` if another mark or a compaction has followed, and errors of the state engine.
+    /// `Compacted` if the replica has applied another mark or a compaction since `last_mark`. Also
+    /// errors of the state engine.
     pub fn checksum(
         &self,
         last_mark: Slot,

@@ -33,9 +33,9 @@ impl<'a> Lookups<'a> {
         Self { store, scans, scan: None, next: None, wanted: Vec::new() }
     }
 
-    /// Reads the value that a key got at the revision `modified`. Tries the index first, which
-    /// holds the newest value of each key. The wanted value is probably still there, because it was
-    /// the newest when the reader looked at the keys in memory.
+    /// Reads the value that was written to a key at the revision `modified`. Tries the index first,
+    /// which holds the newest value of each key. The wanted value was the newest one when the
+    /// reader copied the keys from memory, so it is probably still in the index.
     pub(super) fn value(&mut self, key: &[u8], modified: i64) -> Result<Option<Bytes>, StateError> {
         self.wanted.clear();
         layout::put_index_key(&mut self.wanted, key);

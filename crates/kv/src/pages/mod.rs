@@ -26,8 +26,8 @@ const PAGE_KEYS_MAX: usize = 2048;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys that a reader counts before it releases the lock.
 const COUNT_KEYS_MAX: usize = 16 << 10;
-/// Minimum number of keys for a scan of the engine. If a page needs fewer keys from the engine, the
-/// reader looks them up one by one.
+/// Minimum number of keys for which the reader scans the engine. If a page needs fewer keys from
+/// the engine, the reader looks them up one by one.
 const SCAN_KEYS_MIN: usize = 4;
 
 /// The revision of a read. See [`Reader::view`](crate::Reader::view).
@@ -107,8 +107,8 @@ struct Copied {
     excluded: i64,
     /// The key at which the next page starts, if there may be more keys.
     resume: Option<Bytes>,
-    /// Whether the map of keys has every key of this part of the range. If this is false, the
-    /// engine can have further keys.
+    /// Whether the map of keys has every key in this part of the range. If false, some keys may be
+    /// only in the engine.
     complete: bool,
     /// The number of keys that still need a read from the engine. The missing data is either just
     /// the value, or the key's whole state at the revision.
@@ -179,9 +179,9 @@ impl Shared {
                 Seen::Absent if complete => continue,
                 Seen::Absent => KeyState::Absent,
                 Seen::InEngine => KeyState::InEngine,
-                // Drop a key that the filter excludes only if the map of keys is `complete`. If it
-                // is not, a merge with the engine's keys follows. The merge needs the excluded key,
-                // to hide the key's older state in the engine.
+                // The filter excludes this key. Drop it now only if the map of keys is `complete`.
+                // An incomplete map is later merged with the engine's keys. That merge needs the
+                // excluded key, to hide the key's older state in the engine.
                 Seen::Generation(numbers, _) if complete && !filter.passes(numbers) => {
                     copied.excluded += 1;
                     continue;
@@ -193,8 +193,8 @@ impl Shared {
                     KeyState::Here(*numbers)
                 }
             };
-            // Keys in the state `InEngine` count as passed, although some may not exist at the
-            // revision. So the page can end up with fewer than `keys_max` keys.
+            // Keys in the state `InEngine` count towards `keys_max`, although some may not exist at
+            // the revision. So the page can end up with fewer than `keys_max` keys.
             passed += usize::from(!matches!(key_state, KeyState::Absent));
             copied.in_engine +=
                 usize::from(matches!(key_state, KeyState::ValueInEngine(_) | KeyState::InEngine));
@@ -430,8 +430,8 @@ fn check(state: &State, view: View) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Returns an error if a *generation*, which is one version of a key, was not found: either it was
-/// compacted meanwhile, or the engine is damaged.
+/// Returns an error if a *generation* (one version of a key) was not found. Either it was compacted
+/// meanwhile, or the engine is damaged.
 fn check_found(found: bool, shared: &Shared, view: View) -> Result<(), KvError> {
     if found {
         return Ok(());

@@ -35,7 +35,7 @@ pub enum ExportError {
     /// The output cannot be written.
     #[error(transparent)]
     File(#[from] conclave_bolt::Error),
-    /// The data does not fit into memory, and the scratch file cannot be used.
+    /// The data does not fit into memory, and sorting it in the scratch file has failed.
     #[error("cannot sort the data on disk: {0}")]
     Scratch(io::Error),
 }
@@ -79,8 +79,8 @@ impl std::fmt::Debug for Export {
 
 impl Reader {
     /// Reads the whole store at this moment, for an etcd snapshot. Other reads and writes continue.
-    /// About 32 MiB stay in memory. If there is more data, this method calls `scratch` to create a
-    /// single file, which needs as much space as the snapshot.
+    /// The export keeps up to about 32 MiB in memory. If there is more data, this method calls
+    /// `scratch` to create a single file, which needs as much space as the snapshot.
     ///
     /// # Errors
     /// Errors of the engine and of the scratch file.
@@ -108,9 +108,9 @@ impl Reader {
             let Generation { key, numbers, index, value } = generation?;
             let is_newest = !matches!(history.peek(), Some(Ok(next)) if next.key == key);
             if is_newest && !numbers.is_deletion() && numbers.lease != 0 {
-                // The lease of this key may have just ended: the store deletes the keys a moment
-                // after the lease. In that case, export the lease with one second left. Without the
-                // lease, a restored store would keep its keys forever.
+                // This key's lease may have just ended, because the store first removes a lease and
+                // then deletes its keys. In that case, export the lease with one second left.
+                // Without the lease, a restored store would keep the keys forever.
                 let id = numbers.lease;
                 let ending = StoredLease { id, ttl_seconds: 1, remaining_seconds: 0 };
                 leases.entry(id.cast_unsigned()).or_insert(ending);
@@ -204,8 +204,8 @@ impl Export {
                     writer.put(STORAGE_VERSION.as_bytes(), VERSION.as_bytes())?;
                     writer.put(LOG_TERM.as_bytes(), &self.log.term.to_be_bytes())?;
                 }
-                // Leave the other buckets empty. They would describe the old cluster. If they are
-                // empty, every version of etcd can start a new cluster from the file.
+                // Leave the other buckets empty, because they would describe the old cluster. With
+                // empty buckets, every version of etcd can start a new cluster from the file.
                 _ => {}
             }
         }

@@ -168,7 +168,7 @@ pub fn import_at_level<R: Read + Seek>(
     Ok(Imported { revision, compact_revision: compacted, feature_level })
 }
 
-/// The position in etcd's log up to which a database contains the changes.
+/// How much of etcd's log a database already contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogState {
     /// The index of the last entry that the database contains.
@@ -242,8 +242,8 @@ impl<R: Read + Seek> Source<'_, R> {
             if key == LOG_INDEX.as_bytes() {
                 numbers.log_index = number(value)?;
             } else if [COMPACTED, COMPACTION_SCHEDULED].iter().any(|name| name.as_bytes() == key) {
-                // A scheduled compaction counts too, because etcd would complete it at the next
-                // start.
+                // Treat a scheduled compaction like a completed one, because etcd would complete it
+                // at the next start.
                 let (revision, ..) =
                     ChangeKey::decode(value).ok_or(Refusal::Damaged("it is no revision"))?;
                 numbers.compacted = numbers.compacted.max(Some(revision));

@@ -205,7 +205,7 @@ struct RequestHeader {
 #[derive(Clone, PartialEq, prost::Message)]
 struct Other {}
 
-/// The protobuf field numbers of a request that do not change the store:
+/// The protobuf numbers of those request fields that do not change the store:
 ///
 /// - the request's id and header,
 /// - reads and logins,
@@ -302,8 +302,8 @@ impl LogTail {
     }
 
     /// Sets whether authentication is enabled in the database. If so, `commands` skips log entries
-    /// that enable authentication. The database may already contain such an entry, because etcd 3.4
-    /// applies it without recording its index.
+    /// that enable authentication. The reason is that etcd 3.4 applies such an entry without
+    /// recording its index, so the database may already contain it.
     #[must_use]
     pub fn with_auth(self, has_auth: bool) -> Self {
         Self { has_auth, ..self }
@@ -431,7 +431,7 @@ fn has_empty_sector(frame: &[u8], offset: usize) -> bool {
     parts.any(|part| !part.is_empty() && part.iter().all(|byte| *byte == 0))
 }
 
-/// Whether etcd would also have returned `error` while it applied the entry. Other errors are
+/// Whether etcd could return the same `error` when it applies the entry. Other errors are
 /// unexpected, because etcd checks for them before it writes a request to its log.
 fn is_refused_by_etcd(error: &KvError) -> bool {
     use EtcdError::{

@@ -44,7 +44,7 @@ pub(super) const VERSION: &str = "3.6.0";
 /// could make the revision counter overflow later.
 const REVISION_MAX: i64 = 1 << 62;
 
-/// The length of a change's key, without the `t` that marks a deletion.
+/// The length of a `ChangeKey` in bytes, without the `t` that marks a deletion.
 const POSITION_BYTES: usize = 17;
 const DELETION_MARK: u8 = b't';
 

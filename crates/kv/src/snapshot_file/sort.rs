@@ -33,7 +33,7 @@ pub(super) struct Sorter<'a> {
     sorted: Sorted,
 }
 
-/// The entries in order. The entries can be visited several times.
+/// The sorted entries. They can be visited several times.
 #[derive(Default)]
 pub(super) struct Sorted {
     scratch: Option<Box<dyn Scratch>>,
