@@ -56,7 +56,7 @@ impl Class {
 pub struct Message {
     /// The sender.
     pub from: ReplicaId,
-    /// The receiver. Each replica drops messages that are for another replica.
+    /// The receiver. A replica drops any message that is addressed to another replica.
     pub to: ReplicaId,
     /// The traffic class.
     pub class: Class,
@@ -138,12 +138,11 @@ pub enum Input {
     Propose {
         /// The commands.
         batch: Vec<Proposal>,
-        /// If set, the core proposes the commands only if it is the leader in this ballot.
-        /// Otherwise, it reports the commands as `Lost`.
+        /// If set, the core proposes the commands only if it is the leader in this ballot. If it is
+        /// not, it reports the commands as `Lost`.
         only_in: Option<Ballot>,
     },
-    /// Asks for the slot up to which this replica must apply entries before it can serve a
-    /// linearizable read.
+    /// Asks which slot this replica must have applied before it can serve a linearizable read.
     ReadBarrier {
         /// The id of this request. The answer has the same id.
         id: ReadId,
@@ -190,7 +189,7 @@ pub enum Input {
     Compacted(SnapshotMeta),
 }
 
-/// What the core knows about a proposal that it has not delivered in an `Effect::Commit`.
+/// What the core knows about a proposal that it reports in an `Effect::Lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The proposal never had a slot, or another entry was chosen at its slot. It can be proposed
@@ -204,8 +203,7 @@ pub enum Outcome {
 /// The reason why a read barrier failed. The caller can retry in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReadError {
-    /// No leader is known, or the read mode works only on the leader and this replica does not
-    /// lead.
+    /// No leader is known, or this replica does not lead and the read mode requires the leader.
     #[error("no leader can confirm the read: try again later")]
     NoLeader,
     /// Leadership changed before the read was confirmed.
@@ -495,8 +493,8 @@ pub trait Consensus: Send + fmt::Debug {
         Err(StepError::Unsupported("learners with assigned ids"))
     }
 
-    /// Tells the leader's host how to find out whether a proposal of an earlier ballot is lost.
-    /// Only a lost proposal is safe to send again.
+    /// Returns the rule that tells the leader's host whether a proposal of an earlier ballot is
+    /// lost. Only a lost proposal is safe to send again.
     ///
     /// Returns `None` if this replica does not lead, or if the engine has no such rule. The default
     /// is `None`.
@@ -521,9 +519,9 @@ pub trait Consensus: Send + fmt::Debug {
     ///
     /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
     ///
-    /// It also keeps the entries that live followers need, so that they do not have to fetch one
-    /// snapshot after another. This rule does not apply while the replica
-    /// [yields](Self::yield_leadership).
+    /// Unless the replica [yields](Self::yield_leadership), the log also keeps the entries that
+    /// live followers need. Without these entries, a follower might have to fetch one snapshot
+    /// after another.
     fn cut_log(&mut self, _below: Slot) {}
 }
 
@@ -544,8 +542,8 @@ pub enum LossRule {
 pub struct Boot {
     /// The replica's id.
     pub replica: ReplicaId,
-    /// What the core stored besides its log, for example its term and its vote. Empty on the first
-    /// boot.
+    /// The record that the core stores next to its log, for example its term and its vote. Empty on
+    /// the first boot.
     pub meta: Bytes,
     /// The durable checkpoint, which contains every entry up to its slot. At a replica's first
     /// boot, there are two cases:
@@ -572,8 +570,8 @@ pub struct Boot {
 pub struct Timing {
     /// The interval between a leader's heartbeats, which the code calls *beats*. Default 100 ms.
     pub heartbeat: Duration,
-    /// Time for which a replica waits without a leader before it starts an election. The actual
-    /// timeout is random, between this value and twice this value. Default 1 s.
+    /// How long a replica waits without a leader before it starts an election. The actual timeout
+    /// is random, between this value and twice this value. Default 1 s.
     pub election: Duration,
 }
 

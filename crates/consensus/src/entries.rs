@@ -68,7 +68,7 @@ impl Entries {
     /// Removes the first `count` entries and returns them.
     ///
     /// # Panics
-    /// If there are fewer entries.
+    /// If the run has fewer than `count` entries.
     #[must_use]
     pub fn split_to(&mut self, count: usize) -> Self {
         if count == self.len() {
@@ -82,7 +82,7 @@ impl Entries {
     /// Drops the first `count` entries.
     ///
     /// # Panics
-    /// If there are fewer entries.
+    /// If the run has fewer than `count` entries.
     pub fn advance(&mut self, count: usize) {
         assert!(count <= self.len(), "no more than the run holds");
         self.size_bytes -= size_of(&self[..count]);

@@ -97,7 +97,7 @@ pub struct SnapshotMeta {
     pub generation: u64,
 }
 
-/// The slots from `from` to `to`, without `to`.
+/// The slots `from..to`, excluding `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRange {
     /// The first slot.
@@ -114,8 +114,8 @@ pub enum LogOp {
     Meta(Bytes),
     /// Writes entries. Paxos can write slots out of order, and can overwrite entries.
     Put(Entries),
-    /// Writes entries that were all accepted in one ballot. The ballot is a separate field, because
-    /// the same entries go to the state machine, which must not see a ballot.
+    /// Writes entries that were all accepted in one ballot. The ballot is a separate field, so that
+    /// the log can share the entries with the state machine, which must not see a ballot.
     Accept {
         /// The ballot of the entries in the log.
         ballot: Ballot,
@@ -137,8 +137,8 @@ pub enum LogOp {
 }
 
 impl LogOp {
-    /// The entries that the operation writes, with the ballot that the log must store. This method
-    /// clones each entry, so code that must be fast reads the operation's fields instead.
+    /// Returns the entries that the operation writes, each with the ballot that the log must store.
+    /// This method clones each entry. Where speed matters, read the operation's fields instead.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let (entries, accepted_in) = match self {
             Self::Put(entries) => (&entries[..], None),

@@ -12,7 +12,7 @@ pub enum Head {
     /// The head of the most frequent messages: the message kind (never zero), and a few numbers.
     /// This form needs no encoding within a process. Only a transport encodes it as bytes.
     Numbers(u8, [u64; HEAD_NUMBERS]),
-    /// The head of a message that does not use `Numbers`, in the engine's own encoding.
+    /// The head of all other messages, in the engine's own encoding.
     Bytes(Bytes),
 }
 

@@ -46,8 +46,7 @@ number! {
     Epoch
 }
 number! {
-    /// Identifies a linearizable read among all reads that began on the same replica. The id is
-    /// never reused within a boot.
+    /// The id of a linearizable read. It is unique on one replica, within one boot.
     ReadId
 }
 number! {
@@ -56,8 +55,8 @@ number! {
 }
 
 impl ReplicaId {
-    /// The lowest id that a caller can assign. Engines assign only lower ids. See
-    /// [`Membership::with_learner`](crate::Membership::with_learner).
+    /// The lowest id that a caller can assign to a replica. The ids that an engine assigns are all
+    /// below this value. See [`Membership::with_learner`](crate::Membership::with_learner).
     pub const ASSIGNED_MIN: Self = Self(1 << 63);
 }
 
@@ -91,7 +90,7 @@ pub struct ProposalId {
 }
 
 impl ProposalId {
-    /// The id of entries without a proposer, such as a new leader's no-op.
+    /// The id that entries have if they have no proposer, such as a new leader's no-op.
     pub const NONE: Self = Self { node: NodeId(0), sequence: 0 };
     const COUNTER_BITS: u32 = 40;
 
@@ -113,7 +112,7 @@ impl ProposalId {
         Epoch(self.sequence >> Self::COUNTER_BITS)
     }
 
-    /// Whether this is the id of entries without a proposer.
+    /// Whether this is `NONE`, the id of entries without a proposer.
     #[must_use]
     pub fn is_none(self) -> bool {
         self == Self::NONE
@@ -163,8 +162,8 @@ impl Ballot {
 }
 
 /// Identifies a request from the core to the driver. The driver reports the request's completion
-/// with the same mark. The core ignores the report if a later write has replaced the completed
-/// write.
+/// with the same mark. If the request was a write that a later write has replaced, the core ignores
+/// the report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Mark {

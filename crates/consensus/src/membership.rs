@@ -60,7 +60,7 @@ pub enum QuorumsError {
 }
 
 impl Quorums {
-    /// Checks that every elect quorum intersects every commit quorum if there are `voters` voters.
+    /// Checks that, with `voters` voters, every elect quorum intersects every commit quorum.
     ///
     /// # Errors
     /// See [`QuorumsError`].
@@ -273,8 +273,8 @@ impl Membership {
         self.reached(at, |side| side.commit())
     }
 
-    /// Returns the latest time `t` such that the leader has heard from enough replicas at `t` or
-    /// later. "Enough" means that the replicas intersect every elect quorum.
+    /// Returns the time since which the leader has heard from enough replicas to intersect every
+    /// elect quorum. Of all such times, the result is the latest.
     ///
     /// `at` gives the time of the leader's last contact with each replica. Returns `None` if too
     /// few replicas were ever in contact.
@@ -305,10 +305,11 @@ impl Membership {
         Some(least)
     }
 
-    /// The encoded record for logs and snapshots. It omits members without a node.
+    /// Encodes the membership as a record for logs and snapshots. The record omits members without
+    /// a node.
     ///
     /// # Panics
-    /// With more than 255 members. A valid configuration has at most [`MEMBERS_MAX`].
+    /// If there are more than 255 members. A valid configuration has at most [`MEMBERS_MAX`].
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(2 + self.nodes.len() * 17 + 8 + 12);

@@ -44,7 +44,7 @@ mutants! {
     CommittedBeforeOwnDurable = "committed-before-own-durable",
     /// A vote is sent and counted before it is durable.
     VoteBeforeDurable = "vote-before-durable",
-    /// A replica writes entries first, and their term and its vote only in a later batch.
+    /// A replica writes entries first, and writes the new term and its vote only in a later batch.
     MetaAfterEntries = "meta-after-entries",
     /// A write completes after its entries were truncated and replaced. The replica wrongly treats
     /// the replacement entries as durable.
@@ -54,7 +54,7 @@ mutants! {
     /// A truncated proposal is immediately reported as dropped, although it can still be chosen.
     TruncatedReportedDropped = "truncated-reported-dropped",
 
-    // Bugs of the host of the groups: forwarded commands.
+    // Bugs of the host: forwarded commands.
 
     /// When the leader changes, a host immediately forwards a command again, to the new leader. But
     /// the copy that went to the old leader can still be chosen.
@@ -64,33 +64,32 @@ mutants! {
 
     // Bugs of the consensus engines: elections.
 
-    /// A leader without a quorum does not step down. This means that the group has pre-vote but no
-    /// check-quorum.
+    /// A leader that has lost its quorum does not step down. In Raft's terms, the group has
+    /// pre-vote but no check-quorum.
     PreVoteWithoutCheckQuorum = "pre-vote-without-check-quorum",
     /// Replicas do not tell a leader or candidate of an earlier term that its term has ended.
     StaleTermNotTold = "stale-term-not-told",
-    /// A replica treats a pre-vote that it grants as contact with a leader.
+    /// When a replica grants a pre-vote, it treats this as contact with a leader.
     PreVoteRefreshesContact = "pre-vote-refreshes-contact",
-    /// A replica votes immediately after a reboot, although it may have promised its leader not to
-    /// vote.
+    /// A replica votes immediately after a reboot, although it may have promised its leader that it
+    /// would not vote.
     BootedReplicaVotes = "booted-replica-votes",
     /// A leader with a hanging disk continues to lead.
     HangingDiskKeepsLeadership = "hanging-disk-keeps-leadership",
     /// The target of a leadership transfer asks for pre-votes first. The transfer fails, because
     /// replicas that still hear from the old leader refuse pre-votes.
     TransferBlockedByPreVote = "transfer-blocked-by-pre-vote",
-    /// A leader transfers leadership to a replica without a vote, and this replica becomes the
-    /// leader.
+    /// A leader transfers leadership to a non-voter, which then becomes the leader.
     TransferToNonVoter = "transfer-to-non-voter",
-    /// The answers of replicas that have no vote are counted as votes.
+    /// The answers of non-voters are counted as votes.
     NonVotersCounted = "non-voters-counted",
     /// A replica that lost its disk returns under its old id.
     DiskLossSameId = "disk-loss-same-id",
 
     // Bugs of the consensus engines: membership changes.
 
-    /// A replica starts to use a new configuration only when it is committed. The correct time is
-    /// when the configuration enters the replica's log.
+    /// A replica starts to use a new configuration only when it is committed. It should use the
+    /// configuration as soon as it is in the log.
     ConfigActiveOnApply = "config-active-on-apply",
     /// A leader accepts a membership change before an entry of its term is committed.
     ChangeBeforeOwnTerm = "change-before-own-term",
@@ -113,7 +112,7 @@ mutants! {
     GapOverwritten = "gap-overwritten-by-noop",
     /// An acceptor loses its promise at a restart.
     PromiseLostOnRestart = "promise-lost-on-restart",
-    /// After a membership change, a leader commits entries with one voter too few.
+    /// After a membership change, a leader commits entries with one voter fewer than a quorum.
     CommitQuorumTooSmall = "commit-quorum-too-small-after-reconfiguration",
 
     // Bugs of the consensus engines: reads.
@@ -123,14 +122,14 @@ mutants! {
     LeaseIgnoresDrift = "lease-ignores-drift",
     /// A leader keeps its lease although it has told a transfer target to start an election.
     LeaseKeptInTransfer = "lease-kept-in-transfer",
-    /// The target of an old leadership transfer requests an election late. A replica accepts the
-    /// request, and so breaks its promise to the lease of a newer leader.
+    /// The target of an old leadership transfer starts its election late, when a newer leader
+    /// already holds a lease. A replica supports the election, and so breaks its promise to the
+    /// newer leader.
     LateHeirBreaksLease = "late-heir-breaks-lease",
     /// A leader confirms reads before it has committed an entry of its term.
     ReadBeforeCommitInTerm = "read-before-commit-in-term",
-    /// A follower uses the same id for all its requests for a read slot (the slot at which it can
-    /// serve reads). So it mistakes the leader's late answer to an old request for the answer to a
-    /// newer request.
+    /// A follower uses the same id each time it asks the leader at which slot it can serve reads.
+    /// So it mistakes a late answer to an old request for the answer to a newer one.
     ReadIdReused = "read-id-reused",
 
     // Bugs of the storage.
@@ -146,7 +145,7 @@ mutants! {
     /// Damage in the middle of the log is treated as a torn tail, which is an incomplete write at
     /// the end of the log.
     DamageIsTornTail = "damage-is-torn-tail",
-    /// The log reads old frames in a recycled segment as its newest frames.
+    /// The log mistakes leftover frames in a recycled segment for its newest frames.
     StaleFramesPass = "stale-frames-pass",
     /// The directory entry of a new segment file is not made durable.
     NewNameNotSynced = "new-name-not-synced",
@@ -162,11 +161,11 @@ mutants! {
     /// also ignores the snapshot's trailer. So it can mix pieces of two snapshots.
     SnapshotsMixed = "snapshots-mixed",
     /// After the first quota alarm, a replica refuses new data whenever its own state is too large,
-    /// even if no alarm is active.
+    /// even if the alarm is no longer active.
     OwnSizeRefuses = "own-size-refuses",
     /// A snapshot does not contain the alarms of the group.
     AlarmLostInSnapshot = "alarm-lost-in-snapshot",
-    /// A snapshot replaces the state before the log records the snapshot.
+    /// A snapshot replaces the state before the log has recorded the snapshot's `LogOp::Reset`.
     SwitchedBeforeReset = "switched-before-reset",
     /// After a boot, the store continues from the highest revision of its keys. But compaction may
     /// have removed keys with higher revisions.
@@ -232,22 +231,22 @@ mutants! {
     ExpiryWaits = "expiry-waits",
     /// The expiry of a lease ignores the locks of transactions.
     ExpiryPassesLocks = "expiry-passes-locks",
-    /// A transaction's part does not lock the leases to which its puts attach keys.
+    /// A part of a transaction attaches keys to leases, but does not lock these leases.
     PutLeavesLeaseFree = "put-leaves-lease-free",
     /// A part of a transaction locks the keys of its success operations, but not the keys of its
     /// failure operations.
     OneBranchLocked = "one-branch-locked",
     /// A part of a transaction does not lock the keys of nested transactions.
     NestedNotLocked = "nested-not-locked",
-    /// A store does not check whether it can run its operations before it votes.
+    /// A store votes without checking whether it can run its operations.
     BranchNotTried = "branch-not-tried",
     /// When a store is deleted, it forgets the transactions that it has promised or decided.
     SealEndsParts = "seal-ends-parts",
-    /// A store aborts its prepared part of a transaction by itself if the coordinator does not
-    /// answer.
+    /// If the coordinator of a transaction does not answer, a store aborts its prepared part on its
+    /// own.
     PartAbortsAlone = "part-aborts-alone",
     /// After the coordinator of a transaction is lost, a store with a prepared part never asks for
-    /// the outcome. Its leader should ask the anchor (the store that decides the outcome).
+    /// the outcome. The store's leader should ask the anchor, which decides the outcome.
     LostPartNeverAsks = "lost-part-never-asks",
 
     // Bugs of the service.
@@ -256,7 +255,8 @@ mutants! {
     FutureWatchSeesOld = "future-watch-sees-old-events",
     /// A watch with a slow client loses events, because the watch skips to the newest events.
     StarvedWatchLoses = "starved-watch-loses-events",
-    /// A watch whose next events were compacted skips these events without telling its client.
+    /// If the events that a watch needs next were compacted, the watch skips them without telling
+    /// its client.
     CompactedWatchGoesOn = "compacted-watch-goes-on",
     /// A watch stream reports progress up to revision R, although some of its watches have not
     /// delivered all events up to R.
@@ -278,7 +278,7 @@ mutants! {
     LeaseProlonged = "lease-prolonged-by-new-leader",
     /// If a client repeats a request, the request is applied twice.
     RetryAppliedTwice = "retry-applied-twice",
-    /// A range in a transaction does not see earlier puts of the same transaction.
+    /// A range read in a transaction does not see earlier puts of the same transaction.
     PutInvisibleToRange = "put-invisible-to-later-range",
 
     // Bugs of the transport.
@@ -356,8 +356,8 @@ impl Mutant {
         )
     }
 
-    /// Whether only Raft can have the bug, because the same behaviour is correct in Paxos. In
-    /// Paxos, a configuration takes effect only after it is chosen, and a new leader can accept a
+    /// Whether only Raft can have the bug. The behaviour of these bugs is correct in Paxos: there,
+    /// a configuration takes effect only after it is chosen, and a new leader can accept a
     /// membership change immediately.
     #[must_use]
     pub fn is_of_raft(self) -> bool {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::{Proposal, Slot, StepError, Timing};
 
-/// The settings of one replica. The other replicas of the group can have other settings. Different
-/// timings can make the group unavailable, but never unsafe. The quorum sizes must be the same on
+/// The settings of one replica. Each replica of a group can have its own settings. If their timings
+/// differ, the group can become unavailable, but never unsafe. The quorum sizes must be the same on
 /// all replicas, so they are part of the group's configuration ([`Quorums`](crate::Quorums)).
 ///
 /// Raft's pre-vote and check-quorum cannot be turned off, because a group with only one of them can
@@ -17,10 +17,10 @@ pub struct Settings {
     /// Heartbeat interval and election timeout. The election timeout must be at least five
     /// heartbeat intervals.
     pub timing: Timing,
-    /// Maximum number of messages with entries that one follower has not acknowledged. Default 256.
+    /// Maximum number of unacknowledged messages that carry entries to one follower. Default 256.
     pub inflight_messages_max: usize,
-    /// Maximum size of the messages with entries that one follower has not acknowledged. While
-    /// their size is below this limit, the leader can send another message of any size. Default 8
+    /// Maximum total size of the unacknowledged messages that carry entries to one follower. While
+    /// the total is below this limit, the leader can send another message of any size. Default 8
     /// MiB.
     pub inflight_bytes_max: usize,
     /// Maximum size of the entries in one message. A larger entry gets its own message. Default 1
@@ -47,9 +47,9 @@ pub struct Settings {
     /// Maximum number of read barriers that wait on this replica. The replica refuses further read
     /// barriers with `Busy`. Default 65,536.
     pub reads_max: usize,
-    /// Maximum number of heartbeat rounds for reads that a leader has in flight. On a follower, the
-    /// same limit applies to unanswered requests for a read slot. At the limit, new reads wait and
-    /// share the next round or request. Default 4.
+    /// Maximum number of heartbeat rounds that a leader has in flight to confirm reads. On a
+    /// follower, the same limit applies to unanswered requests for a read slot. At the limit, new
+    /// reads wait and share the next round or request. Default 4.
     pub read_rounds_max: usize,
     /// Maximum number of entries that are delivered (`Effect::Commit`) but not applied yet
     /// (`Input::Applied`). Default 16,384.
@@ -57,8 +57,9 @@ pub struct Settings {
     /// Maximum size of the entries that are delivered (`Effect::Commit`) but not applied yet
     /// (`Input::Applied`). One `Commit` can exceed this limit by one entry. Default 32 MiB.
     pub apply_window_bytes: usize,
-    /// Maximum size of the entries that stay in memory although this replica has applied them and
-    /// all live followers hold them. Default 1 MiB.
+    /// Maximum size of the entries that stay in memory when they are no longer needed. An entry is
+    /// no longer needed once this replica has applied it and all live followers hold it. Default 1
+    /// MiB.
     pub cache_kept_bytes: usize,
     /// Maximum size of all entries in memory. Above this limit, the replica drops committed and
     /// durable entries from memory even if it still needs them. Later it reads them back from the
@@ -81,16 +82,15 @@ pub struct Settings {
     /// that the nodes are alive (`Input::Peer`). Default `false`: leaders always send heartbeats,
     /// and reports about nodes are ignored.
     pub quiesce: bool,
-    /// Allows reads under a lease ([`ReadMode::Lease`](crate::ReadMode::Lease)). By setting this
-    /// value, the operator states that no clock of the group is too fast or too slow by more than
-    /// this many parts per million. The value must not exceed 100,000. The lease lasts slightly
-    /// less than an election timeout. Default `None`: a quorum confirms such reads, and no clock is
-    /// trusted.
+    /// Allows reads under a lease ([`ReadMode::Lease`](crate::ReadMode::Lease)). The value is the
+    /// operator's guarantee that every clock of the group drifts by at most this many parts per
+    /// million. It must not exceed 100,000. The lease lasts slightly less than an election timeout.
+    /// Default `None`: a quorum confirms every read, and no clock is trusted.
     pub lease_drift_ppm: Option<u32>,
-    /// Maximum lag, in entries, at which the leader automatically promotes a live learner to a
-    /// voter. The new voter can delay commits until it has caught up. (Ongaro's thesis, section
-    /// 4.2.1, counts rounds of replication instead of entries.) Default `None`: learners stay until
-    /// an operator promotes them.
+    /// The leader automatically promotes a live learner to a voter once the learner lags by at most
+    /// this many entries. The new voter can delay commits until it has caught up. (Ongaro's thesis,
+    /// section 4.2.1, counts rounds of replication instead of entries.) Default `None`: learners
+    /// stay until an operator promotes them.
     pub promote_within_entries: Option<u64>,
 }
 
@@ -238,8 +238,8 @@ impl Settings {
         self.lease_drift_ppm.map(|drift_ppm| self.timing.lease_span(drift_ppm))
     }
 
-    /// How long a follower must promise to elect no other leader, so that the leader can use a
-    /// lease. Equals the leader's own election timeout. Zero if leases are disabled.
+    /// The duration of a follower's promise to elect no other leader. The leader's lease relies on
+    /// this promise. Equals the leader's own election timeout. Zero if leases are disabled.
     #[must_use]
     pub fn lease_promise(&self) -> Duration {
         self.lease_drift_ppm.map_or(Duration::ZERO, |_| self.timing.election)
@@ -257,8 +257,8 @@ impl Settings {
             .max(behind(self.compaction_lag_entries_max))
     }
 
-    /// Whether a core drops its oldest entries, up to the slot `last`, from memory. `cached_bytes`
-    /// is the size of all entries in memory.
+    /// Whether a core should drop the entries up to the slot `last` from memory. The answer depends
+    /// on `cached_bytes`, the size of all entries in memory:
     ///
     /// - Above `cache_kept_bytes`, the core drops the entries up to the slot `unneeded`. It no
     ///   longer needs them.

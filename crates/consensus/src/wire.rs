@@ -136,7 +136,7 @@ impl Message {
     }
 }
 
-/// Converts a length and saturates at the maximum.
+/// Converts a length to `u32`. Saturates at `u32::MAX`.
 fn len(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -209,7 +209,7 @@ struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Splits the frame from the front of the bytes. Returns the frame and the remaining bytes.
+    /// Splits the frame off the front of `bytes`. Returns the frame and the remaining bytes.
     fn split(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), MessageError> {
         let (mut fixed, bytes) = bytes.split_at_checked(FIXED_BYTES).ok_or(ENDS_EARLY)?;
         let (from, to) = (ReplicaId(fixed.get_u64_le()), ReplicaId(fixed.get_u64_le()));
@@ -259,13 +259,13 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Decodes a [`Head::Numbers`]. A later version can send more numbers, which this function ignores.
+/// Decodes a [`Head::Numbers`]. Ignores extra numbers, which a later version of Conclave may send.
 fn numbers(kind: u8, head: &[u8]) -> Result<Head, MessageError> {
     let fields = head.as_chunks().0.first_chunk::<HEAD_NUMBERS>().ok_or(ENDS_EARLY)?;
     Ok(Head::Numbers(kind, fields.map(u64::from_le_bytes)))
 }
 
-/// Splits `count` records of fixed length from the front of the bytes. Returns the records and the
+/// Splits `count` records of fixed length off the front of `bytes`. Returns the records and the
 /// remaining bytes.
 fn split_records<const N: usize>(
     bytes: &[u8],

@@ -109,8 +109,8 @@ proptest! {
         }
     }
 
-    /// The test checks only one direction, because the implementation can require more answers than
-    /// necessary. For example, two of four voters already intersect every majority, but a read
+    /// The test does not check the converse, because the implementation may require more answers
+    /// than necessary. For example, two of four voters already intersect every majority, but a read
     /// needs three.
     #[test]
     fn a_set_that_confirms_a_read_intersects_every_elect_quorum(config in config(), has in subset()) {

@@ -4,8 +4,8 @@
 //! `cargo run -p conclave-embed --example queue`
 //!
 //! The commands are idempotent, because a caller must repeat a command whose outcome is unknown.
-//! For example, a worker that asks for a job again gets the same job, until it has finished the
-//! job.
+//! For example, a worker that asks twice gets the same job, unless it has finished this job in
+//! between.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -39,7 +39,7 @@ impl Machine for Queue {
     fn apply(&mut self, command: Command) -> Option<String> {
         match command {
             Command::Push { job } => {
-                // A repeated push adds the job only once.
+                // A repeated push has no effect while the job is still waiting.
                 if !self.waiting.contains(&job) {
                     self.waiting.push_back(job);
                 }

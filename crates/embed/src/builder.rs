@@ -40,13 +40,13 @@ impl Builder {
     /// `host:port`. `peers` are the addresses of all nodes, including this one. Give every node the
     /// same list.
     ///
-    /// Only the first start of a node takes the members from `peers`. After that, the directory
-    /// stores the members, and [`Node::add`] and [`Node::remove`] change them. But every start
-    /// checks `peers`:
+    /// A node takes the members from `peers` only at its first start. After that, the directory
+    /// stores the members, and [`Node::add`] and [`Node::remove`] change them. But the node checks
+    /// `peers` at every start:
     ///
     /// - The list must contain `address`.
-    /// - If the list has other addresses, at least one of them must be a member that the directory
-    ///   knows.
+    /// - If the list has other addresses, at least one of them must belong to a member that is
+    ///   recorded in the directory.
     pub fn new(
         directory: impl Into<PathBuf>,
         address: impl Into<String>,
@@ -84,13 +84,13 @@ impl Builder {
         Self { listen: Some(address.into()), ..self }
     }
 
-    /// Maximum time of a request. Default 10 s.
+    /// The time limit for a request. Default 10 s.
     #[must_use]
     pub fn request_timeout(self, request_timeout: Duration) -> Self {
         Self { request_timeout: request_timeout.min(TIMEOUT_MAX), ..self }
     }
 
-    /// Maximum time for which the first start of this node waits for the other nodes. Default 60 s.
+    /// How long this node waits for the other nodes at its first start. Default 60 s.
     #[must_use]
     pub fn start_timeout(self, start_timeout: Duration) -> Self {
         Self { start_timeout: start_timeout.min(TIMEOUT_MAX), ..self }
@@ -119,8 +119,9 @@ impl Builder {
     /// - There are 250,000 unsaved commands, or the oldest unsaved command is one minute old. This
     ///   case applies only if the unsaved commands reach an eighth of the state's size.
     ///
-    /// `first_percent` sets how early the first save is due. With the default of 0, each node
-    /// chooses a different percentage, so that the nodes do not all save at the same moment.
+    /// The first save is due earlier, at `first_percent` per cent of the limits for size and
+    /// number. With the default of 0, each node chooses a different percentage, so that the nodes
+    /// do not all save at the same moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);
@@ -131,9 +132,10 @@ impl Builder {
     /// not, the node applies all commands to `machine`, which is the state before the first
     /// command. So `machine` must be the same on all nodes and at every start.
     ///
-    /// At its first start, a node waits until all its listed peers are running. The wait prevents a
-    /// second group: a node that has lost its directory finds the existing group, if its list names
-    /// another current member. At later starts, a node does not wait for its peers.
+    /// At its first start, a node waits until all its listed peers are running. This keeps a node
+    /// that has lost its directory from creating a second group: it finds the existing group
+    /// instead, provided that `peers` names another current member. At later starts, a node does
+    /// not wait for its peers.
     ///
     /// # Errors
     /// See [`StartError`].

@@ -30,10 +30,11 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// Maximum size of the entries that the log writes in one step. With its overhead, a write can be
 /// up to a quarter larger than its entries. The whole write must fit into half a segment file.
 pub(crate) const WRITE_BYTES_MAX: usize = SEGMENT_BYTES as usize * 3 / 8;
-/// Size of the cache for the saved state. The state is read only as a whole, so a cache is useless.
+/// Size of the cache for the saved state. The cache is small, because it does not help: the state
+/// is only ever read as a whole.
 const CACHE_BYTES: u64 = 1 << 20;
-/// Maximum time to wait for the files of a node that was just dropped in this process. Its threads
-/// can still use the files for a moment.
+/// Maximum time to wait for the files of a node that was just dropped in this process. The dropped
+/// node's threads may keep the files open for a moment.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open files of a node. They stay open as long as a thread or a request uses them.
@@ -64,7 +65,7 @@ impl Disk {
         is_new: bool,
     ) -> Result<Self, StartError> {
         if is_new {
-            // An interrupted first start can have left an empty log.
+            // An interrupted first start may have left an empty log.
             remove(&directory.join(LOG)).map_err(|why| unusable(directory, why))?;
             remove(&directory.join(STATE)).map_err(|why| unusable(directory, why))?;
         }

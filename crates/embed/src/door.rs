@@ -77,7 +77,8 @@ pub(crate) async fn ask(connector: &dyn Connector, address: &str) -> Result<Answ
     Ok(Answer { node: answer.node, about })
 }
 
-/// The current state of a running member, which it uses to answer enquiries from other nodes.
+/// The current state of a running member. The member answers enquiries from other nodes with this
+/// data.
 #[derive(Debug)]
 pub(crate) struct Live {
     pub(crate) assignment: Assignment,

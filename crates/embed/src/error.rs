@@ -1,4 +1,4 @@
-//! The errors of this crate. Each text says what to do.
+//! The errors of this crate. Each error message tells the user what to do.
 
 use std::{collections::BTreeSet, error::Error, fmt, io, path::PathBuf};
 
@@ -35,7 +35,7 @@ pub enum StartError {
         /// Another address of the node.
         second: String,
     },
-    /// Another node was started with another list of peers.
+    /// Another node was started with a different list of peers.
     #[error(
         "{address} was started with the peers {}, but this node with {}; give every node the same \
          list, and start them again",
@@ -61,7 +61,7 @@ pub enum StartError {
         /// The error of the last attempt.
         why: String,
     },
-    /// The group runs, but no member has added this node within the time limit.
+    /// The group is running, but no member has added this node within the time limit.
     #[error(
         "the group of {} does not know the data directory of {address}; if the node used another \
          directory before, start it with that directory; if the node is new or has lost its \
@@ -145,13 +145,13 @@ pub enum StartError {
     /// The consensus engine refuses its settings or its data.
     #[error("the engine does not start: {0}")]
     Engine(Box<dyn Error + Send + Sync>),
-    /// The operating system does not start a thread.
+    /// The operating system refuses to start a thread.
     #[error("cannot start a thread: {0}")]
     Threads(io::Error),
 }
 
-/// Implements `Debug` for an error with its `Display` text. Rust prints the `Debug` output if
-/// `main` returns an error.
+/// Implements `Debug` so that it prints the error's `Display` text. This helps because Rust prints
+/// the `Debug` output when `main` returns an error.
 macro_rules! debug_as_text {
     ($($error:ty),*) => {
         $(impl fmt::Debug for $error {
@@ -219,7 +219,7 @@ pub enum MemberError {
          `Failure::Removed`, then start it with an empty directory, and add it"
     )]
     Removed(String),
-    /// Another call has reversed the change before it was complete.
+    /// Another call reversed the change before the change was complete.
     #[error("another call has reversed the change of {0}; `members` shows the result")]
     Reversed(String),
     /// The group has the maximum number of members.
@@ -233,7 +233,7 @@ pub enum MemberError {
         /// The addresses of the group's members.
         members: Vec<String>,
     },
-    /// The only member that stays cannot be removed.
+    /// The member cannot be removed, because the group would have no member left.
     #[error("without {0}, the group would have no member; shut this node down instead")]
     OnlyMember(String),
     /// The group has recorded the change, but has not completed it within the time limit.

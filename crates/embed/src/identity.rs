@@ -28,14 +28,14 @@ const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
 const FORMAT: u32 = 2;
 
-/// The field that the file has in every format.
+/// The only field that all versions of the file have in common.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,
 }
 
 // Unknown fields are an error. If they were ignored, a misspelt `assignment` would be read as
-// `None`, and a node without an assignment deletes its log.
+// `None`, and the node would then delete its log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Identity {
@@ -61,8 +61,8 @@ pub(crate) struct Assignment {
 }
 
 impl Assignment {
-    /// The assignment of a node that creates a new group together with other nodes (a *founder*).
-    /// All founders compute the same first membership from their assignments.
+    /// The assignment of a *founder*: one of the nodes that together create a new group. All
+    /// founders compute the same first membership from their assignments.
     pub(crate) fn of_founder(group: u64, engine: Engine, founders: Roster, node: u64) -> Self {
         let assignment =
             founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
@@ -106,8 +106,8 @@ impl Identity {
         }
         let identity: Self = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
         if identity.assignment.is_none() && identity.address != address {
-            // The address can still change: the node has not joined a group yet, so no other node
-            // knows it.
+            // It is still safe to change the address: the node has not joined a group yet, so no
+            // other node knows the old one.
             let moved = Self { address: address.to_owned(), ..identity };
             moved.write(directory).map_err(failed)?;
             return Ok(moved);

@@ -136,7 +136,7 @@ fn check_peers(
     Ok(())
 }
 
-/// Creates the consensus engine from the data on disk, after a check of the peers.
+/// Checks the peers, and then creates the consensus engine from the data on disk.
 fn boot<M: Machine>(
     builder: &Builder,
     own: NodeId,

@@ -1,4 +1,4 @@
-//! Finds values that MessagePack would change.
+//! Finds values that would not survive a round trip through MessagePack.
 //!
 //! MessagePack writes `None` and `()` as *nil*, and writes `Some(x)` like `x`. So `Some(None)` and
 //! `Some(())` are read back as `None`. A node that restores such a state would differ from the
@@ -184,8 +184,8 @@ mod tests {
     #[derive(PartialEq, Serialize, Deserialize)]
     struct Wrapped<T>(T);
 
-    /// Whether `check` accepts a value. A real round trip through MessagePack is the reference for
-    /// the correct answer.
+    /// Whether `check` accepts a value. Asserts that a real round trip through MessagePack gives
+    /// the same answer.
     fn is_accepted<T: Serialize + DeserializeOwned + PartialEq>(value: T) -> bool {
         let back: T = rmp_serde::from_slice(&rmp_serde::to_vec_named(&value).unwrap()).unwrap();
         assert_eq!(check(&value).is_ok(), back == value);

@@ -26,27 +26,28 @@ use crate::lossless;
 /// - **Do not put an empty value into `Some`.** `Some(None)` and `Some(())` have the same stored
 ///   form as `None`. So instead of `Option<Option<T>>` and `Option<()>`, use an enum or a `bool`.
 ///   `Some(serde_json::Value::Null)` has the same problem. `propose` refuses a command with such a
-///   value, even if attributes of serde would preserve the value. If the state has such a value,
-///   every node stops at its next save, until you correct the program. The log keeps all commands.
+///   value, even if serde attributes would preserve the value. If the state has such a value, every
+///   node stops at its next save, until you correct the program. No command is lost, because the
+///   log keeps them all.
 ///
 /// # Compatibility
 ///
 /// Commands and state are stored in the [MessagePack](https://msgpack.org) format, with the names
 /// of fields and variants. So a new version of your program can add variants, and can add fields
 /// with `#[serde(default)]`. Install the new version on all nodes before you use the new variants
-/// and fields. If a node with an older version gets a variant that it does not know, the node
-/// stops. But the node ignores unknown fields, so its state would differ from the state of the
-/// other nodes. With `#[serde(deny_unknown_fields)]` on your commands, the node also stops at
-/// unknown fields.
+/// and fields. A node with an older version stops at an unknown variant. But it ignores an unknown
+/// field, so its state would differ from that of the other nodes. To make it stop at unknown fields
+/// too, put `#[serde(deny_unknown_fields)]` on your commands.
 ///
 /// Never change the effect of an existing command, not even to correct a mistake. After a restart,
-/// a node applies the last commands again, but other nodes have applied them with the old version.
-/// So their states would differ. Add a new variant instead. The only exception is a command at
-/// which the old version panics, because no node has applied it.
+/// a node applies its most recent commands again, now with the new version. Other nodes have
+/// applied them with the old version, so the states would differ. Add a new variant instead. The
+/// only exception is a command that makes the old version panic, because no node has applied such a
+/// command.
 pub trait Machine: Save + Clone + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send;
-    /// The result of a command, for the caller that has proposed it. It never leaves the node.
+    /// The result of a command, for the caller that proposed it. The reply never leaves the node.
     type Reply: Send + 'static;
 
     /// Applies a command. The reply goes to the caller of [`Node::propose`](crate::Node::propose).
@@ -56,13 +57,13 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
 /// Saves and restores a state. Every type with serde's `Serialize` and `Deserialize` implements
 /// this trait automatically, and cannot have its own implementation.
 ///
-/// To use another format, implement this trait for a type without serde's traits, such as a struct
-/// that wraps your state.
+/// To use a format other than MessagePack, implement this trait for a type without serde's traits,
+/// such as a struct that wraps your state.
 pub trait Save: Sized {
     /// Converts the state to bytes.
     ///
     /// # Errors
-    /// If the state cannot be saved. The node then stops, and loses nothing.
+    /// If the state cannot be saved. The node then stops, but loses no data.
     fn save(&self) -> Result<Vec<u8>, SaveError>;
 
     /// Creates the state from the result of [`save`](Self::save).
@@ -116,9 +117,9 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SaveError> 
     if rest.is_empty() { Ok(value) } else { Err(SaveError::new("it is followed by other data")) }
 }
 
-/// The first byte of a log entry with a command of the program.
+/// The first byte of a log entry that holds one of the program's commands.
 const COMMAND: u8 = 0;
-/// The first byte of a log entry with a change of the members.
+/// The first byte of a log entry that holds a change of the members.
 const MEMBERS: u8 = 1;
 
 /// A decoded log entry.
@@ -131,7 +132,7 @@ pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
     command: &C,
 ) -> Result<Bytes, SaveError> {
     let payload = with_kind(COMMAND, command)?;
-    // Check that the command can be decoded before it reaches the log. An unreadable command would
+    // Before the command reaches the log, check that it can be decoded. An unreadable command would
     // stop every node, and would do so again after each restart.
     decode::<C>(&payload[1..])?;
     Ok(payload)

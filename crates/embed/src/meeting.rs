@@ -43,7 +43,7 @@ impl Inbound for Ignore {
 /// answers the questions of the other nodes.
 ///
 /// # Errors
-/// See [`StartError`]. If the node must wait for others, the error after the time limit says why.
+/// See [`StartError`]. If the time limit expires, the error says what the node was waiting for.
 pub(crate) async fn find_place(
     identity: &Identity,
     builder: &Builder,
@@ -129,7 +129,8 @@ async fn meet(
         return Err(Obstacle::Wait(StartError::NotMember { address, members }));
     }
     // None of the answering nodes belongs to a group, so they must create one. To create a group,
-    // all nodes need the same list of peers. (To join a running group, they do not.)
+    // all nodes need the same list of peers. (A node that joins a running group may have a
+    // different list.)
     if let Some(disagreement) = disagreement {
         return Err(Obstacle::Final(disagreement));
     }

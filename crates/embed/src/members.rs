@@ -99,12 +99,14 @@ impl<M: Machine> Node<M> {
         .await
     }
 
-    /// Removes the member at an address from the group. The member can be down. Its node stops with
-    /// [`Failure::Removed`](crate::Failure::Removed), and its directory can be deleted.
+    /// Removes the member at an address from the group. This also works if the member is down. The
+    /// removed node stops with [`Failure::Removed`](crate::Failure::Removed), and you can then
+    /// delete its directory.
     ///
-    /// The group completes a removal only while more than half of the remaining members run. Until
-    /// then, the member still votes, and this call returns [`MemberError::Incomplete`] after its
-    /// time limit. Repeat the call to wait longer, or call [`add`](Self::add) to keep the member.
+    /// To complete a removal, the group needs more than half of the remaining members to be
+    /// running. As long as too few are running, the member still votes, and this call returns
+    /// [`MemberError::Incomplete`] after its time limit. Repeat the call to wait longer, or call
+    /// [`add`](Self::add) to keep the member.
     ///
     /// # Errors
     /// See [`MemberError`]. After an error, you can repeat the call. If the group has completed the
@@ -130,7 +132,8 @@ impl<M: Machine> Node<M> {
         .await
     }
 
-    /// Changes the list of members. The leader then changes the membership of the group.
+    /// Changes the roster, which lists the members that the group should have. The leader then
+    /// adapts the membership to the roster.
     async fn change(&self, change: &RosterChange) -> Result<(), MemberError> {
         let command = encode_members(change).map_err(RequestError::from)?;
         Ok(self.replicate(command).await.map(drop)?)

@@ -19,7 +19,7 @@ use crate::{
     upkeep::GROUP,
 };
 
-/// Pause before a request that had no effect is sent again.
+/// Pause before the node retries a request that had no effect.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A running node of a group. Clones of this handle use the same node. Dropping the last clone
@@ -46,8 +46,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Maximum time that one attempt to propose a command waits for a leader. An attempt that
-    /// reaches this limit fails and has no effect.
+    /// Maximum time that a proposal waits for a leader in one attempt. An attempt that reaches this
+    /// limit fails and has no effect.
     ///
     /// The node starts another attempt only if this much time is left before the request times out.
     /// So without a leader, the caller gets a definite failure instead of an unknown outcome.
@@ -113,11 +113,11 @@ impl<M: Machine> Node<M> {
     /// Reads the state. The state contains the effect of every command that any node has
     /// acknowledged before this call. Any node can serve reads.
     ///
-    /// `read` must be short, because this node applies no command while `read` runs.
+    /// The closure `read` must return quickly, because this node applies no command while it runs.
     ///
     /// # Errors
     /// [`RequestError::Unavailable`] if no leader answers within the time limit, and
-    /// [`RequestError::Stopped`].
+    /// [`RequestError::Stopped`] if the node has stopped.
     pub async fn read<T>(&self, read: impl FnOnce(&M) -> T) -> Result<T, RequestError> {
         let until = Instant::now() + self.inner.limits.request_timeout;
         loop {
@@ -135,8 +135,8 @@ impl<M: Machine> Node<M> {
         }
     }
 
-    /// Reads the state of this node without asking the group. The state can be old. This also works
-    /// while the group has no leader.
+    /// Reads the state of this node without asking the group, so the state can be stale. The method
+    /// works even while the group has no leader.
     ///
     /// # Errors
     /// [`RequestError::Stopped`] if the state machine has panicked, or cannot read a command.
@@ -163,7 +163,7 @@ impl<M: Machine> Node<M> {
     }
 
     /// Stops the node, and waits until its directory and its port are free. All clones of this
-    /// handle then return [`RequestError::Stopped`]. Later calls have no effect.
+    /// handle then return [`RequestError::Stopped`]. Calling this method again has no effect.
     pub async fn shutdown(&self) {
         let Some(running) = self.lock().take() else { return };
         self.inner.failure.send_if_modified(|failure| {

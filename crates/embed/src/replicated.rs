@@ -31,8 +31,8 @@ const SLICE_ENTRIES: usize = 64;
 /// Estimated overhead of an entry in bytes, on top of its command. The node uses the estimate to
 /// decide when to save the state.
 const ENTRY_BYTES: usize = 64;
-/// A save is worth its cost only if the new commands have at least `state size / WORTHWHILE_PART`
-/// bytes.
+/// A save is worth its cost only if the new commands add up to at least
+/// `state size / WORTHWHILE_PART` bytes.
 const WORTHWHILE_PART: usize = 8;
 
 /// The state that the node's callers share with the thread that applies commands.
@@ -58,9 +58,9 @@ pub(crate) struct Replicated<M: Machine> {
     store: Arc<dyn StateStore>,
     roster: Roster,
     applied: Slot,
-    /// The size of the commands that are not in a durable save yet.
+    /// The size of the commands that are not durably saved yet.
     pending_bytes: usize,
-    /// The part of `pending_bytes` that the running save contains. `None` if no save is running.
+    /// How many of the `pending_bytes` are being saved right now. `None` if no save is running.
     saving_bytes: Option<usize>,
     /// The size of the last saved state.
     saved_bytes: Arc<AtomicUsize>,
@@ -98,7 +98,7 @@ impl<M: Machine> Replicated<M> {
     }
 
     /// The addresses of the members in the saved state, and of the members added by the log entries
-    /// in `later`. The entries matter because members can have joined since the last save.
+    /// in `later`. The entries matter because members may have joined since the last save.
     pub(crate) fn addresses(&self, membership: &Membership, later: &[Entry]) -> Vec<String> {
         let commands = later.iter().filter(|entry| entry.kind == Kind::Command);
         let added =
@@ -190,8 +190,8 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.pending_bytes
     }
 
-    /// Each save writes the whole state. So the next save is due only when the new commands have at
-    /// least the size of the state.
+    /// Each save writes the whole state. So the next save is due only when the new commands add up
+    /// to at least the size of the state.
     fn checkpoint_bytes_min(&self) -> usize {
         self.saved_bytes.load(Ordering::Relaxed)
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Ballot, Entry, LogOp, ReplicaId, Slot, Status};
 
-/// Describes a replica's state and its membership, one line each.
+/// Returns two lines: one describes a replica's state, and one describes its membership.
 pub(crate) fn state(status: &Status, log: &BTreeMap<Slot, Entry>) -> (String, String) {
     let ballot = ballot(status.ballot);
     let role = match status.leader {

@@ -151,8 +151,8 @@ pub fn messages_with_flipped_bits_cause_no_panic(engine: Engine) {
     });
 }
 
-/// Returns the head with one bit flipped. `byte` selects the byte that contains this bit. In
-/// [`Head::Numbers`], the kind counts as the first byte, and the bytes of the numbers follow.
+/// Returns the head with one bit flipped, in the byte with the index `byte`. In [`Head::Numbers`],
+/// the kind counts as the first byte, and the bytes of the numbers follow.
 fn flipped(head: Head, byte: usize, bit: u32) -> Head {
     match head {
         Head::Numbers(kind, mut numbers) => match (byte % (1 + numbers.len() * 8)).checked_sub(1) {

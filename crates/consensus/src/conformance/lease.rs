@@ -10,7 +10,7 @@ use crate::{
 
 const DRIFT_PPM: u32 = 100_000;
 
-/// Settings with leases and this bound on clock drift.
+/// Returns settings that enable leases and allow a clock drift of `drift_ppm`.
 #[must_use]
 pub fn leased(drift_ppm: u32) -> Settings {
     Settings { lease_drift_ppm: Some(drift_ppm), ..Settings::default() }
@@ -47,8 +47,8 @@ pub fn a_lease_ends_before_the_promises_of_the_followers(engine: Engine) {
     let mut cluster = led_by_one(engine, 3, leased(DRIFT_PPM));
     cluster.run(HEARTBEAT * 2);
     let sent = cluster.now;
-    // The leader sends a heartbeat at the time `left`, and the followers answer late. The lease
-    // must start at that time, not when the answers arrive.
+    // The leader sends a heartbeat now, and the followers answer late. The lease must start when
+    // the heartbeat leaves, not when the answers arrive.
     cluster.tick_at(cluster.now.after(HEARTBEAT));
     let left = cluster.now;
     assert!(left > sent);

@@ -16,7 +16,7 @@ pub fn led_by_one(engine: Engine, voters: u64) -> Cluster {
     cluster
 }
 
-/// The nodes of all voters in the last membership that this replica knows.
+/// Returns the nodes of all voters, according to the latest membership of the replica `id`.
 #[must_use]
 pub fn voters(cluster: &Cluster, id: ReplicaId) -> BTreeSet<NodeId> {
     let membership = cluster.status(id).config;
@@ -29,7 +29,7 @@ pub fn nodes<const N: usize>(ids: [u64; N]) -> BTreeSet<NodeId> {
     ids.map(NodeId).into()
 }
 
-/// The member on `node`, in the last membership that the replica `id` knows.
+/// Returns the id of the replica on `node`, according to the latest membership of the replica `id`.
 #[must_use]
 pub fn on(cluster: &Cluster, id: ReplicaId, node: u64) -> ReplicaId {
     let membership = cluster.status(id).config;
@@ -211,9 +211,9 @@ pub fn a_removed_replica_that_missed_its_removal_disturbs_no_election(engine: En
     cluster.cut.clear();
     cluster.run(ELECTION * 10);
     assert_eq!((cluster.serving(), cluster.status(replica(1)).ballot), (Some(replica(1)), ballot));
-    // Only in Paxos does replica 4 learn that it was removed: it asks the other replicas for a
-    // leader, and their answers show the removal. In Raft, the leader has stopped trying to inform
-    // replica 4 during the long isolation.
+    // In Paxos, replica 4 learns that it was removed: it asks the other replicas for a leader, and
+    // their answers show the removal. In Raft, it does not find out, because the leader has stopped
+    // contacting it during the long isolation.
     assert_eq!(knows_its_end(&cluster, replica(4)), engine.agreement == Agreement::Slots);
     // Replica 4 cannot win an election even after the leader has crashed, because it lacks entries
     // that a majority holds.
@@ -282,8 +282,8 @@ pub fn a_checkpoint_with_a_wrong_membership_is_refused(engine: Engine) {
     let (ballot, membership) =
         (cluster.nodes[&replica(1)].disk.entries[&slot].ballot, cluster.status(replica(1)).config);
     let right = SnapshotMeta { slot, ballot, config: membership, generation: 0 };
-    // This checkpoint includes the entry of the change, but still has the old membership. Only a
-    // faulty driver produces such a checkpoint.
+    // The checkpoint `wrong` includes the entry that changes the membership, but still has the old
+    // membership. Only a faulty driver produces such a checkpoint.
     let wrong = SnapshotMeta { config: before, ..right.clone() };
     let core = cluster.core(replica(1));
     core.step(now, Input::Compacted(right)).unwrap();

@@ -16,7 +16,7 @@ pub fn cut(cluster: &mut Cluster, one: u64, other: u64) {
     cluster.cut.extend([(replica(one), replica(other)), (replica(other), replica(one))]);
 }
 
-/// Cuts all links between five replicas, except `links`.
+/// Cuts all links between replicas 1 to 5, except those in `links`.
 pub fn leave(cluster: &mut Cluster, links: &[(u64, u64)]) {
     for one in 1..=5 {
         for other in one + 1..=5 {
@@ -91,7 +91,8 @@ pub fn a_bridge_between_two_pairs_keeps_one_leader(engine: Engine) {
     for leader in 1..=5 {
         let mut cluster = Cluster::new(engine, 5, leader);
         cluster.elect_this(replica(leader));
-        // Only replica 3 connects replicas 1 and 2 with replicas 4 and 5.
+        // Replica 3 is the only connection between two sides: replicas 1 and 2, and replicas 4 and
+        // 5.
         leave(&mut cluster, &[(1, 2), (1, 3), (2, 3), (3, 4), (3, 5), (4, 5)]);
         assert_eq!(
             rests(&mut cluster),

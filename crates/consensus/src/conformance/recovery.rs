@@ -83,7 +83,8 @@ pub fn a_learner_or_a_member_of_a_joint_configuration_can_recover_alone(engine: 
     cluster.run(HEARTBEAT * 2);
     check_sole_member(&mut cluster, 3);
 
-    // Replica 1 changes the voters. After `steps` steps all replicas except replica 3 are lost.
+    // Replica 1 starts to change the voters. The cluster runs for the given number of `steps`, and
+    // then loses all replicas except replica 3.
     for steps in 0..40 {
         let mut cluster = led_by_one(engine, 3);
         cluster.propose(replica(1), 5).unwrap();

@@ -89,7 +89,7 @@ pub fn bytes_in_flight_are_bounded(engine: Engine) {
 }
 
 /// A follower keeps received entries in memory until they are durable. If the follower's disk hangs
-/// or is full, only the leader can limit this memory: it must send fewer entries.
+/// or is full, these entries pile up. Only the leader can prevent this, by sending fewer entries.
 pub fn entries_that_wait_for_a_followers_disk_are_bounded(engine: Engine) {
     // With these settings, the leader soon drops entries from memory, and must read them from its
     // log again.

@@ -188,7 +188,7 @@ pub fn play(mut cluster: Cluster, seed: u64, acts: &[Act]) {
     for id in cluster.ids() {
         cluster.restart(id);
     }
-    // The group might be able to elect a leader only after some replicas have fetched a snapshot.
+    // Some replicas may have to fetch a snapshot before the group can elect a leader.
     for _ in 0..200 {
         cluster.run(HEARTBEAT);
         for id in cluster.ids() {

@@ -131,9 +131,10 @@ pub fn another_replica_leads_after_the_leaders_node_dies(engine: Engine) {
     );
 }
 
-/// The leader's replica has stopped, but its node is still running. If `is_told` is true, one
-/// follower gets a report that the leader's node is silent. If it is false, no follower gets a
-/// report, but one follower receives a read.
+/// The leader's replica has stopped, but its node is still running. The test has two cases:
+///
+/// - `is_told`: one follower gets a report that the leader's node is silent.
+/// - `!is_told`: no follower gets a report, but one follower receives a read.
 pub fn another_replica_leads_after_the_leaders_replica_ended(engine: Engine) {
     for (voters, is_told) in [(3, true), (3, false), (5, true), (5, false)] {
         let mut cluster = asleep(engine, voters);
@@ -185,8 +186,7 @@ pub fn a_sleeping_leader_without_a_quorum_wakes_and_steps_down(engine: Engine) {
     assert!(cluster.serving().is_some_and(|leader| leader != replica(1)));
 }
 
-/// Lets half a heartbeat interval pass. The replica `to` receives no request to sleep during this
-/// time.
+/// Lets half a heartbeat interval pass, and drops the messages that ask the replica `to` to sleep.
 fn tick_without_requests(cluster: &mut Cluster, engine: Engine, to: ReplicaId) {
     cluster.tick_at(cluster.now.after(HEARTBEAT / 2));
     let lost = |message: &Message| message.to == to && (engine.describe)(message).contains("sleep");
@@ -270,9 +270,9 @@ pub fn a_sleeping_group_accepts_transfers_and_membership_changes(engine: Engine)
     );
 }
 
-/// The host reports no node heartbeats while the cores sleep. Much later, it reports them for one
-/// node after another. These late reports must not wake a replica, because all nodes were alive the
-/// whole time.
+/// While the cores sleep, the host does not tell them about node heartbeats. Much later, it reports
+/// the heartbeats of one node after another. These late reports must not wake a replica, because
+/// all nodes were alive the whole time.
 pub fn late_reports_about_live_nodes_wake_no_replica(engine: Engine) {
     let mut cluster = asleep(engine, 5);
     let term = cluster.status(replica(1)).ballot;

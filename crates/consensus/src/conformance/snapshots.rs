@@ -235,9 +235,9 @@ pub fn a_log_that_takes_too_much_space_is_cut_up_to_the_checkpoint(engine: Engin
     assert_eq!(cluster.nodes[&replica(3)].delivered, cluster.last_chosen());
 }
 
-/// The leader must keep the entries after a snapshot that a follower fetches, so that the follower
-/// does not need a second snapshot. The test cuts the leader's log twice: during the fetch, and
-/// after the fetch but before the follower has caught up.
+/// While a follower fetches a snapshot, the leader must keep the entries that follow this snapshot.
+/// Without them, the follower would need a second snapshot. The test cuts the leader's log twice:
+/// during the fetch, and after the fetch but before the follower has caught up.
 pub fn a_cut_keeps_the_entries_that_a_live_follower_needs(engine: Engine) {
     // With these settings, the leader soon drops entries from memory, and must read them from its
     // log again.

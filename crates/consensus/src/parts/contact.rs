@@ -8,7 +8,7 @@ use crate::{Settings, Time};
 pub struct Contact {
     /// The time at which the follower last answered.
     pub heard: Time,
-    /// The time from which the follower's last [lease promise](Lease) counts. This is when the
+    /// The start of the follower's last [lease promise](Lease). This is the time at which the
     /// leader sent the heartbeat that the follower answered.
     pub vouches_from: Option<Time>,
     /// The number of the heartbeat round in which the follower last reported that it

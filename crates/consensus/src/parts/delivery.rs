@@ -1,5 +1,5 @@
-//! Delivers committed entries to the state machine, and limits how many delivered entries are not
-//! applied yet.
+//! Delivers committed entries to the state machine, and limits how many delivered entries can wait
+//! to be applied.
 
 use std::collections::VecDeque;
 
@@ -49,8 +49,8 @@ impl Delivery {
         self.applied
     }
 
-    /// The last slot that the core can deliver now. Its entry must be committed, and durable on
-    /// this replica (`persisted`).
+    /// The last slot that the core can deliver now. Its entry must be committed, and also durable
+    /// on this replica (`persisted`).
     fn last_deliverable(&self, committed: Slot, persisted: Slot, settings: &Settings) -> Slot {
         let window_end = Slot(self.applied.0.saturating_add(settings.apply_window_entries));
         #[cfg(feature = "mutants")]
@@ -125,7 +125,7 @@ impl Delivery {
         }
     }
 
-    /// Records that the core installs a snapshot, which covers every slot up to `slot`.
+    /// Records that the core is installing a snapshot, which covers every slot up to `slot`.
     pub fn skip_to(&mut self, slot: Slot) {
         (self.delivered, self.read) = (slot, None);
     }

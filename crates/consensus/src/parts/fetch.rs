@@ -1,4 +1,4 @@
-//! Tracks whether a replica needs a snapshot, fetches it or installs it.
+//! Tracks whether a replica is fetching or installing a snapshot.
 
 use crate::{Mark, ReplicaId};
 
@@ -10,7 +10,7 @@ pub enum Fetch {
     Idle,
     /// The host is fetching a snapshot. The value is the replica that most recently offered one.
     Asked(ReplicaId),
-    /// The host installs the snapshot. The log in memory already begins at the slot after the
+    /// The host is installing the snapshot. The log in memory already begins right after the
     /// snapshot's last slot. The replica accepts no entries until the installation is complete.
     Installing(Mark),
 }
@@ -22,7 +22,7 @@ impl Fetch {
         *self == Self::Idle
     }
 
-    /// Whether the host installs a snapshot.
+    /// Whether the host is installing a snapshot.
     #[must_use]
     pub fn is_installing(&self) -> bool {
         matches!(self, Self::Installing(_))

@@ -1,4 +1,5 @@
-//! Selects followers for a leader: the next leader, and learners that can become voters.
+//! Helps a leader to choose among its followers: which voter should lead next, and which learners
+//! can become voters.
 
 use crate::{ChangeError, Membership, MembershipChange, ReplicaId, Settings, Slot, StepError};
 

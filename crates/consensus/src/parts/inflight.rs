@@ -1,11 +1,11 @@
-//! Limits the entries that a leader sends to a follower before the follower acknowledges them.
+//! Limits how many unacknowledged entries a leader can have in flight to one follower.
 
 use std::collections::VecDeque;
 
 use super::ends::{pop_back_if, pop_front_if};
 use crate::{Settings, Slot};
 
-/// The messages with entries that one follower has not acknowledged yet.
+/// The messages that carry entries to one follower and are not acknowledged yet.
 #[derive(Clone, Debug, Default)]
 pub struct Inflight {
     /// The first slot, the last slot and the size of each message, in the order of sending.
@@ -45,8 +45,7 @@ impl Inflight {
         }
     }
 
-    /// Forgets the entries at the slot `from` and all later slots, because the leader sends these
-    /// entries again.
+    /// Forgets the entries at slot `from` and above, because the leader is going to resend them.
     pub fn forget_from(&mut self, from: Slot) {
         while let Some((_, _, bytes)) =
             pop_back_if(&mut self.messages, |(first, ..)| *first >= from)
@@ -58,7 +57,7 @@ impl Inflight {
         }
     }
 
-    /// Forgets all messages, because the leader starts to send entries from another slot.
+    /// Forgets all messages, because the leader restarts the replication at a different slot.
     pub fn clear(&mut self) {
         self.messages.clear();
         self.bytes = 0;

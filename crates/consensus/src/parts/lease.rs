@@ -38,13 +38,12 @@ const SENT_MAX: usize = 64;
 /// 1. A leader uses its lease only while it serves and no transfer of leadership is under way.
 /// 2. The leader [gives up](Self::give_up) the lease before it tells a transfer target to start an
 ///    election. The message can be late, so the target can start the election at any later time.
-/// 3. If a promise is longer than all earlier promises of the replica, the replica makes the
-///    duration of this promise durable before it answers. After a reboot, the replica makes a
-///    promise of the longest recorded duration, counted from the boot.
+/// 3. Before a replica makes a longer promise than ever before, it stores the new duration durably.
+///    After a reboot, the replica acts as if it had just made a promise of the stored duration.
 /// 4. A promise holds even if the replica enters another ballot. It also holds for a sole voter,
 ///    because the leader that removed the other voters can still use its lease.
-/// 5. When a replica starts an election, no promise stops it: either it waited until its promises
-///    ended, or the leader told it to start the election.
+/// 5. A replica starts an election only after its promises have ended, or when the leader tells it
+///    to. So no promise stops a candidate.
 #[derive(Clone, Debug, Default)]
 pub struct Lease {
     /// The [round](super::ReadRounds) and the sending time of each heartbeat, in order.
@@ -61,12 +60,11 @@ impl Lease {
         self.sent.push_back((round, now));
     }
 
-    /// Returns the time from which a follower's promise counts, if the follower answered the
-    /// heartbeat of `round`. With each answer, a follower promises to elect no other leader for
-    /// some time.
+    /// Returns the start of the promise that a follower made when it answered the heartbeat of
+    /// `round`. With each answer, a follower promises to elect no other leader for some time.
     ///
-    /// The result is the sending time of the heartbeat. If that time is not recorded, the result is
-    /// the sending time of the latest earlier heartbeat that is recorded.
+    /// The promise starts when the heartbeat was sent. If this heartbeat is not recorded, the
+    /// method uses the latest recorded heartbeat before it.
     #[must_use]
     pub fn promised_since(&self, round: u64) -> Option<Time> {
         self.sent.iter().rev().find(|(number, _)| *number <= round).map(|(_, at)| *at)

@@ -1,15 +1,16 @@
-//! The slots of a replica's open proposals, which are its proposals without a reported outcome.
+//! The slots of a replica's open proposals. A proposal is open until the replica reports its
+//! outcome.
 
 use std::collections::VecDeque;
 
 use super::ends::{pop_back_if, pop_front_if};
 use crate::{Entry, ProposalId, Slot};
 
-/// The slots of the proposals that this replica has made since its boot and that are still open. A
-/// proposal is open until the replica reports its outcome.
+/// The slots of this replica's open proposals since its boot. A proposal is open until the replica
+/// reports its outcome.
 ///
-/// Usually the entries in memory contain the ids of these proposals. `OwnProposals` stores an id
-/// only if the entry leaves memory before its delivery.
+/// The id of a proposal is usually in its entry in memory. `OwnProposals` stores the id only if the
+/// entry leaves memory before its delivery.
 #[derive(Clone, Debug, Default)]
 pub struct OwnProposals {
     /// The ranges of slots with open proposals, each as its first and last slot, in order.

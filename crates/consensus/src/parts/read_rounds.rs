@@ -18,17 +18,17 @@ const QUESTIONS_MAX: usize = 64;
 pub(super) enum Reader {
     /// A read on the leader itself.
     Local(ReadId),
-    /// A question that a follower sent for its own waiting reads.
+    /// A question from a follower, on behalf of the reads that wait on that follower.
     Remote(ReplicaId, Question),
 }
 
 /// The reads that a leader has not confirmed yet. The leader confirms them without a log entry
 /// (ReadIndex, Ongaro's thesis, section 6.4).
 ///
-/// For each *round*, the leader stores its last committed slot and sends heartbeats. When replicas
-/// that intersect every elect quorum have answered, it is certain that no newer leader existed at
-/// the start of the round. So all reads that arrived before the round can be served at the stored
-/// slot.
+/// For each *round*, the leader stores its last committed slot and sends heartbeats. It waits until
+/// enough replicas have answered to intersect every elect quorum. Their answers prove that no newer
+/// leader existed at the start of the round. So all reads that arrived before the round can be
+/// served at the stored slot.
 ///
 /// All reads that arrive before a round begins share this round. A follower's answer to the
 /// heartbeat of one round also counts for all earlier rounds.
@@ -60,8 +60,8 @@ impl ReadRounds {
         self.last
     }
 
-    /// Begins a round that confirms no reads, for example because the leader needs the followers'
-    /// answers to renew its lease. Returns the number of the round.
+    /// Begins a round that confirms no reads, and returns its number. The leader needs such a round
+    /// to renew its lease, for example.
     pub fn begin(&mut self) -> u64 {
         self.last += 1;
         self.last

@@ -1,8 +1,8 @@
 //! Linearizable reads without a log entry: ReadIndex (Ongaro's thesis, section 6.4), in batches.
 //!
 //! To confirm reads, the leader sends a heartbeat to every follower and waits for the answers of a
-//! quorum. This is a *round* ([`ReadRounds`]). A new leader begins no round for reads until it
-//! serves: before that, it might not know every chosen entry.
+//! quorum. This is a *round* ([`ReadRounds`]). A new leader might not know every chosen entry, so
+//! it begins no round for reads until it is serving.
 //!
 //! A follower sends its leader one question for all waiting reads ([`ReadQuestions`]). The question
 //! also proves that the follower supported no newer leader when it sent the question. If the leader
@@ -128,8 +128,8 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
         }
     }
 
-    /// Handles a follower's question for the slot at which it can serve its reads. The follower
-    /// must be in the same ballot as this replica. If the ballots differ, the engine must
+    /// Handles a question, in which a follower asks at which slot it can serve its reads. The
+    /// follower must be in the same ballot as this replica. If the ballots differ, the engine must
     /// [refuse](Self::refuse) the question instead.
     pub fn on_ask(&mut self, from: ReplicaId, question: Question) {
         // The question counts as an answer to a heartbeat. It proves that, at the time of sending,

@@ -9,8 +9,8 @@ use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Time};
 /// counts if the group is idle when the leader sends it.
 const IDLE_BEATS: u32 = 3;
 
-/// Maximum number of nodes whose liveness (the host's last report) a replica remembers. Nodes
-/// without a replica of the group count too, because they can get a replica later.
+/// Maximum number of nodes for which a replica remembers the host's last liveness report. This
+/// includes nodes that have no replica of the group, because they may get one later.
 const NODES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Whether a replica sleeps, and the host's reports about nodes.
@@ -47,15 +47,15 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    [`next_deadline`](crate::Consensus::next_deadline) is `None`, except in the case of invariant
 ///    5 and for retries of reads.
 /// 4. A follower wakes if its leader's node is no longer alive or has restarted, or if its leader
-///    sends any message other than a request to sleep. It also wakes if its leader looks for
-///    votes, which shows that this leader no longer leads.
-/// 5. The leader's replica can end although its node is alive. So if another replica looks for a
+///    sends any message other than a request to sleep. It also wakes if its leader asks for votes,
+///    because only a replica that no longer leads does so.
+/// 5. The leader's replica can stop while its node stays alive. So if another replica looks for a
 ///    leader, a sleeping follower sends a message to its own leader. If the leader still runs, the
 ///    message wakes it, and it sends a heartbeat. If the follower hears nothing from its leader for
 ///    an election timeout, the follower wakes and no longer ignores candidates. The follower also
 ///    wakes if it has asked its leader for a read slot and hears nothing. Without this rule, a
-///    group could have no leader forever. The follower must not wake before it has sent the message
-///    and waited. If it did, the group could replace a leader that is alive but sleeps.
+///    group could stay without a leader forever. But the follower must ask and wait before it
+///    wakes, or the group could replace a leader that is merely asleep.
 /// 6. A leader wakes if too few members are on live nodes, or if a node restarts or becomes alive
 ///    again. It also wakes for every request, and for every message from another replica, unless
 ///    this message reports that the sender sleeps.
@@ -69,11 +69,11 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 /// * The host sends `Peer` in three cases: it hears from a node for the first time, the epoch of
 ///   the node changes, or `alive_until` has passed without a message from the node. The host can
 ///   delay the reports for a sleeping core until it steps that core for another reason. There is
-///   one exception. If a node goes silent, and the core leads or its leader is on that node, the
-///   host must report this immediately.
+///   one exception: the host must report a silent node immediately if the core leads, or if the
+///   core's leader is on that node.
 /// * Before the host steps a sleeping core with any other input, it sends a new `Peer` for each
-///   node of the group. Without these new reports, the core would wake unnecessarily if the earlier
-///   reports have expired.
+///   node of the group. The earlier reports may have expired, which would wake the core
+///   unnecessarily.
 /// * A node must send heartbeats only while its groups can be stepped. A node whose disk or host
 ///   thread hangs must go silent.
 #[derive(Clone, Debug, Default)]
@@ -107,8 +107,9 @@ pub struct Sleeper<'a> {
     pub membership: &'a Membership,
     /// The leader, which can be this replica.
     pub leader: Option<ReplicaId>,
-    /// Returns whether a leader reaches enough replicas to continue to lead. The second argument
-    /// tells whether the leader reaches a given replica. It returns true for the leader itself.
+    /// Returns whether a leader reaches enough replicas to continue to lead. The second argument is
+    /// a function that tells whether the leader reaches a given replica. The leader always reaches
+    /// itself.
     pub can_lead: fn(&Membership, &dyn Fn(ReplicaId) -> bool) -> bool,
 }
 
@@ -196,17 +197,17 @@ impl Sleep {
         } else {
             has_restarted && is_leaders
         };
-        // Also wake if the nodes that this replica relies on are reported as silent: the leader's
-        // node, or the nodes of too many followers. A report that has only expired does not count,
-        // because the host may be delaying a newer report.
+        // Also wake after reports of silent nodes. A follower wakes if its leader's node is silent.
+        // A leader wakes if the nodes of too many followers are silent. A report that has merely
+        // expired does not count, because the host may be delaying a newer report.
         self.is_asleep
             && (concerns || !sleeper.relies_on(|replica| self.was_alive(membership, replica)))
     }
 }
 
 impl Sleeper<'_> {
-    /// Whether the replicas on which this replica relies are alive: its leader, or enough followers
-    /// if it leads.
+    /// Whether the replicas that this replica relies on are alive. A follower relies on its leader,
+    /// and a leader relies on enough followers.
     fn relies_on(&self, lives: impl Fn(ReplicaId) -> bool) -> bool {
         match self.leader {
             Some(leader) if leader == self.replica => {
@@ -250,8 +251,8 @@ impl IdleProgress {
         self.asked.is_some()
     }
 
-    /// Whether a follower sleeps because this leader asked for it. `sleeps_since` is the round in
-    /// which the follower last reported that it sleeps.
+    /// Whether a follower sleeps at this leader's request. `sleeps_since` is the round in which the
+    /// follower last reported that it sleeps.
     #[must_use]
     pub fn is_granted(&self, sleeps_since: Option<u64>) -> bool {
         self.asked.is_some_and(|asked| sleeps_since.is_some_and(|round| round >= asked))

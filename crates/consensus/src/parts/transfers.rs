@@ -45,7 +45,7 @@ impl Transfer {
 }
 
 impl Transfers {
-    /// The state of a new leader with this election timeout.
+    /// The state of a new leader whose election timeout is `election`.
     #[must_use]
     pub fn new(now: Time, election: Duration) -> Self {
         Self { election, current: None, prefers_after: now.after(election) }
@@ -54,7 +54,7 @@ impl Transfers {
     /// Checks whether a leader can transfer its leadership to the replica `to`.
     ///
     /// # Errors
-    /// [`StepError::NotTransferable`] if the target has no vote, or is the leader itself.
+    /// [`StepError::NotTransferable`] if the target is not a voter, or is the leader itself.
     pub fn check_target(
         leader: ReplicaId,
         to: ReplicaId,
