@@ -28,7 +28,7 @@ struct Ticket<R> {
 }
 
 fn lock<R>(kept: &Mutex<Kept<R>>) -> MutexGuard<'_, Kept<R>> {
-    // The map is valid after a panic, because no operation on it is interrupted halfway.
+    // The map stays valid even after a panic, because each operation on it runs to completion.
     kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -49,7 +49,7 @@ impl<R: Send + 'static> Replies<R> {
         Bytes::from_owner(Ticket { number, kept: Arc::clone(&self.0) })
     }
 
-    /// Removes and returns the reply for which [`keep`](Self::keep) returned these bytes. `None` if
+    /// Removes and returns the reply for `ticket`, a result of [`keep`](Self::keep). `None` if
     /// there is no such reply.
     pub(crate) fn take(&self, ticket: &Bytes) -> Option<R> {
         let number = <[u8; 8]>::try_from(&ticket[..]).ok()?;

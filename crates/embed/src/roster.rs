@@ -21,7 +21,8 @@ pub(crate) struct Roster {
     /// The address and the node id of each member that is not leaving. A node id belongs to one
     /// data directory. So a new directory at the same address counts as a different member.
     pub(crate) listed: BTreeMap<String, u64>,
-    /// The nodes that were taken off the list. Each save drops the nodes whose removal is complete.
+    /// The nodes that were taken off the list. A node is dropped from this map when its removal is
+    /// complete and the state is next saved.
     leaving: BTreeMap<u64, Leaving>,
     /// The slot of the last change.
     changed_at: u64,
@@ -35,7 +36,7 @@ struct Leaving {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RosterChange {
-    /// Adds the node at an address. The node that was there before leaves.
+    /// Adds the node at an address. If another node has this address, the new node replaces it.
     Put { address: String, node: u64 },
     /// Takes a node off the list, unless it is the only one.
     Remove { node: u64 },
@@ -81,9 +82,10 @@ impl Roster {
         self.leaving.remove(&node);
     }
 
-    /// Drops the nodes whose removals are complete. Replicas call this method at different times.
-    /// They still agree on the result of every later change, because changes do not depend on nodes
-    /// whose removal is final.
+    /// Drops the nodes whose removals are complete.
+    ///
+    /// Replicas call this method at different times. That is safe: it drops only nodes whose
+    /// removal is final, and no `RosterChange` depends on such a node.
     pub(crate) fn forget_removed(&mut self, membership: &Membership) {
         self.leaving.retain(|node, leaving| !leaving.is_final || has(membership, NodeId(*node)));
     }
@@ -113,13 +115,14 @@ impl Roster {
         Slot(self.changed_at)
     }
 
-    /// The nodes whose removals are not complete, and then the nodes on the list. An address occurs
-    /// twice while one node replaces another.
+    /// Returns the nodes that are still leaving, followed by the nodes on the list. An address
+    /// occurs twice while one node replaces another.
     pub(crate) fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         self.members_where(|node| has(membership, node))
     }
 
-    /// Like [`members`](Self::members), for a node that does not know which removals are complete.
+    /// Like [`members`](Self::members), but includes all leaving nodes. Use it when this node does
+    /// not know which removals are complete.
     pub(crate) fn all(&self) -> Vec<(String, NodeId)> {
         self.members_where(|_| true)
     }

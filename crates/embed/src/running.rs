@@ -65,7 +65,7 @@ impl Running {
             // This wait ensures that the task has dropped its handle of the shell.
             let _ = task.await;
         }
-        // `stop` waits for threads that may be syncing the log.
+        // Use a blocking task, because `shell.stop` waits for threads that may be syncing the log.
         let stopping = tokio::task::spawn_blocking(move || shell.stop());
         if tokio::time::timeout(STOP_LIMIT, stopping).await.is_err() {
             tracing::error!("a thread still waits for the disk; its writes were not acknowledged");

@@ -25,8 +25,8 @@ pub(crate) const FORMAT: u32 = 2;
 /// The length of the pieces in which the engine stores a state. The last piece can be shorter.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The record of a checkpoint. The pieces of the state have the keys 0, 1, 2 and so on, as 4 bytes
-/// each.
+/// Describes the state in a checkpoint. The pieces of the state are stored under the 4-byte keys 0,
+/// 1, 2 and so on.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) roster: Roster,
@@ -75,8 +75,8 @@ pub(crate) struct SaveJob<M> {
     store: Arc<dyn StateStore>,
     meta: SnapshotMeta,
     roster: Roster,
-    /// The state to save, shared by all copies of this job. After a full disk, another copy of the
-    /// job retries the save. Sharing saves that copy from encoding the state again.
+    /// The state to save, shared by all copies of this job. If the disk was full, another copy
+    /// retries the save and reuses the encoded bytes.
     state: Arc<Mutex<Option<Unsaved<M>>>>,
     saved_bytes: Arc<AtomicUsize>,
 }

@@ -76,8 +76,9 @@ impl Upkeep {
         }
     }
 
-    /// The members according to the newest roster that this node has. Just after this node has
-    /// joined, the roster that it received on joining is newer than the roster in its state.
+    /// The members according to the newest roster that this node knows. A node receives a roster
+    /// when it joins. For a short time, that roster is newer than the one in the node's replicated
+    /// state.
     fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         let roster = self.roster.borrow();
         let is_newer = roster.changed_at() >= self.assignment.members.changed_at();
@@ -167,7 +168,7 @@ impl Upkeep {
     }
 }
 
-/// The removals and the additions after which the group has exactly the members in the list.
+/// Returns the removals and the additions that make the membership match the roster.
 fn changes(
     membership: &Membership,
     roster: &Roster,

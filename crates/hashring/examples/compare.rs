@@ -69,8 +69,8 @@ struct Row {
     name: &'static str,
     /// The load of the fullest node, relative to the mean.
     fullest: f64,
-    /// The number of keys that moved when one node left, divided by the number of keys on that
-    /// node.
+    /// The number of keys that moved when one node left, divided by the number of keys that this
+    /// node had.
     moved: f64,
     lookup_ns: f64,
     memory_bytes: usize,
@@ -140,8 +140,8 @@ fn measure<L: Lookup>(name: &'static str, before: &L, after: &L) -> Row {
     row(name, &placed(before), &placed(after), lookup_ns, before.memory_bytes())
 }
 
-/// Measures a [`BoundedRing`]: places all keys one after the other, and then again without the last
-/// node.
+/// Measures a [`BoundedRing`]: places all keys one by one, and then repeats this on a ring without
+/// the last node.
 fn bounded(nodes: &[Node]) -> Result<Row, Box<dyn Error>> {
     let keys = keys();
     let empty = BoundedRing::new(nodes, Excess::default())?;

@@ -27,8 +27,8 @@ use crate::{
 /// The part of a bucket that lookups use (the paper's `A` and `K`).
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// How many working buckets (buckets with a node) were left right after this bucket was
-    /// removed. 0 if this bucket has a node.
+    /// The number of working buckets (buckets with a node) right after this bucket was removed. 0
+    /// if this bucket has a node.
     removed_at: u16,
     /// The bucket that replaced this bucket in `working`.
     successor: u16,

@@ -70,9 +70,11 @@ impl BoundedRing {
         self.ring.members()[node].id
     }
 
-    /// The first node clockwise from `key` with room for one more key. Some node always has room,
-    /// because the sum of all bounds exceeds the total load. That node may have no point on the
-    /// ring, so the search finally tries all nodes in order.
+    /// The first node clockwise from `key` with room for one more key.
+    ///
+    /// Some node always has room, because the sum of all bounds exceeds the total load. But that
+    /// node may have no point on the ring. So if the clockwise search fails, this method tries
+    /// every node.
     fn first(&self, key: KeyHash) -> usize {
         let arcs = self.ring.clockwise(key);
         arcs.chain(0..self.loads.len()).find(|node| self.has_room(*node)).unwrap_or(0)
@@ -159,7 +161,7 @@ impl Lookup for BoundedRing {
         self.ring.members()[self.first(key)].id
     }
 
-    /// `out` gets the nodes with room first, in clockwise order, and then the full nodes.
+    /// Fills `out` with the nodes that have room, in clockwise order, and then with the full nodes.
     fn replicas(&self, key: KeyHash, out: &mut [NodeId]) -> Result<(), TooFewNodes> {
         TooFewNodes::check(out.len(), self.loads.len())?;
         let round = || self.ring.clockwise(key).chain(0..self.loads.len());

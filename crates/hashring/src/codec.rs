@@ -15,11 +15,13 @@
 //! checksum  8 bytes
 //! ```
 //!
-//! Numbers are little-endian. `epoch` is the lowest epoch of all slots. Each slot's epoch is stored
-//! as the difference from the lowest epoch, in `width` bits. A cell is the index of a node. An
-//! index that equals the number of nodes means a vacant place. Each cell has as many bits as are
-//! needed to store the number of nodes. Each byte is filled from its lowest bit. Unused bits of the
-//! last byte are zero. The checksum is the XXH3 hash of all bytes before it.
+//! - Numbers are little-endian.
+//! - `epoch` is the lowest epoch of all slots. Each slot's epoch is stored as the difference from
+//!   `epoch`, in `width` bits.
+//! - A cell holds an index into `ids`. The value `nodes` marks a vacant place. Each cell has just
+//!   enough bits to store that value.
+//! - In `bits`, each byte is filled from its lowest bit. Unused bits of the last byte are zero.
+//! - The checksum is the XXH3 hash of all bytes before it.
 
 use std::fmt;
 

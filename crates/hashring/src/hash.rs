@@ -99,7 +99,7 @@ pub(crate) fn ln(x: f64) -> f64 {
         mantissa *= 0.5;
         exponent += 1;
     }
-    // ln m = 2 artanh((m − 1) / (m + 1)), and the argument is at most 0.172.
+    // ln m = 2 artanh(s), where m is the mantissa and s = (m − 1) / (m + 1). |s| is at most 0.172.
     let s = (mantissa - 1.0) / (mantissa + 1.0);
     let square = s * s;
     let mut series = 1.0 / 21.0;

@@ -172,12 +172,13 @@ mod tests {
         assert_eq!(i64::from(jump(KeyHash(5), u32::MAX)), paper(5, i64::from(u32::MAX)));
         assert_eq!(jump(KeyHash(5), 0), 0);
     }
-    /// Each jump computes a product. If the exact product is a whole number, the paper's rounding
-    /// can return the next lower number, and this crate must return the same number.
+    /// Each jump computes a product. If the exact product is a whole number, the paper's code can
+    /// return one less, because of a rounding error. This crate must then return the same result as
+    /// the paper's code.
     ///
-    /// In this test, the second jump of each key has such a product: the first jump leads to bucket
-    /// `count - 1`, and the second jump multiplies `count` by `2³¹/(count · 2ᵏ)`. The lowest
-    /// `count` with a rounding error is 49.
+    /// In this test, the exact product of each key's second jump is a whole number. The first jump
+    /// leads to bucket `count - 1`, and the second jump multiplies `count` by `2³¹/(count · 2ᵏ)`.
+    /// The lowest `count` with a rounding error is 49.
     #[test]
     fn rounding_matches_the_paper() {
         let inverse = (0..6).fold(1_u64, |x, _| {

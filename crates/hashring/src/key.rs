@@ -103,7 +103,7 @@ pub enum Policy {
     },
 }
 
-/// Why policies or a number of slots are invalid.
+/// Why the policies or the slot count are invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyError {
     /// The number of slots is invalid.

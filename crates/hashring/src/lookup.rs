@@ -50,13 +50,13 @@ impl TooFewNodes {
     }
 }
 
-/// Maximum number of hashes that [`redraw`] tries per requested node. After that, `redraw` takes
-/// the missing nodes in order.
+/// Maximum number of hashes that [`redraw`] tries per requested node. After that, `redraw` fills
+/// the rest of `out` from the list of all nodes.
 const DRAWS_A_PLACE: u64 = 16;
 
-/// Finds distinct nodes with a lookup that returns only one node per key. Repeats the lookup with
-/// other hashes of the key, a limited number of times. If nodes are still missing, takes them from
-/// `all` in order, starting at a position that depends on the key.
+/// Fills `out` with distinct nodes, using `node`, a lookup that returns only one node per key.
+/// Repeats the lookup with other hashes of the key, a limited number of times. If `out` is still
+/// not full, takes nodes from `all` in order, starting at a position that depends on the key.
 pub(crate) fn redraw(
     key: KeyHash,
     all: &[NodeId],

@@ -41,9 +41,10 @@ impl Maglev {
         Self::with_entries(nodes, entries.max(MAGLEV_ENTRIES_DEFAULT))
     }
 
-    /// A table whose size is the first prime number that is at least `entries`.
+    /// A table whose size is the smallest prime that is at least `entries`.
     ///
-    /// Two tables place most keys on the same nodes only if the tables have the same size.
+    /// Keep the size the same when you rebuild a table. With another size, most keys move to other
+    /// nodes.
     ///
     /// # Errors
     /// If there are no nodes, if two have the same id, if there are more nodes than entries, or if

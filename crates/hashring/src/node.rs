@@ -153,7 +153,7 @@ impl fmt::Display for NodesError {
 
 impl std::error::Error for NodesError {}
 
-/// Checks the rules for a list of nodes that apply to every structure.
+/// Checks the list of nodes against the rules that all structures share.
 pub(crate) fn check(nodes: &[Node], max: usize) -> Result<(), NodesError> {
     if nodes.is_empty() {
         return Err(NodesError::Empty);

@@ -118,8 +118,8 @@ impl Ring {
     pub fn remove(&mut self, id: NodeId) -> Result<(), NodesError> {
         let nodes = without(&self.nodes, id)?;
         if nodes.is_empty() || self.points.len() < count_points(&self.nodes, self.points_each) {
-            // Some nodes have points at the same position. A point of the removed node may hide the
-            // point of another node, so rebuild the ring.
+            // Some nodes have points at the same position, and the ring stores only one of these
+            // points. Rebuild the ring to restore any point that the removed node was hiding.
             *self = Self::with_points(&nodes, self.points_each)?;
             return Ok(());
         }

@@ -28,9 +28,8 @@ use crate::{
 /// Number of nodes per cluster.
 const CLUSTER_NODES: usize = 16;
 const CHILDREN: usize = 8;
-/// Maximum number of clusters that a lookup selects for one key. If the selected cluster is empty,
-/// the lookup selects another one. If all selected clusters are empty, the first non-empty cluster
-/// gets the key.
+/// Maximum number of clusters that a lookup tries for one key. If a cluster is empty, the lookup
+/// selects another one. After this many tries, the first non-empty cluster gets the key.
 const DRAWS_MAX: u64 = 64;
 
 /// A cluster of nodes.
@@ -61,7 +60,7 @@ pub struct Skeleton {
 }
 
 impl Skeleton {
-    /// Creates a tree for these nodes, in the order of their ids.
+    /// Creates a tree for these nodes. The nodes can be in any order; they are sorted by id.
     ///
     /// # Errors
     /// If there are no nodes or too many, or if two have the same id.
@@ -85,8 +84,8 @@ impl Skeleton {
     /// Creates a copy of a tree from the result of [`Self::clusters`].
     ///
     /// # Errors
-    /// If there are no nodes or too many, if two have the same id, or if a cluster has no nominal
-    /// weight, because such a cluster would get no keys.
+    /// If there are no nodes or too many, if two have the same id, or if a cluster's `nominal`
+    /// weight is 0. Such a cluster would get no keys.
     pub fn from_clusters(mut clusters: Vec<Cluster>) -> Result<Self, NodesError> {
         let nodes: Vec<Node> =
             clusters.iter().flat_map(|cluster| &cluster.nodes).copied().collect();

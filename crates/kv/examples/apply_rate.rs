@@ -6,8 +6,9 @@
 //! Each put has a value of 256 bytes. Puts are encoded and applied in batches of 512, like the
 //! entries of a log. A caller waits for the answer to every third put. The engine stores its data
 //! in memory or on disk. Checkpoints run in a separate thread whenever enough bytes are pending.
-//! The mean times of puts, gets and ranges are CPU times of one thread, so other programs do not
-//! change them. All other times are wall-clock times.
+//!
+//! The mean durations of puts, gets and ranges are measured in one thread's CPU time, so other
+//! programs do not affect them. All other durations are wall-clock time.
 
 use std::{
     error::Error,

@@ -8,12 +8,14 @@
 //!
 //! The rules in this table are etcd's. Alarms are part of the replicated state, so all replicas
 //! refuse the same commands. Checkpoints and snapshots contain the alarms, but the history and its
-//! hashes do not. A refused command has no effect, and the same request can succeed later. So if an
-//! alarm refuses a request with an id, the store does not keep the outcome of this request.
+//! hashes do not.
+//!
+//! A refused command has no effect, and a retry can succeed later. So the store does not record the
+//! refusal as the outcome of the request id.
 //!
 //! The members themselves raise `CORRUPT` if they compare their data and find a difference
-//! ([`Alarm::by_comparison`]). Such an alarm refuses no commands, because most members have the
-//! right data. A member can have such an alarm in addition to an alarm that a client has raised.
+//! ([`Alarm::by_comparison`]). Unlike a `CORRUPT` alarm from a client, this alarm refuses no
+//! commands, because most members have the right data. A member can have both alarms at once.
 //!
 //! An alarm ends through a command ([`command::end_alarm`]), or when its member is removed from the
 //! group.
@@ -98,8 +100,9 @@ impl Alarms {
             (Some(Alarm { by_quota: false, .. }), true) if alarm.by_quota => {}
             (_, true) => {
                 self.active.remove(&key);
-                // Also end the alarm that the members raised after comparing their data. Clients
-                // see only one alarm per kind and member, so their command must end both.
+                // Also end the alarm that the members raised after comparing their data. A client
+                // sees only one alarm per kind and member, so its command must end both stored
+                // alarms.
                 if !alarm.by_quota {
                     self.active.remove(&(kind, member, true));
                 }
@@ -156,7 +159,7 @@ impl Alarms {
 #[cfg(feature = "mutants")]
 impl Alarms {
     /// A deliberate bug that the tests must find: refuses new data if this replica's own state is
-    /// large. Only the mutant `OwnSizeRefuses` enables this check.
+    /// large. The check runs only if the mutant `OwnSizeRefuses` is on.
     pub(crate) fn check_own_size(
         &self,
         operation: &AnyOperation,

@@ -2,14 +2,14 @@
 //! pages.
 //!
 //! A page with the newest changes comes from the [`head`](crate::head) in memory. A page with older
-//! changes comes from the engine's [`history`]. A page contains whole revisions. At first, it lacks
-//! the values that only the engine has, and the previous state of keys. [`Reader::complete`]
-//! fetches the missing data, but only for changes that a watch needs.
+//! changes comes from the engine's [`history`]. A page contains whole revisions. A new page can
+//! lack two things: values that only the engine has, and the previous state of keys.
+//! [`Reader::complete`] fetches the missing data, but only for changes that a watch needs.
 //!
 //! Compaction affects two kinds of watches differently:
 //!
-//! - A watch that has seen every change so far must not be interrupted. It also reads compacted
-//!   changes that are still stored ([`Span::Kept`]).
+//! - A watch that has seen every change so far must not be interrupted. So it can read even
+//!   compacted changes, as long as they are still stored ([`Span::Kept`]).
 //! - A watch that starts at a past revision never reads compacted changes ([`Span::Readable`]). So
 //!   its events do not depend on when a checkpoint removes these changes.
 
@@ -176,8 +176,8 @@ pub struct Changes {
     pub(crate) changes: Vec<Change>,
     span: Span,
     is_from_engine: bool,
-    /// A clone of [`State::pages`], which tells the state that this page still uses its payloads.
-    /// `None` if the page shares no payloads with the state.
+    /// A clone of [`State::pages`]. While it exists, the state knows that this page may still use
+    /// the state's payloads. `None` if the page shares no payloads with the state.
     ///
     /// Keep this field last: it must be dropped after the payloads, and Rust drops fields in order.
     _pages: Option<Arc<()>>,
@@ -479,7 +479,7 @@ fn copy(
 /// depend on where changes are stored:
 ///
 /// - Drops the key's previous state if it is compacted.
-/// - Removes an earlier change of the same key in the same revision from the page.
+/// - If the key changed earlier in the same revision, removes that earlier change from the page.
 fn as_in_engine(state: &State, entry: &HeadEntry, change: &mut Change, page: &mut Changes) {
     if change.revision <= state.compacted {
         change.before = Before::Nothing;
@@ -569,8 +569,8 @@ mod tests {
         assert_eq!((whole.len(), whole.through()), (2, 3));
     }
 
-    /// If a reader continued a page after a snapshot has replaced the state, the page would contain
-    /// changes of two histories.
+    /// If a snapshot replaces the state while a page is being read, the reader must start again.
+    /// Otherwise the page would mix changes from two histories.
     #[test]
     fn a_page_interrupted_by_a_snapshot_is_read_again() {
         let store = || MemoryEngine::new().store(GroupId(1), 0).unwrap();

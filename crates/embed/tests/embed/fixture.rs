@@ -20,7 +20,7 @@ pub(crate) struct Words(pub(crate) BTreeMap<String, String>);
 pub(crate) enum Command {
     Put(String, String),
     Panic,
-    /// Can be encoded, but not decoded.
+    /// A variant that can be encoded, but not decoded.
     Broken(#[serde(skip_serializing)] u64),
 }
 
@@ -128,8 +128,8 @@ pub(crate) async fn until(mut is_true: impl FnMut() -> bool) {
 
 /// Stores the meaning of a word, and returns its previous meaning.
 ///
-/// Retries if the outcome is unknown, for example after a leader change. If the first attempt had
-/// in fact succeeded, the returned "previous" meaning is the new one.
+/// Retries if the outcome is unknown, for example after a leader change. If the first attempt did
+/// succeed, the retry returns `meaning` itself.
 pub(crate) async fn put(node: &Node<Words>, word: &str, meaning: &str) -> Option<String> {
     within(async {
         loop {

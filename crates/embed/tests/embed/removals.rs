@@ -46,8 +46,8 @@ fn leaving(node: &Node<Words>) -> Vec<String> {
     node.members().into_iter().filter(|member| member.leaves).map(|member| member.address).collect()
 }
 
-/// A group of three whose third node is down. The group has recorded the removal of the node
-/// `leaves`, but still needs its vote.
+/// A group of three nodes, one of which is down. The group has recorded a request to remove
+/// `leaves`, but still needs that node's vote.
 struct Stuck {
     group: Group,
     stays: Node<Words>,
@@ -55,7 +55,7 @@ struct Stuck {
 }
 
 impl Stuck {
-    /// The node to remove is the leader. The requests of the other node have a short time limit.
+    /// Chooses the leader as the node to remove. Requests have a short time limit.
     async fn new(engine: Engine) -> Self {
         let (group, mut nodes) = Group::start(3, engine).await;
         put(&nodes[0], "a", "1").await;
@@ -140,7 +140,7 @@ async fn the_saved_state_has_the_address_of_a_member_that_leaves() {
     shut_down(nodes).await;
 }
 
-/// For an election timeout, the leader still counts the stopped member as active.
+/// The leader counts a stopped member as active until an election timeout has passed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_just_after_a_failure_does_not_stop_the_group() {
     let (_group, mut nodes) = Group::start(3, Engine::Raft).await;

@@ -77,8 +77,8 @@ async fn the_log_stays_small_while_commands_arrive() {
     for nth in 0..300 {
         put(&nodes[0], &format!("word {}", nth % 2), &meaning).await;
     }
-    // 300 MiB were written. The log keeps less than 24 MiB of commands that are newer than the last
-    // saved state, and a few files of 16 MiB. The state has 2 MiB.
+    // The test has written 300 MiB. The log keeps less than 24 MiB of commands since the last save,
+    // plus a few files of 16 MiB. The state takes 2 MiB.
     let directory = group.directory.path().join("0");
     until(|| size_bytes(&directory) < 130 << 20).await;
     shut_down(nodes).await;

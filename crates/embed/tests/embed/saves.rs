@@ -129,7 +129,7 @@ async fn a_newer_version_reads_old_commands_and_an_older_version_stops_at_new_on
     within(after.shutdown()).await;
 }
 
-/// MessagePack cannot represent the limit `Some(None)`.
+/// A state that cannot always be saved: MessagePack cannot represent a `limit` of `Some(None)`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Nested {
     limit: Option<Option<u8>>,

@@ -45,11 +45,11 @@ pub enum RingDecodeError {
     Foreign,
     /// A newer version of this crate has written the bytes.
     Format(u8),
-    /// The bytes are incomplete or changed.
+    /// The bytes are incomplete or corrupted.
     Damaged,
-    /// The stored text of a node cannot be parsed as the type of the ring's nodes.
+    /// The stored text of a node cannot be parsed as the ring's node type.
     Node(String),
-    /// A ring refuses the stored nodes.
+    /// The stored nodes do not form a valid ring.
     Ring(RingError),
 }
 

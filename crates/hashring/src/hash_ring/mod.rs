@@ -57,10 +57,10 @@ pub struct HashRing<T> {
     ring: Option<Ring>,
     /// The zone of each node on the ring, as a number.
     zones: Vec<usize>,
-    /// `reach[i]` is how many nodes a key can get if it may use at most `i + 1` nodes from each
-    /// zone.
+    /// `reach[i]` is the maximum number of nodes for a key if each zone supplies at most `i + 1`
+    /// nodes.
     reach: Vec<usize>,
-    /// The nodes that were removed last, so that plans can name them.
+    /// The most recently removed nodes. They are kept so that plans can show their names.
     pub(crate) former: Vec<Member>,
 }
 
@@ -315,7 +315,8 @@ impl<T> HashRing<T> {
     }
 }
 
-/// Checks the weights of all nodes, because the ring needs memory in proportion to them.
+/// Checks the weights of all nodes against the limits, because the ring's memory grows with the
+/// weights.
 fn check<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), RingError> {
     let mut sum = 0;
     for Member { name, weight, .. } in members {

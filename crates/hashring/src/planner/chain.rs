@@ -1,5 +1,5 @@
-//! Finds chains of moves for places that the zone limits prevent from being filled directly. A
-//! *place* is the position of one replica of a slot in the table.
+//! Finds chains of moves to fill places that zone limits block. A *place* is the position of one
+//! replica of a slot in the table.
 //!
 //! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits
 //! block all nodes that are below their target. In that case, a node at its target takes the place
@@ -14,10 +14,11 @@ use std::collections::VecDeque;
 use super::{PlanError, Reason, fill, problem::Problem};
 use crate::{key::Slot, table::VACANT};
 
-/// Maximum number of chains of moves that the planner tries in order to fill one place.
+/// Maximum number of chains that the planner tries for one place.
 ///
-/// A retry can succeed because the planner carries out a chain backwards from its end. If one move
-/// fails, the earlier moves stay. They have freed room in a node nearer to the start of the chain.
+/// A retry can succeed because a failed chain still makes progress. The planner carries out a chain
+/// backwards from its end, and keeps the moves made before the failure. These moves free room in a
+/// node nearer to the start.
 const TRIES_MAX: u32 = 64;
 
 /// One link of a chain of moves: the node `to` takes the cell, which is one place of the table. If
@@ -48,8 +49,8 @@ pub(super) fn finish(problem: &mut Problem) -> Result<(), PlanError> {
     let mut search = Search::new(problem);
     for cell in vacant {
         // The search tries three limits for a node's load, in this order: its target, its upper
-        // bound, and no limit. The last is needed because pinned slots can leave only full nodes to
-        // take the cell.
+        // bound, and no limit. The last is needed because, with pinned slots, all candidates for
+        // the cell may be full.
         let limits: [fn(&Problem, usize) -> u32; 3] =
             [|p, node| p.aim[node], |p, node| p.bounds[node].most, |p, _| p.rows as u32];
         if !limits.iter().any(|limit| search.extend(problem, Start::Vacant(cell), limit)) {

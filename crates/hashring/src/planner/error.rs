@@ -15,7 +15,7 @@ use crate::{
 pub enum PlanError {
     /// Every node is draining, or there is no node.
     NoNodes,
-    /// There are too many nodes, counting the members and the nodes that are only in the table.
+    /// The members and the table together contain too many nodes.
     TooManyNodes(usize),
     /// Two members have the same id.
     IdTwice(NodeId),
@@ -103,8 +103,8 @@ impl From<TableError> for PlanError {
 }
 
 impl Cluster {
-    /// Describes an error of a plan for this cluster. Unlike the text of the error, this text has
-    /// the names of the nodes.
+    /// Describes an error from planning this cluster. Unlike the error's `Display` text, the result
+    /// includes the names of the nodes.
     #[must_use]
     pub fn explain(&self, error: &PlanError) -> String {
         let members = |id: NodeId| self.members.iter().filter(move |member| member.id == id);

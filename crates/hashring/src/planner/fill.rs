@@ -1,5 +1,5 @@
-//! Fills vacant places with nodes below their targets, and then moves places from nodes above their
-//! targets.
+//! Fills vacant places with nodes that are below their targets. Then moves places away from nodes
+//! that are above their targets.
 //!
 //! Both steps use rendezvous hashing: for each slot, every node gets a pseudorandom number, its
 //! *draw*. The candidates for a place are the nodes that are below their target and fit into the
@@ -20,8 +20,8 @@ use crate::{
 /// Base length of a row's shortlist of best nodes. On average, the list has `LISTED + 2 * replicas`
 /// nodes. If it cannot fill the row, the planner computes the scores of all nodes.
 const LISTED: usize = 6;
-/// The limits in [`BelowTarget`] are recomputed when the total weight of its nodes falls below this
-/// fraction of the weight at the last computation.
+/// Threshold for recomputing the limits in [`BelowTarget`]. They are recomputed when
+/// `weight < WEIGHT_LEFT * weight_then`.
 const WEIGHT_LEFT: f64 = 0.8;
 
 /// The nodes below their target load, with their data in separate arrays.
@@ -164,8 +164,8 @@ pub(super) fn vacant(problem: &mut Problem) {
             continue;
         }
         pressing.next(problem, row, &mut demands);
-        // Serve the demands of nodes before the demands of zones. A place that a node gets then
-        // also counts towards the demand of its zone.
+        // Serve the demands of nodes before the demands of zones, because a node's new place also
+        // counts towards the demand of its zone.
         demands.sort_unstable();
         let mut given = 0;
         while let Some(cell) = empty(problem) {

@@ -8,9 +8,9 @@
 //! - −1 in the opposite direction,
 //! - 0 in all other cases.
 //!
-//! A special vertex links the nodes that can lose a slot to the nodes that can gain one, without
-//! leaving their bounds. The planner finds a cycle with a negative cost and carries out its moves.
-//! It repeats this until no negative cycle is left.
+//! Some nodes can lose a slot and stay within their bounds, and some can gain one. A special vertex
+//! links these two sets of nodes. The planner finds a cycle with a negative cost and carries out
+//! its moves. It repeats this until no negative cycle is left.
 //!
 //! This step runs only if a plan has more moves than the bounds require, and its work is limited.
 //! Most plans have nothing to improve.
@@ -69,8 +69,8 @@ pub(super) fn improve(problem: &mut Problem) {
     }
 }
 
-/// How a move changes the plan's number of changed places. Add 1 if `to` did not have the slot
-/// before the plan. Subtract 1 if `from` did not have it.
+/// The cost of a move: its effect on the number of places that the plan changes. Add 1 if `to` did
+/// not have the slot before the plan. Subtract 1 if `from` did not have it.
 fn cost(problem: &Problem, cell: usize, from: usize, to: usize) -> i8 {
     let row = &problem.before[problem.places(cell / problem.replicas)];
     i8::from(!row.contains(&(to as u16))) - i8::from(!row.contains(&(from as u16)))

@@ -193,8 +193,8 @@ pub enum Reason {
         /// The new node's target load.
         aim: u32,
     },
-    /// The previous node gave this slot away to make room for a second slot. No other node could
-    /// take the second slot.
+    /// The previous node gave this slot away to make room for a different slot, which no other node
+    /// could take.
     MakesRoom,
 }
 
@@ -323,7 +323,7 @@ impl Plan {
 }
 
 /// Computes the steps, and the bounds of each node that can hold slots. `replicas` is the number of
-/// replicas of each slot that get a node.
+/// places to fill in each slot.
 fn compute(
     table: &Table,
     cluster: &Cluster,

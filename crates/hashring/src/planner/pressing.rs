@@ -26,13 +26,13 @@ pub(super) enum NodeOrZone {
     Zone(usize),
 }
 
-/// The places that each node and each zone still needs, and the room for them in the remaining
+/// How many places each node and each zone still needs, and how many it can get in the remaining
 /// rows.
 pub(super) struct Pressing {
     /// `rows_left[n]` is the number of remaining rows with `n` vacant places.
     rows_left: Vec<i64>,
-    /// For each node, the number of remaining rows that already contain it. The node can take no
-    /// further place in these rows. `zone_taken` is the equivalent for zones: the number of places
+    /// For each node, the number of remaining rows that already contain it. The node cannot take a
+    /// second place in these rows. `zone_taken` is the equivalent for zones: the number of places
     /// that each zone can no longer take.
     node_taken: Vec<i64>,
     zone_taken: Vec<i64>,

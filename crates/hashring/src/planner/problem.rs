@@ -181,8 +181,8 @@ impl Problem {
         if zones < self.replicas && !may_share {
             return Err(PlanError::TooFewZones { replicas, zones });
         }
-        // If no lower limit is enough, the limit is `replicas`: one zone can then have all
-        // replicas.
+        // If no smaller value lets all replicas be placed, the limit is `replicas`. One zone can
+        // then hold all replicas.
         let holds = |limit: u32| sizes.iter().map(|size| (*size).min(limit)).sum::<u32>();
         let limit = (1..u32::from(replicas)).find(|limit| holds(*limit) >= u32::from(replicas));
         let limit = limit.unwrap_or(u32::from(replicas));
@@ -282,8 +282,8 @@ impl Problem {
         chain::finish(self)?;
         improve::improve(self);
         // Keep the old table unless the new loads are closer to the bounds. Pins can make the
-        // target loads impossible to reach. Without this check, every new plan could move slots
-        // again, forever.
+        // target loads unreachable. Without this check, each new plan could then move slots again,
+        // and the table would never settle.
         if could_stay && self.distance_from_bounds(&self.load) >= self.distance_from_bounds(&had) {
             self.cells.clone_from(&self.before);
             self.load = had;
@@ -294,7 +294,7 @@ impl Problem {
         Ok(())
     }
 
-    /// The number of slots by which the loads miss their bounds, for all nodes together.
+    /// How far each load is outside its bounds, in slots, summed over all nodes.
     fn distance_from_bounds(&self, loads: &[u32]) -> u64 {
         let beside = |node: usize| loads[node].abs_diff(self.bounds[node].clamp(loads[node]));
         self.takers().map(|node| u64::from(beside(node))).sum()

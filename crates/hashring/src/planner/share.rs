@@ -1,10 +1,14 @@
 //! Computes the share of each node, and the bounds for its load.
 //!
-//! Shares are proportional to weights, with three limits. A node never holds the same slot twice. A
-//! zone holds only a limited number of replicas of a slot, so that the replicas are in different
-//! zones. A node holds at least its pinned slots. If a limit makes the share of a node smaller, the
-//! other nodes get the difference in proportion to their weights (water-filling). Each share is
-//! stored as a fraction of integers.
+//! Shares are proportional to weights, with three limits:
+//!
+//! - A node never holds the same slot twice.
+//! - A zone holds only a limited number of each slot's replicas, so that they are in different
+//!   zones.
+//! - A node holds at least its pinned slots.
+//!
+//! If a limit reduces a node's share, the other nodes get the difference in proportion to their
+//! weights (water-filling). Each share is stored as a fraction of integers.
 
 use super::problem::Problem;
 

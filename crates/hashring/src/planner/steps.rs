@@ -43,8 +43,7 @@ impl Step {
 pub struct Throttle {
     /// Maximum number of moves per step, at least 1. Default 64.
     pub moves_max: u32,
-    /// Maximum number of moves per step that have the same node as source or target, at least 1.
-    /// Default 8.
+    /// Maximum number of moves per step to or from any one node, at least 1. Default 8.
     pub node_moves_max: u32,
     /// Maximum number of bytes that the moves of one step copy. A single move can exceed this
     /// limit. Default: no limit.
@@ -106,9 +105,8 @@ impl Filling {
         let row = next.row as usize;
         let row_changed = self.row_changed[row] == step;
         if !next.copies {
-            // A slot that was empty is not throttled, so it can get all its replicas in one step.
-            // This holds only for the first step that changes the slot. Each later step adds only
-            // one replica.
+            // A slot that was empty is not throttled, so the first step that changes it can add all
+            // its replicas. Each later step adds at most one replica.
             return !row_changed || self.row_begun[row] == step;
         }
         let node_max = throttle.node_moves_max.max(1);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use super::{Cluster, PlanError};
 use crate::table::Table;
 
-/// Some places of each slot get no node, because there are too few nodes or zones.
+/// Reports that some places of each slot get no node, because there are too few nodes or zones.
 ///
 /// These places stay as they are: they are vacant, or they keep a node that is draining or no
 /// longer a member. As soon as another node joins, a new plan fills them.
@@ -14,9 +14,9 @@ use crate::table::Table;
 pub struct Vacancy {
     /// The number of replicas that each slot should have.
     pub replicas: u8,
-    /// The number of replicas of each slot that get a node.
+    /// For each slot, the number of replicas that get a node.
     pub placed: u8,
-    /// True if zones are what is missing: there are more nodes, but their zones already have a
+    /// True if the cause is too few zones: there are more nodes, but their zones already have a
     /// replica of the slot.
     pub lacks_zones: bool,
 }

@@ -1,11 +1,10 @@
-//! Computes the minimum number of places in a table that must get another node, as a minimum-cost
-//! flow. A row of the table has one place for each replica. This computation shares no code with
-//! the planner.
+//! Computes the minimum number of places in a table that must change, as a minimum-cost flow. A row
+//! of the table has one place for each replica. This computation shares no code with the planner.
 //!
-//! Rows that contain the same nodes share one vertex of the network. Each path has the form `rows →
-//! (rows, zone) → node → end`. A place that a node keeps costs nothing, and a place that a node
-//! newly gets costs 1. Places up to a node's lower bound have a very large negative cost, so the
-//! flow fills them first.
+//! Rows that contain the same nodes share one vertex of the network. Each path has the form
+//! `rows → (rows, zone) → node → end`. A place costs nothing if it keeps its node, and 1 if it gets
+//! a new node. Places up to a node's lower bound have a very large negative cost, so the flow fills
+//! them first.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -85,9 +84,9 @@ pub(crate) struct Taker {
     pub(crate) most: u32,
 }
 
-/// The minimum number of places that must get another node to reach a valid table. In a valid
-/// table, each row has `replicas` nodes, with at most `zone_limit` of them in one zone. `None` if
-/// no valid table exists.
+/// The minimum number of places that must change to make the table valid. In a valid table, each
+/// row has `replicas` nodes, with at most `zone_limit` of them in one zone. `None` if no valid
+/// table exists.
 pub(crate) fn fewest_changes(
     rows: &[Vec<u64>],
     replicas: usize,

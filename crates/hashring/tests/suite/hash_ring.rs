@@ -111,8 +111,8 @@ fn a_ring_refuses_nodes_that_need_too_much_memory() {
     assert_eq!(ring.insert(Member::new("b").weighing(weight(533.0)), 1), Ok(None));
 }
 
-/// Compares the zones of the nodes with the best possible spread. Also checks that a lookup for
-/// fewer nodes returns the first nodes of a lookup for more nodes.
+/// Compares the zones of the nodes with the best possible spread. Also checks that a shorter result
+/// of `get_n` is a prefix of a longer one.
 #[test]
 fn several_nodes_are_spread_over_the_zones() {
     let mut rng = Rng(8);

@@ -263,8 +263,8 @@ pub(crate) fn run(seed: u64, tally: &mut Tally) {
     }
 }
 
-/// Checks that every move is necessary. A slot may leave a node that could keep it in only two
-/// cases: the old node was above its upper bound, or the new node was below its lower bound.
+/// Checks that every move is necessary. If the old node could keep the slot, a move needs one of
+/// two reasons: the old node was above its upper bound, or the new node was below its lower bound.
 fn nothing_moves_needlessly(before: &[Vec<u64>], takers: &[Taker], plan: &Plan, context: &str) {
     let loads = loads(before);
     let load = |taker: &Taker| loads.get(&taker.id).copied().unwrap_or(0);

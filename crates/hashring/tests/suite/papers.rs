@@ -234,8 +234,8 @@ fn skeleton_works_with_empty_clusters() {
     assert!(!all.contains(&NodeId(0)));
 }
 
-/// A *cluster* is a group of nodes in the skeleton. It must have a weight: without one, its nodes
-/// would get no keys, not even nodes that are added later.
+/// A *cluster* is a group of nodes in the skeleton. A cluster without weight is invalid, because it
+/// would never get keys, even after more nodes join it.
 #[test]
 fn skeleton_has_no_cluster_without_weight() {
     let mut clusters = Skeleton::new(&Node::numbered(40)).unwrap().clusters().to_vec();

@@ -101,7 +101,7 @@ fn pins_are_kept_with_few_extra_moves() {
     assert!(plan.moves().count() <= 4, "two slots are pinned, and two others may have to leave");
     assert!(rebalance(&mut table, &cluster).steps.is_empty());
     // If the number of slots pinned to a node exceeds its share, the node holds these slots and few
-    // others. The other nodes share the rest.
+    // others. The remaining slots go to the other nodes.
     cluster.pins = (0..40).map(|slot| (Slot(slot), node)).collect();
     let plan = rebalance(&mut table, &cluster);
     assert_eq!(plan.bounds[&node], Bounds { least: 40, most: 42 });
@@ -240,8 +240,8 @@ fn impossible_plans_are_refused() {
 /// Checks that no two replicas of a slot are in one zone, and that no node's load exceeds
 /// `max(⌈share⌉, 1.05 · share)`.
 ///
-/// The function computes the shares from the weights alone. These shares are correct only if every
-/// zone is large enough for them, so the loads are checked only in that case. The test
+/// The function computes the shares from the weights alone. That is correct only if every zone is
+/// large enough for its share, so the load check is skipped otherwise. The test
 /// `a_zone_that_is_too_small_for_its_share_is_filled` covers zones that are too small.
 fn balance_holds(count: usize, replicas: u8, skewed: bool) {
     const ZONES: usize = 8;

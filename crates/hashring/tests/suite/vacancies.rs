@@ -51,7 +51,7 @@ fn fewer_nodes_than_replicas_leave_places_vacant() {
     assert!((0..16).all(|slot| table.row(Slot(slot)).count() == 3));
 }
 
-/// A replica stays on a node that it should leave, if no other node can take it.
+/// If no other node can take a replica, the replica stays on its draining or removed node.
 #[test]
 fn a_replica_without_another_node_stays() {
     let mut ring = HashRing::from_iter(["a", "b", "c"]);
@@ -90,7 +90,7 @@ fn replicas_that_must_not_share_a_zone_stay_vacant() {
     assert_eq!(shared.vacancy, None);
     carry_out(&mut table, &shared);
     // Each slot now has a third replica, in the same zone as another replica. The planner cannot
-    // remove a replica, so it fails if sharing a zone is forbidden.
+    // remove a replica, so planning fails if sharing a zone is forbidden.
     cluster.may_share_zones = false;
     let error = Plan::best_effort(&table, &cluster, &[], &Throttle::NONE).map(|_| ());
     assert_eq!(error, Err(PlanError::TooFewZones { replicas: 3, zones: 2 }));

@@ -31,10 +31,11 @@ pub enum Answer {
     /// - after a commit, the encoded `TxnResponse` of the store's own part,
     /// - after an abort, the value of the store's vote.
     ///
-    /// A repeated request gets the same decision. But the repeated answer omits the responses of
-    /// the operations if the `TxnResponse` exceeds [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX).
+    /// A repeated request gets the same decision. But if the `TxnResponse` exceeds
+    /// [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX), the repeated answer omits the responses of
+    /// the individual operations.
     Decided(Decision),
-    /// The decision log has refused the request for this reason, and has recorded nothing.
+    /// The decision log has refused the request, and has recorded nothing. Contains the reason.
     LogRefused(LogRefusal),
     /// The log has assigned this epoch to the coordinator.
     Epoch(Epoch),

@@ -30,8 +30,8 @@ impl Rule for Branch {
     }
 }
 
-/// Finds the first vote that caused an abort because its store cannot run its operations. Returns
-/// the vote's index and the error of the operations. `None` if there is no such vote.
+/// Finds the first vote whose store cannot run the chosen operations. Such a vote aborts the
+/// transaction. Returns the vote's index and its error, or `None` if there is no such vote.
 #[must_use]
 pub fn refusal_in(votes: &[Bytes]) -> Option<(usize, KvError)> {
     let succeeds = all_hold(votes);

@@ -32,8 +32,8 @@ pub fn prepare(txn: TxnId, part: &TxnRequest, patience: Patience) -> Bytes {
     prepare_for(NodeId::default(), txn, part, patience)
 }
 
-/// Like [`prepare`], but also names the node that coordinates the transaction. The store's leader
-/// needs the node to detect a lost coordinator: see [`Reader::parts`](crate::Reader::parts).
+/// Like [`prepare`], but also names the node that coordinates the transaction. With this node id,
+/// the store's leader can detect a lost coordinator: see [`Reader::parts`](crate::Reader::parts).
 #[must_use]
 pub fn prepare_for(
     coordinator: NodeId,
@@ -64,10 +64,11 @@ pub fn finish(txn: TxnId, outcome: &Outcome) -> Bytes {
     step(Step::Finish(FinishPart { txn: wire::from_txn(txn), outcome }))
 }
 
-/// Encodes a command that decides a transaction in this store's log. If the verdict is
-/// [`Verdict::LastAgent`], `own` is the store's own part, and the field `part` of the verdict is
-/// ignored. The answer is [`Decided`](super::Answer::Decided) or
-/// [`LogRefused`](super::Answer::LogRefused).
+/// Encodes a command that decides a transaction in this store's log. The answer is
+/// [`Decided`](super::Answer::Decided) or [`LogRefused`](super::Answer::LogRefused).
+///
+/// `own` is the store's own part. It is used only with [`Verdict::LastAgent`], and replaces that
+/// verdict's `part` field.
 #[must_use]
 pub fn decide(proposal: &Proposal, own: Option<&TxnRequest>) -> Bytes {
     decide_encoded(proposal, own.map(TxnRequest::encode_to_vec).unwrap_or_default().into())

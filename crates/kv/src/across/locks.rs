@@ -18,14 +18,13 @@ use conclave_twopc::{Lock, locks::Span};
 
 use crate::{interval::Interval, leases::Leases};
 
-/// The first byte of each key in the lock table. The ids of leases have a different first byte, so
-/// a key is never mistaken for a lease.
+/// The byte that precedes each key in the lock table. Lease ids get a different prefix byte, so a
+/// key is never mistaken for a lease.
 const KEYS: u8 = b'k';
 const AFTER_KEYS: &[u8] = b"l";
 const LEASES: u8 = b't';
 
-/// If the command revokes a lease, the keys that it deletes with the lease. Empty for all other
-/// commands.
+/// The keys that the command deletes by revoking a lease. Empty for all other commands.
 pub(super) fn revoked_keys(operation: &Operation, leases: &Leases) -> Vec<Bytes> {
     match operation {
         Operation::LeaseRevoke(revoke) => keys_of(leases, revoke.id),
@@ -45,9 +44,9 @@ pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec
         Operation::Put(put) => add_put(put, &mut locks),
         Operation::DeleteRange(delete) => add(&delete.key, &delete.range_end, true, &mut locks),
         Operation::Txn(txn) => add_txn(txn, &mut locks),
-        // A grant must wait for transactions that name the same lease id. A store may have voted
-        // with the error "lease not found". Granting the lease before the decision would make this
-        // vote wrong.
+        // A lease grant must wait for transactions that name the same lease id. This store may have
+        // voted on one of them with the error "lease not found". Granting the lease before the
+        // decision would make this vote wrong.
         Operation::LeaseGrant(grant) => locks.push(lease(grant.id, true)),
         Operation::LeaseRevoke(revoke) => locks = of_lease_and_keys(revoke.id, revoked_keys),
         #[cfg(feature = "mutants")]

@@ -23,32 +23,32 @@
 //! records, because the log entry itself is already durable and replicated.
 //!
 //! # Rules
-//! 1. The anchor is the store with the highest id. So commands that wait for locks wait only for
-//!    transactions with a higher anchor. Without this rule, two transactions could wait for each
-//!    other.
+//! 1. The anchor is the store with the highest id. So a transaction waits only for the locks of
+//!    transactions whose anchors have higher ids. Without this rule, two transactions could wait
+//!    for each other.
 //! 2. The locks and the waiting commands are replicated state. They are in checkpoints and
 //!    snapshots, but not in the key-value history or its hashes. Without this rule, a replica would
 //!    forget the locks when it restarts. It would then apply a command that still waits on the
 //!    other replicas.
-//! 3. If an ordinary command needs a lock that is not free, it waits. The commands get their locks
-//!    in the order of their arrival. A command runs as soon as an entry releases the lock. Before
-//!    that, the store checks the request id, the permissions, the seal and the quota again. Without
-//!    this rule, a command could change data that a part has compared, or the store could apply a
-//!    repeated request twice.
+//! 3. If an ordinary command needs a lock that is not free, it waits. Otherwise it could change
+//!    data that a part has compared. Waiting commands get their locks in order of arrival, and run
+//!    as soon as an entry releases the locks. Just before a command runs, the store checks the
+//!    request id, the permissions, the seal and the quota again. Without this check, the store
+//!    could apply a repeated request twice.
 //! 4. The expiry of a lease never waits. It skips leases that a part uses, and the leader later
 //!    proposes the expiry of these leases again. If the expiry waited, it could end a lease that a
 //!    new leader has renewed in the meantime.
-//! 5. A part locks the leases that its puts name. Without this rule, a lease could end before the
-//!    put. The put would then fail although the transaction is committed.
-//! 6. The vote says for the success operations and for the failure operations whether they would
-//!    fail, and with which error. Without this rule, a store would find out only after the decision
-//!    that it cannot carry out its part.
+//! 5. A part locks each lease that one of its puts refers to. Without this rule, a lease could end
+//!    before the put. The put would then fail although the transaction is committed.
+//! 6. A vote reports whether each branch (success and failure) would fail, and with which error.
+//!    Without this rule, a store would find out only after the decision that it cannot carry out
+//!    its part.
 //! 7. A linearizable read checks the locks and chooses its revision in one step
 //!    ([`Reader::unlocked_view`](crate::Reader::unlocked_view)). Without this rule, a read could
 //!    miss a transaction that another store already shows.
-//! 8. A sealed store refuses new parts, even its own part in a transaction that its log must
-//!    decide. But it still carries out the outcomes of the parts that it has prepared. Without this
-//!    rule, this store and the other stores of the transaction could carry out different outcomes.
+//! 8. A sealed store refuses new parts, even if it is the anchor. But it still carries out the
+//!    outcomes of the parts that it has prepared. Without this rule, this store and the other
+//!    stores of the transaction could carry out different outcomes.
 //! 9. A transaction id names the log that decides the transaction. Without this rule, two anchors
 //!    could use the same id for different transactions. The vote for one transaction would then
 //!    count for the other transaction.

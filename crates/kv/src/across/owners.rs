@@ -31,8 +31,7 @@ use crate::command::{self, AnyOperation, KvError};
 pub const PARTS_MAX: usize = 1_000;
 /// Maximum number of commands that wait for locks.
 pub const WAITING_MAX: usize = 1_000;
-/// Maximum total length of the prepared parts of transactions and of the commands that wait for
-/// locks, in bytes.
+/// Maximum total size in bytes of all prepared parts and all commands that wait for locks.
 pub const BYTES_MAX: usize = 64 << 20;
 /// Maximum number of locks that are held or awaited.
 const LOCKS_MAX: usize = 100_000;
@@ -41,8 +40,8 @@ const REMEMBERED_MAX: usize = 4_096;
 /// Maximum number of decisions that the store keeps. The stored results of these transactions take
 /// up to 16 MiB.
 const DECISIONS_MAX: usize = 4_096;
-/// Maximum number of coordinator epochs, per decision log, for which the store remembers finished
-/// transactions. A coordinator gets a new epoch each time it starts.
+/// Maximum number of coordinator epochs whose finished transactions the store remembers. The limit
+/// applies to each decision log. A coordinator gets a new epoch each time it starts.
 const EPOCHS_MAX: usize = 128;
 /// Maximum number of clients that wait for the answer to one command. If another client arrives,
 /// the store drops the oldest client, which must ask again.
@@ -51,8 +50,8 @@ const CLIENTS_MAX: usize = 32;
 /// The constant time that the store passes to the state machines of `conclave-twopc`. It never
 /// advances, because replicated state must not depend on a clock.
 ///
-/// The state machines use the time only to decide when a participant must ask for an outcome. The
-/// leader's node measures this waiting time instead.
+/// The state machines need the time only to decide when a participant has waited long enough to ask
+/// for an outcome. The leader's node measures that wait instead.
 const NO_TIME: Duration = Duration::ZERO;
 
 /// The kind of command that holds locks or waits for them.
@@ -217,7 +216,7 @@ impl Across {
         self.has_locks() || self.decisions.as_ref().is_some_and(has_commits)
     }
 
-    /// Returns the changes since the last call, about which the store must notify its observers.
+    /// Returns the changes since the last call, so that the store can notify its observers.
     pub(crate) fn take_report(&mut self) -> Report {
         if !std::mem::take(&mut self.is_unreported) {
             return Report::default();
@@ -236,7 +235,7 @@ impl Across {
         locks.iter().all(|lock| self.locks.is_free(lock))
     }
 
-    /// Whether a prepared part of a transaction has a lock that conflicts with this one.
+    /// Whether a prepared part of a transaction holds a lock that conflicts with `lock`.
     pub(super) fn is_held(&self, lock: &Lock) -> bool {
         self.locks.is_held(lock)
     }
@@ -308,9 +307,9 @@ impl Across {
         self.participant.step(NO_TIME, input)?;
         let mut effects = Vec::new();
         self.participant.drain(&mut effects);
-        // The participant can ask for a durable record before it replies. Return the reply at once
-        // anyway, because the current log entry is already durable. Ignore all other effects: the
-        // caller carries out the outcome itself.
+        // The participant may ask to write a durable record before it replies. No write is needed,
+        // because the current log entry is already durable. So return the reply at once. Ignore all
+        // other effects: the caller carries out the outcome itself.
         let mut reply = None;
         for effect in effects {
             match effect {

@@ -40,9 +40,8 @@ impl Reader {
     /// the [revision observers](crate::RevisionObserver) when its part of a transaction has ended.
     #[must_use]
     pub fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Option<View> {
-        // Check the locks and choose the revision while the state cannot change. If the state could
-        // change, a transaction could begin and end between the two steps, and the read could miss
-        // it.
+        // Check the locks and choose the revision under one lock of the state. Otherwise a
+        // transaction could begin and end between the two steps, and the read could miss it.
         let state = self.shared.state.peek();
         let is_locked =
             ranges.iter().any(|(key, range_end)| state.is_locked(&Interval::new(key, range_end)));
@@ -73,9 +72,8 @@ impl Reader {
             .collect()
     }
 
-    /// The parts of transactions that this store has prepared, or that wait here for their locks.
-    /// Each part comes with the node that coordinates its transaction, or with 0 if this node is
-    /// unknown.
+    /// The parts of transactions that are prepared in this store or are waiting for their locks.
+    /// Each part comes with the id of its coordinator's node, or 0 if that node is unknown.
     #[must_use]
     pub fn parts(&self) -> Vec<(TxnId, NodeId)> {
         let state = self.shared.state.peek();
@@ -87,8 +85,8 @@ impl Reader {
     /// Lists commits that some participants might not have carried out yet. The list begins after
     /// the transaction `after`, and has at most `limit` commits.
     ///
-    /// The list is for the coordinator with the epoch `own`. It has only the commits that this
-    /// coordinator must finish: those of `own` and those of ended epochs.
+    /// `own` is the epoch of the calling coordinator. The list has only the commits that this
+    /// coordinator must finish: those from its own epoch and those from ended epochs.
     #[must_use]
     pub fn unfinished(&self, own: Epoch, after: TxnId, limit: usize) -> Vec<Unfinished> {
         let state = self.shared.state.peek();

@@ -131,8 +131,8 @@ impl Across {
             .collect()
     }
 
-    /// Returns the key-value pairs that a checkpoint must replace in the state engine or remove
-    /// from it, in ascending order.
+    /// Returns the state engine's key-value pairs that a checkpoint must replace or remove, in
+    /// ascending order.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         if !std::mem::take(&mut self.is_unsaved) {
             return Vec::new();
@@ -222,8 +222,8 @@ fn promise_record(record: ResourceRecord) -> Option<Record> {
             let sequences = finished.into_iter().map(step).collect();
             Some(Record::Finished(FinishedTransactions { epoch: epoch.0, low, sequences }))
         }
-        // The records of the lock owners already contain the prepared parts. A store never has the
-        // other two kinds of records.
+        // Skip `Prepared`, because the records of the lock owners already contain the prepared
+        // parts. A store never has `Finished` or `Alone` records.
         ResourceRecord::Prepared { .. }
         | ResourceRecord::Finished { .. }
         | ResourceRecord::Alone { .. } => None,

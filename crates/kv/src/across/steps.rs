@@ -101,9 +101,9 @@ impl Execution<'_> {
         Ok(vote.transpose().map(|vote| state.across().vote(txn, vote)))
     }
 
-    /// Evaluates the comparisons of a part, and finds out whether the success and the failure
-    /// operations can run. The part must have its locks, so that no other command can change the
-    /// result before the outcome.
+    /// Evaluates the comparisons of a part, and checks whether each branch (success and failure)
+    /// can run. The part must hold its locks, so that no other command can change these results
+    /// before the transaction ends.
     fn judge(&self, state: &mut StateGuard<'_>, part: &TxnRequest) -> Vote {
         let before = newest(state);
         let judged = RwLockWriteGuard::unlocked(state, || {
@@ -215,9 +215,9 @@ impl Execution<'_> {
         if across.are_free(&locks) {
             return self.decide_with_part(state, txn, message, agent, &part).map(Some);
         }
-        // Waiting cannot cause a deadlock. A transaction is decided by its anchor, the store with
-        // the highest id. So this decision waits only for transactions whose anchors have a higher
-        // id.
+        // Waiting cannot cause a deadlock. This store is the transaction's anchor: the one with the
+        // highest id among its stores. A transaction that holds locks here has an anchor with an
+        // even higher id, so the waits cannot form a cycle.
         let owner = Owner::new(txn, Role::Decision, entry);
         match across.acquire(owner, &locks, Patience::InTurn) {
             Ok(_) => Ok(None),
@@ -293,8 +293,8 @@ impl Execution<'_> {
         }
     }
 
-    /// If the decision about this transaction still waits for locks, ends this wait and sends
-    /// `answer` to the waiting clients.
+    /// If the request to decide this transaction is still waiting for locks, ends the wait and
+    /// sends `answer` to the waiting clients.
     fn end_waiting_decision(&mut self, state: &mut StateGuard<'_>, txn: TxnId, answer: &Answer) {
         let owner = state.across().owner(txn).filter(|owner| owner.role == Role::Decision);
         if let Some(owner) = owner {
@@ -336,9 +336,8 @@ impl Execution<'_> {
     }
 }
 
-/// Checks whether the store accepts its part of a transaction. The part must be valid, and the
-/// permissions of the caller and the alarms of the store must allow it. A deleted store accepts no
-/// part.
+/// Checks whether the store accepts its part of a transaction. The part must be valid, the caller
+/// must have permission, and no alarm may forbid the part. A deleted store accepts no part.
 fn admit(state: &State, part: &Bytes, caller: Option<&Caller>) -> Result<TxnRequest, Refusal> {
     let check = || {
         let part = TxnRequest::decode(part.clone()).map_err(|_| KvError::Malformed)?;

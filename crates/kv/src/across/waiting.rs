@@ -26,9 +26,9 @@ use crate::{
 };
 
 impl Execution<'_> {
-    /// Applies a command that must respect the locks of transactions across stores. This is a step
-    /// of such a transaction, or any command while locks exist. The command waits if it needs a
-    /// lock that is not free.
+    /// Applies a command that must respect the locks of transactions across stores. The command
+    /// waits if it needs a lock that is not free. This method handles every transaction step, and
+    /// all other commands while locks exist.
     ///
     /// Returns the reply if a client waits for it. Returns `None` if no client waits, or if the
     /// client gets its reply later.
@@ -70,8 +70,8 @@ impl Execution<'_> {
     }
 
     /// Whether the store would really run this command. False if the store would refuse it, or if
-    /// it repeats a request with a known outcome. Only a command that would run must wait for
-    /// locks.
+    /// it repeats a request with a known outcome. A command that would not run does not need to
+    /// wait for locks.
     fn would_run(&mut self, state: &mut StateGuard<'_>, command: &Decoded) -> bool {
         let is_new = command.id.is_none_or(|id| self.past(state, id) == Past::Fresh);
         is_new && state.check(command.caller.as_ref(), &command.operation).is_ok()

@@ -82,7 +82,7 @@ impl Auth {
     }
 
     /// Returns an error unless the caller has permission for all keys of a lease. As in etcd, an
-    /// outdated auth revision is an error only if the lease has keys and the caller is not root.
+    /// outdated auth revision is ignored if the lease has no keys or the caller is root.
     pub(super) fn lease_keys(
         &self,
         caller: Option<&Caller>,

@@ -57,7 +57,8 @@ impl Auth {
         }
     }
 
-    /// Marks a record for the next checkpoint, and increases the auth revision.
+    /// Marks a record as changed, so that the next checkpoint writes it. Also increases the auth
+    /// revision.
     fn record_change(&mut self, record: RecordKey) {
         self.revision += 1;
         self.changed.extend([record, RecordKey::Settings]);

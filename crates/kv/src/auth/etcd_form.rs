@@ -48,11 +48,10 @@ impl Auth {
         }
     }
 
-    /// Takes over the users and roles of an etcd cluster. The next checkpoint writes all these
-    /// users and roles.
+    /// Imports the users and roles of an etcd cluster. The next checkpoint writes all of them.
     ///
     /// # Errors
-    /// The data is invalid. The text says why.
+    /// Fails if the data is invalid. The error text says why.
     pub(crate) fn from_etcd(etcd: EtcdAuth) -> Result<Self, &'static str> {
         let revision = etcd.revision.max(FIRST_REVISION);
         // Tokens of the etcd cluster are not valid here.

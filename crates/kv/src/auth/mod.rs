@@ -1,10 +1,10 @@
 //! Manages users, roles and permissions.
 //!
 //! Users, roles and permissions are part of the replicated state, so checkpoints and snapshots
-//! contain them. But users, roles and permissions are not keys, so they have no revisions and no
-//! history. Only commands change this data ([`command::change_auth`]). A command of a client
-//! contains the [`Caller`], and every replica decides in the same way whether this caller has
-//! permission. Before a read, call [`Reader::authorize`](crate::Reader::authorize).
+//! contain them. But they are not keys, so they have no revisions and no history. Only commands
+//! change this data ([`command::change_auth`]). A command of a client contains the [`Caller`], and
+//! every replica decides in the same way whether this caller has permission. Before a read, call
+//! [`Reader::authorize`](crate::Reader::authorize).
 //!
 //! # Vocabulary
 //!
@@ -24,18 +24,17 @@
 //! # Tokens
 //!
 //! A token identifies a user for a limited time. A command distributes the token's digest to all
-//! members, and each member passes the digest to a [`TokenObserver`]. A token is valid only if it
-//! was issued after the user's last change of password and after authentication was last disabled
-//! ([`Reader::identify`](crate::Reader::identify)). The tokens of a deleted user are invalid
-//! because this check no longer finds the user.
+//! members, and each member passes the digest to a [`TokenObserver`]. A token becomes invalid when
+//! its user gets a new password or is deleted, or when authentication is disabled.
+//! [`Reader::identify`](crate::Reader::identify) checks this.
 //!
 //! # Feature level
 //!
 //! The first released version does not know the commands that change users, roles and permissions.
-//! These commands have an effect only from the level of
-//! [`Feature::Users`](crate::feature::Feature::Users) on. Below this level, authentication is
-//! disabled, so the caller of a command does not matter. The stored data of a store without users
-//! is the same as in the first released version.
+//! These commands take effect only once the feature level has reached
+//! [`Feature::Users`](crate::feature::Feature::Users). Below this level, authentication is
+//! disabled, so the caller of a command does not matter. A store without users stores the same data
+//! as in the first released version.
 //!
 //! [`command::change_auth`]: crate::command::change_auth
 
@@ -183,8 +182,8 @@ impl Auth {
         }
     }
 
-    /// Looks up the caller's `User` for an access to keys. Refuses a caller with an outdated auth
-    /// revision.
+    /// Looks up the caller's `User`, to check its access to keys. Refuses a caller with an outdated
+    /// auth revision.
     fn user_of_keys(&self, caller: Option<&Caller>) -> Result<&User, EtcdError> {
         let caller = identified(caller)?;
         if caller.auth_revision < self.revision {

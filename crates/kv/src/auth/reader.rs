@@ -29,8 +29,8 @@ const LEASES_PAGE: usize = 1024;
 /// so the observer must not block.
 pub trait TokenObserver: Send + Sync + fmt::Debug {
     /// Receives issued tokens, before their proposers get an answer. After a restart, replayed
-    /// commands deliver their tokens again. Commands that the member skips by installing a snapshot
-    /// deliver no tokens.
+    /// commands deliver their tokens again. If the member skips commands by installing a snapshot,
+    /// their tokens are not delivered.
     fn issued(&self, tokens: &[IssueToken]);
 }
 
@@ -74,8 +74,8 @@ pub enum Access<'a> {
     },
     /// Renewing a lease. The caller must be allowed to write all keys of the lease.
     RenewLease(i64),
-    /// Reading these single keys. For this access, call [`authorize`](Reader::authorize) after the
-    /// read, because the keys are known only from the result.
+    /// Reading these individual keys. For this access, call [`authorize`](Reader::authorize) after
+    /// the read, because only the result shows which keys were read.
     ReadKeys(&'a [Bytes]),
     /// Listing all leases. The caller must be allowed to read the keys of all leases.
     ListLeases,
@@ -203,8 +203,8 @@ impl Reader {
         !auth.enabled || auth.lease_keys(caller, leases, id, |user| &user.readable).is_ok()
     }
 
-    /// Checks whether the caller is allowed to read single keys. Releases the lock after each page,
-    /// so that writes can continue.
+    /// Checks whether the caller is allowed to read each of these keys. Releases the lock after
+    /// each page, so that writes can continue.
     fn authorize_keys(&self, caller: Option<&Caller>, keys: &[Bytes]) -> Result<(), EtcdError> {
         for page in keys.chunks(KEYS_PAGE) {
             let auth = &self.shared.state.peek().auth;
@@ -238,8 +238,8 @@ impl Reader {
         identified(caller).map(drop)
     }
 
-    /// Checks after a read that no permission has changed since the read was authorized. After a
-    /// change, the answer could contain data that the caller is no longer allowed to read.
+    /// Checks after a read that no permission has changed since the read was authorized. Without
+    /// this check, the answer could contain data that the caller is no longer allowed to read.
     ///
     /// # Errors
     /// `AuthOldRevision`.
@@ -317,8 +317,11 @@ impl Reader {
         })
     }
 
-    /// Calls `read` with the users and roles if the caller is root, if `may` returns true, or if
-    /// authentication is disabled. In all other cases, returns an error.
+    /// Calls `read` with the users and roles. Returns an error instead, unless one of these holds:
+    ///
+    /// - The caller is root.
+    /// - `may` returns true.
+    /// - Authentication is disabled.
     fn as_root_or<T>(
         &self,
         caller: Option<&Caller>,

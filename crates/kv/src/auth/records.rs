@@ -90,7 +90,7 @@ impl Auth {
         self.changed.len() * CHANGE_COST_BYTES
     }
 
-    /// Returns the key-value pairs of the state engine that a checkpoint must replace or remove, in
+    /// Returns the state engine's key-value pairs that a checkpoint must replace or remove, in
     /// ascending order. The next call returns only later changes.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let changed = std::mem::take(&mut self.changed);

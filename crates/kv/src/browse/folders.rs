@@ -12,8 +12,8 @@ use crate::{
     reader::Reader,
 };
 
-/// Maximum number of keys that one read returns. The read that follows a folder asks for only one
-/// key, because that key probably begins another folder.
+/// Maximum number of keys that one read returns. After finding a folder, the next read asks for
+/// only one key, because that key is probably in another folder.
 const KEYS_MAX: usize = 256;
 
 /// A request for a part of a list.

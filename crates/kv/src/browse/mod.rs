@@ -1,4 +1,4 @@
-//! Reads that help people who look at a store: folders of keys, and the past of one key.
+//! Reads for people who browse a store: folders of keys, and the history of one key.
 //!
 //! These reads return excerpts of the values, because a list of keys can have values of many
 //! megabytes.

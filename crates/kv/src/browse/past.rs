@@ -39,8 +39,8 @@ impl Reader {
     /// The changes of a key before the revision `before`, newest first. To get the next page, pass
     /// the revision of the last returned change as `before`.
     ///
-    /// Of the changes at or below the compaction revision, the list has only the newest one, and
-    /// only if it is not a deletion.
+    /// The list has at most one change at or below the compaction revision: the newest one, unless
+    /// it is a deletion.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -144,8 +144,8 @@ impl Wanted<'_> {
 
 impl Past {
     /// Removes compacted changes from the list. The state engine can still have such changes,
-    /// because checkpoints remove them step by step. Of the changes up to the compaction revision,
-    /// readers can still see only the newest one, and only if it is not a deletion.
+    /// because checkpoints remove them step by step. At most one change at or below the compaction
+    /// revision stays visible: the newest one, unless it is a deletion.
     fn hide_compacted(&mut self, before: i64, compacted: i64) {
         let readable = self.changes.partition_point(|change| change.kv.mod_revision > compacted);
         // The newest change at or below the compaction revision stays visible, unless it is a
