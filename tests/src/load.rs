@@ -57,7 +57,7 @@ pub struct Load {
 /// automatically.
 ///
 /// # Errors
-/// The endpoint is not a valid URL.
+/// Fails if the endpoint is not a valid URL.
 pub fn connect(endpoint: &str) -> Result<Client> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned())?
         .connect_timeout(Duration::from_secs(1))
@@ -69,7 +69,7 @@ impl Load {
     /// Starts `clients` clients, spread over the endpoints.
     ///
     /// # Errors
-    /// An endpoint is not a valid URL.
+    /// Fails if an endpoint is not a valid URL.
     pub fn start(endpoints: &[String], clients: u32, seed: u64) -> Result<Self> {
         let recorder = Arc::new(Recorder {
             began: Instant::now(),
@@ -96,7 +96,7 @@ impl Load {
     /// call.
     ///
     /// # Errors
-    /// No such write is acknowledged within `limit`.
+    /// Fails if no such write is acknowledged within `limit`.
     pub async fn next_write(&self, limit: Duration) -> Result<Duration> {
         let began = Instant::now();
         let since = self.recorder.now();
@@ -120,7 +120,7 @@ impl Load {
     /// history and the last revision.
     ///
     /// # Errors
-    /// A node does not answer.
+    /// Fails if a node does not answer.
     pub async fn finish(self, endpoints: &[String]) -> Result<(History, i64)> {
         self.recorder.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
@@ -210,7 +210,7 @@ async fn work(recorder: Arc<Recorder>, client: u32, mut nodes: Vec<Client>, seed
 /// Sends an operation to a node and converts the answer to the history's format.
 ///
 /// # Errors
-/// The error of the node or the network.
+/// Returns the error of the node or the network.
 pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status> {
     let one = |key: Key| RangeRequest { key: key_bytes(key).into(), ..RangeRequest::default() };
     match action {

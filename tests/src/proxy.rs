@@ -42,7 +42,7 @@ impl Proxies {
     /// Starts a proxy for each of the peer ports.
     ///
     /// # Errors
-    /// A socket cannot be bound.
+    /// Fails if a socket cannot be bound.
     pub async fn start(targets: &[u16]) -> Result<Self> {
         let cut = Arc::new(watch::Sender::new(BTreeSet::new()));
         let seen = Arc::new(Mutex::new(BTreeSet::new()));

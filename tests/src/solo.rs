@@ -49,7 +49,7 @@ impl Solo {
     /// Starts a node with its data and its log file under `dir`, and waits until it is ready.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn start(dir: &Path) -> Result<Self> {
         let solo = Self::launch(dir, &[])?;
         solo.ready()
@@ -58,7 +58,7 @@ impl Solo {
     /// Starts a node with additional flags, without waiting for it.
     ///
     /// # Errors
-    /// The node cannot be started.
+    /// Fails if the node cannot be started.
     pub fn launch(dir: &Path, flags: &[String]) -> Result<Self> {
         Self::launch_at(dir, Ports::free(1)?[0], flags)
     }
@@ -66,7 +66,7 @@ impl Solo {
     /// Starts a node on these ports with additional flags, without waiting for it.
     ///
     /// # Errors
-    /// The node cannot be started.
+    /// Fails if the node cannot be started.
     pub fn launch_at(dir: &Path, ports: Ports, flags: &[String]) -> Result<Self> {
         let cluster = Launch { flags, ..Launch::new(&program()?, dir, &[ports]) }.start()?;
         Ok(Self { cluster, dir: dir.to_owned(), ports })
@@ -75,7 +75,7 @@ impl Solo {
     /// Starts a node with these limits, and waits until it is ready.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn start_limited(dir: &Path, limits: Limits) -> Result<Self> {
         let (program, ports) = (program()?, Ports::free(1)?);
         let memory = |bytes: u64| ("CONCLAVE_TEST_MEMORY_BYTES".to_owned(), bytes.to_string());
@@ -88,12 +88,12 @@ impl Solo {
         Self { cluster: launch.start()?, dir: dir.to_owned(), ports: ports[0] }.ready()
     }
 
-    /// Starts a node that joins a running cluster, and waits until it is ready. The node must
-    /// already be added to the cluster with this peer port. `members` contains all members,
+    /// Starts a node that joins a running cluster, and waits until it is ready. The caller must
+    /// first add the node to the cluster with this peer port. `members` contains all members,
     /// including this node.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn join(
         dir: &Path,
         name: &str,
@@ -115,7 +115,7 @@ impl Solo {
     /// until the node is ready.
     ///
     /// # Errors
-    /// The node cannot be started.
+    /// Fails if the node cannot be started.
     pub fn found(
         dir: &Path,
         name: &str,
@@ -135,7 +135,7 @@ impl Solo {
     /// Waits until the node is ready.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn ready(mut self) -> Result<Self> {
         self.wait_ready()?;
         Ok(self)
@@ -144,7 +144,7 @@ impl Solo {
     /// Waits until the node is ready.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn wait_ready(&mut self) -> Result<()> {
         self.cluster.wait_ready(PATIENCE)
     }
@@ -158,7 +158,7 @@ impl Solo {
     /// A client of the node.
     ///
     /// # Errors
-    /// The node's address is not a valid URL.
+    /// Fails if the node's address is not a valid URL.
     pub fn client(&self) -> Result<Client> {
         connect(&self.cluster.servers()[0].endpoint())
     }
@@ -166,7 +166,7 @@ impl Solo {
     /// Connects to the node. `limit` is the maximum duration of each request.
     ///
     /// # Errors
-    /// The node's address is not a valid URL.
+    /// Fails if the node's address is not a valid URL.
     pub fn channel(&self, limit: Duration) -> Result<Channel> {
         let endpoint = Endpoint::from_shared(self.cluster.servers()[0].endpoint())?;
         Ok(endpoint.timeout(limit).connect_lazy())
@@ -203,7 +203,7 @@ impl Solo {
     /// The maximum resident memory of the process so far, in bytes.
     ///
     /// # Errors
-    /// The process has ended.
+    /// Fails if the process has ended.
     pub fn peak_resident_bytes(&self) -> Result<u64> {
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.cluster.servers()[0].pid()))?;
@@ -247,7 +247,7 @@ impl Solo {
     /// Restarts the node with the same flags and data, and waits until it is ready.
     ///
     /// # Errors
-    /// The node does not become ready.
+    /// Fails if the node does not become ready.
     pub fn restart(&mut self) -> Result<()> {
         self.cluster.servers_mut()[0].restart()?;
         self.wait_ready()
@@ -256,7 +256,7 @@ impl Solo {
     /// Restarts the node and expects it to fail.
     ///
     /// # Errors
-    /// The node does not fail.
+    /// Returns an error if the node keeps running.
     pub fn restart_refused(&mut self) -> Result<Refusal> {
         let before = self.log_text().len();
         self.cluster.servers_mut()[0].restart()?;
@@ -267,7 +267,7 @@ impl Solo {
     /// `from` bytes of the log.
     ///
     /// # Errors
-    /// The node does not end.
+    /// Fails if the node does not end.
     pub fn ended(&mut self, from: usize) -> Result<Refusal> {
         let server = &mut self.cluster.servers_mut()[0];
         let status = within_patience(|| Ok(server.ended()))?;
@@ -278,7 +278,7 @@ impl Solo {
     /// Checks that the node is running.
     ///
     /// # Errors
-    /// The node has ended. The error contains the last lines of the node's log.
+    /// Fails if the node has ended. The error contains the last lines of the node's log.
     pub fn check_alive(&mut self) -> Result<()> {
         self.cluster.check_alive()
     }
@@ -323,7 +323,7 @@ impl Refusal {
 /// must refuse.
 ///
 /// # Errors
-/// The program does not end by itself, or does not give the reason in one line.
+/// Fails if the program does not end by itself, or does not give the reason in one line.
 pub fn refused(
     directory: &Path,
     flags: &[String],
@@ -376,7 +376,7 @@ impl Written {
     /// Writes `count` keys.
     ///
     /// # Errors
-    /// A write is not acknowledged.
+    /// Fails if a write is not acknowledged.
     pub async fn keys(kv: &mut Client, count: u64) -> Result<Self> {
         let value_bytes = 100;
         let write = |number| {
@@ -420,7 +420,7 @@ impl Written {
     /// Checks that all acknowledged writes exist.
     ///
     /// # Errors
-    /// The first missing or wrong value.
+    /// Fails at the first missing or wrong value.
     pub async fn check(&self, kv: &mut Client) -> Result<()> {
         let read = |number| {
             let (mut kv, key) = (kv.clone(), key(number).into());

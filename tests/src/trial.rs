@@ -52,7 +52,7 @@ pub struct Setup {
 /// default is Raft.
 ///
 /// # Errors
-/// The variable does not contain the name of an engine.
+/// Fails if the variable does not contain the name of an engine.
 pub fn engine() -> Result<Engine> {
     match std::env::var("CONCLAVE_TEST_ENGINE") {
         Ok(name) => Engine::named(&name)
@@ -78,7 +78,7 @@ pub struct Trial {
 /// the workspace.
 ///
 /// # Errors
-/// The program does not exist.
+/// Fails if the program does not exist.
 pub fn program() -> Result<PathBuf> {
     let path = std::env::var_os("CONCLAVE_BIN")
         .map(PathBuf::from)
@@ -91,7 +91,7 @@ impl Trial {
     /// Starts the nodes and waits until they are ready.
     ///
     /// # Errors
-    /// The nodes do not become ready.
+    /// Fails if the nodes do not become ready.
     pub async fn start(setup: &Setup) -> Result<Self> {
         let mut dir = tempfile::tempdir()?;
         if std::env::var_os("CONCLAVE_KEEP").is_some() {
@@ -115,7 +115,8 @@ impl Trial {
         flags.push(engine.flag());
         // Make the members compare their data every second, except in two cases:
         //
-        // - The setup names another program, which can be an old version without this flag.
+        // - The setup names another program. It may be an old version without
+        //   `--corrupt-check-time`.
         // - A deliberate bug is on. The comparison could stop a member before this test's own
         //   checks find the wrong data.
         if setup.program.is_none() && setup.mutant.is_none() {
@@ -131,8 +132,8 @@ impl Trial {
         tokio::task::block_in_place(|| cluster.wait_ready(READY))?;
         let trial = Self { cluster, proxies, engine, dir, ports };
         // Check that the program was built with the test features that the setup needs: the
-        // test-only disk, or the deliberate bugs. Any other build ignores these settings, so the
-        // test would prove nothing.
+        // test-only disk, or the deliberate bugs. A build without these features ignores the
+        // settings, so the test would prove nothing.
         if setup.volatile {
             ensure!(
                 trial.log_text(0).contains("test-only disk"),
@@ -176,7 +177,7 @@ impl Trial {
     /// Waits for a leader and returns the index of its node.
     ///
     /// # Errors
-    /// No node becomes the leader in time.
+    /// Fails if no node becomes the leader in time.
     pub async fn leader(&mut self) -> Result<usize> {
         let began = Instant::now();
         while began.elapsed() < READY {
@@ -201,7 +202,7 @@ impl Trial {
     /// The status of a node.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// Fails if the node does not answer.
     pub async fn status(&self, node: usize) -> Result<StatusResponse> {
         Ok(self.maintenance(node)?.status(StatusRequest::default()).await?.into_inner())
     }
@@ -213,7 +214,7 @@ impl Trial {
     /// Connects to one node. `limit` is the maximum duration of each request.
     ///
     /// # Errors
-    /// The node's address is not a valid URL.
+    /// Fails if the node's address is not a valid URL.
     pub fn channel(&self, node: usize, limit: Duration) -> Result<Channel> {
         let endpoint = Endpoint::from_shared(self.cluster.servers()[node].endpoint())?;
         Ok(endpoint.timeout(limit).connect_lazy())
@@ -222,7 +223,7 @@ impl Trial {
     /// The node's member id.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// Fails if the node does not answer.
     pub async fn member_id(&self, node: usize) -> Result<u64> {
         Ok(self.status(node).await?.header.context("a header")?.member_id)
     }
@@ -230,7 +231,7 @@ impl Trial {
     /// Restarts every node that has ended, and waits until all are ready.
     ///
     /// # Errors
-    /// A node does not become ready.
+    /// Fails if a node does not become ready.
     pub fn restart_ended(&mut self) -> Result<()> {
         for server in self.cluster.servers_mut() {
             if server.ended().is_some() {
@@ -264,7 +265,7 @@ impl Trial {
     /// acknowledged writes must still exist, and all members must have the same hash.
     ///
     /// # Errors
-    /// The first violation.
+    /// Fails at the first violation.
     pub async fn check(&mut self, load: Load) -> Result<()> {
         self.cluster.check_alive()?;
         // Wait for a minimum number of writes, because a trial with very few writes proves little.
@@ -298,7 +299,7 @@ impl Trial {
     /// revision.
     ///
     /// # Errors
-    /// A member does not answer.
+    /// Fails if a member does not answer.
     pub async fn hashes(&self, revision: i64) -> Result<Vec<(u64, u64)>> {
         let mut hashes = Vec::new();
         for node in 0..self.ports.len() {

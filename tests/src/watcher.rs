@@ -44,11 +44,11 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Starts to watch all keys from a revision on, at the first endpoint. After the end of a
-    /// stream, the watcher continues at the next endpoint.
+    /// Starts to watch all keys at the first endpoint, beginning with the revision `from`. When a
+    /// stream ends, the watcher continues at the next endpoint.
     ///
     /// # Errors
-    /// An endpoint is not a valid URL.
+    /// Fails if an endpoint is not a valid URL.
     pub fn start(endpoints: &[String], from: i64) -> Result<Self> {
         let channels: Vec<Channel> = endpoints
             .iter()
@@ -72,7 +72,7 @@ impl Watcher {
     /// Waits until the watcher has seen a revision, and then stops the watcher.
     ///
     /// # Errors
-    /// A response violates a rule, or the revision does not arrive in time.
+    /// Fails if a response violates a rule, or the revision does not arrive in time.
     pub async fn finish(self, revision: i64, within: Duration) -> Result<Seen> {
         let began = Instant::now();
         loop {
@@ -155,7 +155,7 @@ fn take(response: &WatchResponse, seen: &mut Seen) -> Result<()> {
 /// Checks that all watchers received the same changes.
 ///
 /// # Errors
-/// The first difference.
+/// Fails at the first difference.
 pub fn agree(all: &[Seen]) -> Result<()> {
     let Some((one, others)) = all.split_first() else { return Ok(()) };
     for (at, other) in others.iter().enumerate() {
@@ -179,7 +179,7 @@ pub fn agree(all: &[Seen]) -> Result<()> {
 /// writes its fencing token, which is the creation revision of its key.
 ///
 /// # Errors
-/// A client wrote at a revision at which it did not own the name.
+/// Fails if a client wrote while it was not the owner.
 pub fn fenced_writes(seen: &Seen, name: &str) -> Result<usize> {
     let (queue, guarded) = (format!("{name}/"), format!("guarded/{name}"));
     let mut places = BTreeMap::new();

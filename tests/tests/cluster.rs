@@ -105,7 +105,7 @@ fn put_state_back(trial: &mut Trial) -> Result<()> {
         let state = trial.state_dir(node);
         let copy = state.with_extension("copy");
         loop {
-            // A paused process completes no write, so the copy is consistent.
+            // A paused process cannot write, so the copy is consistent.
             trial.cluster.servers()[node].pause()?;
             if copy.exists() {
                 fs::remove_dir_all(&copy)?;
@@ -130,7 +130,7 @@ fn put_state_back(trial: &mut Trial) -> Result<()> {
 }
 
 /// Reads all files named `current` in a state directory. Each points to the newest manifest (list
-/// of data files) of an LSM tree. It changes after each checkpoint or merge.
+/// of data files) of an LSM tree. The file `current` changes after each checkpoint or merge.
 fn manifests(state: &Path) -> Result<Vec<Vec<u8>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(state)? {
@@ -243,7 +243,8 @@ async fn logged(what: &str, log: impl Fn() -> String) -> Result<()> {
     Ok(())
 }
 
-/// With these quorum sizes, an election needs all three voters, and a write needs only one.
+/// With the quorum sizes of this test, an election needs all three voters, and a write needs only
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let flags = ["--elect-quorum=3", "--commit-quorum=1"].map(str::to_owned).to_vec();
@@ -321,8 +322,7 @@ async fn a_member_joins_leads_and_is_removed() -> Result<()> {
         (0..3).map(|node| trial.log_text(node)).collect()
     })
     .await?;
-    // Find the leader again, because under Multi-Paxos, the change of members ended with an
-    // election.
+    // Find the leader again. Under Multi-Paxos, a membership change ends with an election.
     let leader = trial.leader().await?;
     let mut maintenance = MaintenanceClient::new(trial.channel(leader, 10 * ELECTION)?);
     maintenance.move_leader(MoveLeaderRequest { target_id: id }).await?;
@@ -440,9 +440,8 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
     keeps(&mut second.client()?, &written).await?;
     keeps(&mut third.client()?, &written).await?;
 
-    // Repeat the previous steps, but also restart the first member while the other members are
-    // paused. The first member then already has data of its new cluster. The result must be the
-    // same.
+    // Repeat the previous steps, but also restart the first member while the others are paused.
+    // This time, it starts with stored data of its new cluster. The result must be the same.
     fs::remove_dir_all(first.data_dir())?;
     second.pause()?;
     third.pause()?;
@@ -536,8 +535,8 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
     }
     let written = Written::keys(&mut joined[0].client()?, 50).await?;
     trial.cluster.servers_mut()[away].restart()?;
-    // The cluster has replaced all peers that the restarted member knows. The restarted member must
-    // find the new members and serve all keys.
+    // All peers that the restarted member knows have been replaced. It must find the new members
+    // and serve all keys.
     let mut client = connect(&trial.endpoints()[away])?;
     keeps(&mut client, &written).await
 }

@@ -2,8 +2,8 @@
 //! the files of all versions of etcd, `conclave import` reads a running etcd, and etcd reads the
 //! snapshots of Conclave.
 //!
-//! `tests/etcd` contains files of etcd, and the answers of an etcd with this data. The tests with a
-//! running etcd need its programs: `cargo xtask peers` builds them.
+//! `tests/etcd` contains data files of etcd, and the answers that etcd gave for this data. The
+//! tests with a running etcd need its programs: `cargo xtask peers` builds them.
 
 #[path = "etcd_data/backups.rs"]
 mod backups;
@@ -45,8 +45,8 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("etcd").join(name)
 }
 
-/// The path of a program of etcd. If this machine does not have the program, stores the reason and
-/// returns `None`.
+/// The path of one of etcd's programs. If the program is missing, records why the test is skipped
+/// and returns `None`.
 fn peer(name: &str) -> Option<PathBuf> {
     workspace::peer(name).inspect_err(|reason| skipped::record(&reason.to_string())).ok()
 }

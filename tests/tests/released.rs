@@ -1,11 +1,12 @@
-//! Checks that this version opens all data of the first released version, accepts its flags, and
-//! keeps the types of its crates.
+//! Checks that this version is compatible with the first released version: it opens the same data,
+//! accepts the same flags, and keeps the types of the crates.
 //!
-//! `tests/released` contains the data directories of two killed nodes of that version, one for each
-//! consensus engine. The zeros at the end of the log's segments are left out. The file `reads.txt`
-//! contains the results of a client's earlier reads, which were the same on both engines.
+//! `tests/released` contains the data directories of two killed nodes of the released version, one
+//! for each consensus engine. The zeros at the end of the log's segments are left out. The file
+//! `reads.txt` contains what a client read from these nodes. The results were the same on both
+//! engines.
 //!
-//! To create a directory again, set `CONCLAVE_BIN` to the program of that version and
+//! To create a directory again, set `CONCLAVE_BIN` to the program of the released version and
 //! `CONCLAVE_TEST_ENGINE` to the engine. Then run
 //! `cargo test -p conclave-tests --test released -- --ignored`.
 

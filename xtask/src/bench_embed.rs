@@ -1,6 +1,6 @@
-//! `cargo xtask bench-embed`: compares the cost of one small program with our crates and with other
-//! libraries. Each variant becomes a package outside the workspace, with only the dependencies that
-//! it needs. Each is built in an empty target folder.
+//! `cargo xtask bench-embed`: compares what one small program costs when it uses our crates and
+//! when it uses other libraries. Each variant becomes a package outside the workspace, with only
+//! the dependencies that it needs. Each is built in an empty target folder.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -106,7 +106,7 @@ fn write_package(program: &Program, source: &str, package: &Path) -> Result<()> 
     Ok(fs::write(package.join("Cargo.toml"), format!("{head}\n[dependencies]\n{dependencies}\n"))?)
 }
 
-/// The number of other packages that a build on this system compiles.
+/// The number of dependencies that a build on this system compiles.
 fn dependencies(package: &Path) -> Result<usize> {
     let mut tree = command::cargo(["tree", "--quiet", "--edges=normal,build", "--prefix=none"]);
     let tree = output(tree.arg("--manifest-path").arg(package.join("Cargo.toml")))?;
@@ -123,7 +123,7 @@ fn build_seconds(package: &Path) -> Result<f64> {
     build.arg(command::cargo(["build"]).get_program()).args(["build", "--quiet"]);
     build.arg("--manifest-path").arg(package.join("Cargo.toml"));
     build.arg("--target-dir").arg(package.join("target"));
-    // A cache of the compiler would hide the time.
+    // Turn off any compiler cache, because it would hide the real build time.
     build.env("RUSTC_WRAPPER", "").env("LC_ALL", "C");
     for (name, _) in env::vars_os() {
         if name.to_string_lossy().starts_with("CARGO_PROFILE_") {

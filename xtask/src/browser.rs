@@ -74,7 +74,7 @@ impl Browser {
         let mut command = Command::new("sh");
         command.args(["-c", REDIRECT]).arg(program).args(FLAGS);
         command.arg(format!("--user-data-dir={}", profile.path().display()));
-        // The browser also creates temporary files.
+        // Keep the browser's temporary files in the profile directory.
         command.env("TMPDIR", profile.path());
         // Chromium refuses to run as root with its sandbox on. Turning the sandbox off is safe
         // here, because all pages come from our own servers.

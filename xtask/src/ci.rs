@@ -79,7 +79,7 @@ fn compilation() -> Result<Vec<Stage>> {
             &["clippy", "--locked", "--workspace", "--test", "cluster", "--", "-D", "warnings"],
         ),
         Stage::new("docs", 10, docs),
-        // The stage `processes` runs these tests.
+        // Only build these tests here. The stage `processes` runs them.
         Stage::new("build of tests/etcd-client", 10, client),
         // Package every published crate, but do not build the packages again.
         Stage::cargo(
@@ -136,8 +136,8 @@ fn built(program: &str) -> Command {
 pub(crate) fn run() -> Result<()> {
     let started = Instant::now();
     skipped::forget();
-    // The path of this program. The stage `build` replaces the file, so later stages start the new
-    // program.
+    // The path of this program. The stage `build` replaces the file, so later stages start the
+    // rebuilt xtask.
     let xtask = env::current_exe().context("finding this program")?;
     let mut ended = stages::run(preparation(&xtask))?;
     if ended.iter().all(Ended::is_successful) {

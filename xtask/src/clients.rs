@@ -179,7 +179,7 @@ fn etcdctl(endpoints: &[String]) -> Result<()> {
     ctl(&["lock", "mutex", "echo", "owned"], "", "owned")?;
     ctl(&["lock", "mutex", "--ttl=5", "echo", "again"], "", "again")?;
     // `follow` kills the first client after it has won the election. Its lease is still alive, so
-    // the second client still sees it as the winner.
+    // the second client still sees the first as the winner.
     follow(&["elect", "office", "me"], "\nme\n")?;
     follow(&["elect", "--listen", "office"], "\nme\n")
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask cluster`: runs fault scenarios on real processes, and clients from other projects.
+//! `cargo xtask cluster`: runs fault scenarios on real processes. Also runs clients from other
+//! projects.
 //!
 //! The fault scenarios are in the test target `cluster` of the package `tests`. The clients are in
 //! [`clients`](crate::clients).
@@ -15,7 +16,7 @@ use xtask::{command, workspace};
 use crate::clients::{CLIENTS, Client};
 use crate::stages::{self, Stage};
 
-/// Time limit for each client, and for all fault scenarios on one engine together.
+/// Time limit for each client. All fault scenarios of one engine together have the same limit.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10 * 60);
 const READY_LIMIT: Duration = Duration::from_secs(30);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,

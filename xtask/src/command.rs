@@ -53,8 +53,8 @@ pub fn build_messages(command: &mut Command) -> Result<Vec<Value>> {
     Ok(lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
 }
 
-/// Runs a command in a new process group and kills the group after `limit`. So a test that hangs
-/// does not block the other tests, and its servers do not keep running.
+/// Runs a command in a new process group and kills the group after `limit`. This way, a hanging
+/// test neither blocks the other tests nor leaves its servers running.
 ///
 /// # Errors
 /// If the command cannot be started, fails, or takes too long.
@@ -138,8 +138,8 @@ pub fn signal(child: &Child, signal: Signal) -> Result<()> {
     rustix::process::kill_process(pid, signal).context("sending a signal")
 }
 
-/// Pauses a process (SIGSTOP), and waits until all of its threads have stopped. Until then, a
-/// thread could still write to a disk.
+/// Pauses a process (SIGSTOP), and waits until all of its threads have stopped. The wait is
+/// necessary because a thread that has not stopped yet could still write to a disk.
 ///
 /// # Errors
 /// If the system does not accept the signal.

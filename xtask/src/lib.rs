@@ -1,5 +1,5 @@
 //! Contains the parts of xtask that other programs of the workspace also use. These parts find
-//! paths, run commands, and start [our servers](server), [PostgreSQL](postgres) and a
+//! paths and run commands. They also start [our servers](server), [PostgreSQL](postgres) and a
 //! [browser] as processes on this machine.
 
 #![forbid(unsafe_code)]

@@ -125,8 +125,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints which tests were skipped, and why. A skipped test counts as passed, so cargo does not
-/// show its output.
+/// Prints which tests were skipped, and why. Cargo does not show this, because it counts a skipped
+/// test as passed and hides its output.
 fn report_skipped_tests() {
     if postgres::programs().is_none() {
         println!("PostgreSQL is not installed: transactions over its databases were not tested");

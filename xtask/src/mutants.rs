@@ -41,19 +41,19 @@ pub(crate) struct Args {
 const SIMULATORS: [&[&str]; 3] =
     [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "8"]];
 /// The simulator flag for transactions over several stores. Its value is the number of client
-/// teams. Concurrent transactions often conflict, so deliberate bugs in this code show even without
-/// injected faults.
+/// teams. Concurrent transactions often conflict, so deliberate bugs in the transaction code appear
+/// even without injected faults.
 const TRANSACTIONS: &str = "--transactions";
 
 /// The names with which the simulator reports failed assertions of the tested code.
 const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused log"];
 
 /// Deliberate bugs that need an unlikely sequence of events, so the simulator rarely finds them.
-/// The engine's own tests detect them instead.
+/// The engine's own tests detect them instead. The sequences are:
 ///
-/// - `truncated-reported-dropped`: a proposal is replaced in its slot, but is chosen later. In
-///   Paxos, this is possible only if the next two elections reach no replica that accepted the new
-///   value.
+/// - `truncated-reported-dropped`: another value replaces a proposal in its slot, but the proposal
+///   is still chosen later. In Paxos, the next two elections must miss every replica that accepted
+///   the other value.
 /// - `late-heir-breaks-lease`: the target of a leadership transfer pauses before it starts its
 ///   election. During this pause, the old leader restarts and wins another election.
 const SHOWN_BY_THE_SUITE: &[(Engine, &str)] =
@@ -154,7 +154,7 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
     Ok((caught, survived))
 }
 
-/// Runs the tests of the engine's package that must detect the engine's mutants (known bugs).
+/// Runs the engine's own tests for its mutants (known bugs). These tests must detect the mutants.
 fn suite(engine: Engine) -> Result<()> {
     let package = format!("conclave-{}", engine.name());
     let tests = [

@@ -109,10 +109,10 @@ impl Postgres {
         Ok(())
     }
 
-    /// Starts a killed server again on its data, and waits until it has recovered and serves.
+    /// Restarts a killed server on its data, and waits until it has recovered and accepts clients.
     ///
     /// # Errors
-    /// If the server still runs, or does not serve in time. In the second case, the message
+    /// If the server still runs, or does not become ready in time. In the second case, the message
     /// contains the server's log.
     pub fn restart(&mut self) -> Result<()> {
         ensure!(self.server.is_none(), "PostgreSQL on port {} still runs", self.port);
@@ -211,7 +211,7 @@ impl Drop for Postgres {
     }
 }
 
-/// The user id and the group id with which PostgreSQL runs if this process runs as root.
+/// The user id and the group id for PostgreSQL, if this process runs as root.
 fn unprivileged() -> Result<(u32, u32)> {
     let users = fs::read_to_string("/etc/passwd").context("reading the users")?;
     let found = ["postgres", "nobody"].into_iter().find_map(|name| ids_of(&users, name));

@@ -19,8 +19,8 @@ const ACROSS: u64 = 10_000_000;
 const TEAMS: &str = "8";
 /// Number of lock handovers in a full proof.
 const HANDOVERS: u64 = 1_000_000;
-/// Number of random stores in the full test of permissions. Each store has users and gets forty
-/// transactions.
+/// Number of random stores in the full test of permissions. The test creates users in each store
+/// and runs forty transactions on it.
 const GUARDED_STORES: u64 = 25_000;
 
 /// Bounds for the explorer, which tries every schedule of a few replicas. Each line is a separate
@@ -261,7 +261,7 @@ fn explore(bounds: &[String]) -> Result<()> {
     }
     if bounds.is_empty() {
         // Check that the explorer finds known bugs in the engines and in the code that drives them.
-        // Without this check, a run without a violation proves nothing.
+        // A run that finds no violation proves something only if the explorer can detect bugs.
         let tests = [
             "test",
             "--locked",

@@ -1,5 +1,5 @@
-//! `cargo xtask prove rust-versions`: compiles each published crate with the compiler that the
-//! crate's manifest states.
+//! `cargo xtask prove rust-versions`: compiles each published crate with the Rust version in its
+//! manifest (`rust-version`).
 
 use std::process::{Command, Stdio};
 
@@ -13,7 +13,7 @@ pub(crate) fn run() -> Result<()> {
     for package in metadata.members().filter(|package| package.shipped) {
         let stated = package.rust_version.as_deref();
         let stated = stated.with_context(|| format!("{} has no rust-version", package.name))?;
-        // `1.85` alone would name the newest release of 1.85.
+        // Append `.0`, because `1.85` alone would select the newest patch release of 1.85.
         let toolchain =
             if stated.matches('.').count() < 2 { format!("{stated}.0") } else { stated.to_owned() };
         install(&toolchain)?;

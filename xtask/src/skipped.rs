@@ -12,7 +12,7 @@ fn file() -> PathBuf {
     workspace::target().join("skipped-tests.txt")
 }
 
-/// Prints and stores the reason why a test is skipped.
+/// Prints and saves the reason why a test is skipped.
 pub fn record(reason: &str) {
     println!("skipped: {reason}");
     // Write each line with a single call, because several tests can write to this file at the same

@@ -143,8 +143,8 @@ pub(crate) fn run(stages: Vec<Stage>) -> Result<Vec<Ended>> {
     run_with(stages, Stage::run_on_terminal)
 }
 
-/// Like [`run`], but also runs the stages `background` at the same time with the lowest priority.
-/// Their output appears at the end.
+/// Like [`run`], but also runs the stages in `background` at the same time, with the lowest
+/// priority. Their output appears at the end.
 pub(crate) fn run_beside(stages: Vec<Stage>, background: Vec<Stage>) -> Result<Vec<Ended>> {
     run_both(stages, || {
         // On Linux, this call changes only the priority of this thread. Child processes inherit the
@@ -167,7 +167,8 @@ pub(crate) fn run_together(first: Stage, second: Option<Stage>) -> Result<()> {
     ended.into_iter().try_for_each(|ended| ended.outcome)
 }
 
-/// Runs `stages` with their output on the terminal, and `beside` at the same time.
+/// Runs `stages` with their output on the terminal. Calls `beside` on another thread at the same
+/// time.
 fn run_both(
     stages: Vec<Stage>,
     beside: impl FnOnce() -> Result<Vec<Ended>> + Send,

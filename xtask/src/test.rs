@@ -1,8 +1,9 @@
 //! `cargo xtask test`: runs the tests of the workspace.
 //!
-//! Cargo runs test programs one at a time. Most of them mainly wait for servers, while the rest
-//! only compute. To save time, this command runs one program of each kind in parallel. The programs
-//! that compute have the lowest priority, so that they do not disturb the tests that measure time.
+//! Cargo runs test programs one at a time. Most test programs spend their time waiting for servers,
+//! and the others only compute. To save time, this command runs one program of each kind in
+//! parallel. The programs that only compute get the lowest priority, so that they do not disturb
+//! tests that measure time.
 
 use std::path::Path;
 use std::process::Command;

@@ -216,8 +216,8 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     vec![seed]
 }
 
-/// Creates a store whose checkpoint contains the bytes: first the record of the checkpoint, then
-/// keys and values. Opening the store must return an error or a readable store.
+/// Builds a store's checkpoint from the bytes: first the checkpoint record, then keys and values.
+/// Opening the store must return an error or a readable store.
 pub(super) fn checkpoint(data: &[u8]) {
     let mut source = Source::new(data);
     let record = Bytes::copy_from_slice(source.piece());
@@ -231,8 +231,8 @@ pub(super) fn checkpoint(data: &[u8]) {
     if store.ingest(Checkpoint { meta, record }, &mut pairs.into_iter()).is_err() {
         return;
     }
-    // Do not apply any command here, because the state machine halts the process if a command finds
-    // damage.
+    // Do not apply any command here, because the state machine halts the process if a command runs
+    // into damaged data.
     if let Ok((_, reader)) =
         Machine::open(store, Options { value_cache_bytes: 1 << 20, ..Options::default() })
     {
@@ -241,7 +241,7 @@ pub(super) fn checkpoint(data: &[u8]) {
     }
 }
 
-/// The contents of an engine: the record of the checkpoint, and the key-value pairs.
+/// The contents of a storage engine: the checkpoint record, and the key-value pairs.
 type Held = (Bytes, BTreeMap<Bytes, Option<Bytes>>);
 
 /// Applies several requests and takes a checkpoint after each one. Returns the contents of the

@@ -4,8 +4,8 @@ use std::{fs, sync::LazyLock, time::Duration};
 
 use conclave_node::tokens::{Jwt, JwtSettings, SimpleToken};
 
-/// The user and the auth revision of the only token that this module signs. The decoder must not
-/// accept a signed token with any other values.
+/// The user and the auth revision of the only token that this module signs. The decoder must reject
+/// signed tokens with any other values.
 const USER: (&str, u64) = ("ann", 7);
 
 static JWT: LazyLock<Jwt> = LazyLock::new(|| {

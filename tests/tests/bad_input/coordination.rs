@@ -31,8 +31,8 @@ use super::requests::{Told, told};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const NO_LEASE: &str = "NotFound: etcdserver: requested lease not found";
-/// The error of the lock and election services for a lease that does not exist. The lease service
-/// returns another code.
+/// The error that the lock and election services return for a missing lease. The lease service
+/// returns a different code.
 const NO_SESSION: &str = "Unknown: etcdserver: requested lease not found";
 const TTL_TOO_LARGE: &str = "OutOfRange: etcdserver: too large lease TTL";
 
@@ -264,8 +264,9 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     let mut solo = Solo::start(directory.path())?;
     let channel = solo.channel(Duration::from_secs(600))?;
     overwrite(&solo, 3 * MEGABYTES).await?;
-    // Measure the baseline. These writes have brought the node to its usual peak of memory,
-    // including the data between two checkpoints. Any further growth comes from the watch.
+    // Measure the baseline. The writes above have raised the node's memory to its usual peak, which
+    // includes the data that waits for the next checkpoint. Any further growth comes from the
+    // watch.
     let before = solo.peak_resident_bytes()?;
     let mut silent = Watches::open(&channel, 0, 0).await?;
     ensure!(silent.told().await? == "0: created", "it watches");

@@ -28,8 +28,8 @@ fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(all)
 }
 
-/// Starts a node on a directory. All flags that are not in `flags` have their default values. The
-/// start must fail.
+/// Starts a node on a directory and expects the start to fail. Flags that are not in `flags` have
+/// their default values.
 fn start_on(directory: &Path, flags: &[&str]) -> Result<Refusal> {
     let elsewhere = tempfile::tempdir()?;
     let data_dir = format!("--data-dir={}", directory.display());
@@ -45,7 +45,7 @@ async fn flags_of_the_first_start_are_ignored_later() -> Result<()> {
     let written = Written::keys(&mut solo.client()?, 50).await?;
     solo.kill()?;
     // In each case, the node restarts with new addresses. Some cases also change the node's name,
-    // or the token or the members of its cluster.
+    // the cluster token or the member list.
     for flags in [
         vec![],
         vec!["--name=other"],

@@ -84,7 +84,8 @@ impl Drop for SmallDisk {
 /// Tests a full disk for `part` of the data directory: the log or the state.
 ///
 /// 1. Moves `part` to a small disk.
-/// 2. Fills the disk with up to `values_max` values, and then with another file if necessary.
+/// 2. Writes up to `values_max` values. If the disk still has room, fills it with an unrelated
+///    file.
 /// 3. Checks that the node refuses new data, but that reads, deletions and a restart succeed.
 /// 4. Enlarges the disk. The node must accept new data again, without a restart.
 async fn fill(part: &str, mebibytes: u64, values_max: u64) -> Result<()> {
@@ -158,7 +159,7 @@ async fn put_value(kv: &mut Client, key: &'static str, value: Vec<u8>) -> Result
     kv.put(put).await.map(drop)
 }
 
-/// Whether a member refused data because its own disk or the disks of other members are full.
+/// Whether the status is a refusal because of a full disk, on this member or on other members.
 fn is_refusal(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted
         && status.message().starts_with("etcdserver: no space left on the ")

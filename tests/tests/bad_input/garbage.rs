@@ -165,7 +165,7 @@ async fn garbage_on_the_client_ports_disturbs_no_client() -> Result<()> {
     check_logs(&trial)
 }
 
-/// A node of another cluster is configured with the address of a member of this cluster. The node
+/// A node of another cluster has the address of one of our members in its configuration. The node
 /// tries to connect, and the member must refuse the connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_another_cluster_is_refused() -> Result<()> {

@@ -85,8 +85,8 @@ async fn a_killed_backup_does_not_count_and_the_next_one_works() -> Result<()> {
 
 /// Number of keys that each revision changes.
 const KEYS: usize = 40;
-/// Number of revisions that change the keys. The removal of the old versions needs several
-/// checkpoints.
+/// Number of revisions that change the keys. With this many, removing the old versions takes
+/// several checkpoints.
 const REVISIONS: i64 = 64;
 
 /// The value that every key gets in change number `revision`, counted from zero.

@@ -51,8 +51,8 @@ impl Killed {
         Ok(last as u64 + 1)
     }
 
-    /// The end of the frame at this offset. The header of a frame has 32 bytes, and contains the
-    /// length of the other bytes.
+    /// The end of the frame at this offset. A frame has a header of 32 bytes, which contains the
+    /// length of the payload.
     fn frame_end(&self, number: u32, offset: u64) -> Result<u64> {
         let mut length = [0; 4];
         self.open(number)?.read_exact_at(&mut length, offset + 8)?;
@@ -148,8 +148,8 @@ async fn a_missing_log_is_reported() -> Result<()> {
     };
     refused()?;
     ensure!(!log.exists(), "a refused start began a new log");
-    // Even without the state directory, the file `PEERS` shows that this member has run before. So
-    // the member may have made promises, such as votes.
+    // Even without the state directory, the file `PEERS` shows that this member has run before. The
+    // missing log may then contain promises, such as votes, so the start must fail.
     fs::rename(&state, &state_aside)?;
     fs::write(&peers, "{}")?;
     refused()?;

@@ -32,8 +32,8 @@ async fn a_port_in_use_is_refused() -> Result<()> {
         format!("peer address 127.0.0.1:{} is in use: another process listens there", ports.peer);
     ensure!(refusal.code == 1 && refusal.line == told, "{refusal:?}");
 
-    // The failed start must not leave a data directory behind. The next start would have to use the
-    // node identity from that directory.
+    // The failed start must not leave a data directory behind. If it did, the next start would have
+    // to use the node identity from that directory.
     ensure!(fs::read_dir(other.path())?.count() == 0, "something was left behind");
     solo.check_alive()?;
     written.check(&mut solo.client()?).await

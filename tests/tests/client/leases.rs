@@ -55,8 +55,8 @@ async fn a_dropped_lease_is_revoked_and_an_abandoned_one_expires() -> Result<()>
     ensure!(client.lease_status(left, false).await?.is_some(), "the abandoned lease still exists");
     until(async || Ok(client.lease_status(left, false).await?.is_none())).await?;
 
-    // The timeout cancels `lease` while the grant is in progress. A lease that is granted anyway
-    // has no owner.
+    // The timeout cancels `lease` while the grant is in progress. If the server still grants the
+    // lease, nobody owns it, so the client must revoke it.
     for microseconds in [1, 300, 600, 1_000, 2_000, 4_000] {
         let _ =
             timeout(Duration::from_micros(microseconds), client.lease(Duration::from_secs(600)))

@@ -88,8 +88,8 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
     Ok(())
 }
 
-/// Alarms need a higher feature level, and raising the level needs an answer from every member. So
-/// the leader raises the level before the store is full.
+/// Alarms need a higher feature level, and raising the level needs an answer from every member. A
+/// member may be down by the time the store is full, so the leader raises the level earlier.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -> Result<()> {
     let mut servers = Servers::with_flags(3, &quota())?;

@@ -39,7 +39,7 @@ impl Servers {
         Self::start(count, None, flags, &[])
     }
 
-    /// Starts servers that have another default quota.
+    /// Starts servers whose default quota is `bytes`.
     pub(crate) fn with_default_quota(count: usize, bytes: i64) -> Result<Self> {
         let quota = ("CONCLAVE_TEST_QUOTA_BYTES".to_owned(), bytes.to_string());
         Self::start(count, None, &[], &[quota])
@@ -58,10 +58,10 @@ impl Servers {
     ) -> Result<Self> {
         let (dir, program, ports) = (tempfile::tempdir()?, program()?, Ports::free(count)?);
         let is_conclave = program.file_stem().is_some_and(|name| name != "etcd");
-        // Give a single server peer port 0, so that the operating system chooses the port. This
+        // If there is only one server, let the operating system choose its peer port (port 0). This
         // also makes the start faster. A server that creates a cluster alone usually waits a while
-        // for connections from other members. With port 0, nobody can know its port, so it skips
-        // the wait.
+        // for connections from other members. With port 0, nobody can know the port, so the server
+        // skips the wait.
         let scheme = if certificates.is_some() { "https" } else { "http" };
         let alone = format!("--listen-peer-urls={scheme}://127.0.0.1:0");
         let flags = [flags, if count == 1 { std::slice::from_ref(&alone) } else { &[] }].concat();

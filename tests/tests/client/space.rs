@@ -52,8 +52,8 @@ fn value(part: usize) -> Vec<u8> {
     vec![part as u8; VALUE_BYTES]
 }
 
-/// The file numbers of the single server's state tables. A defragmentation writes files with higher
-/// numbers, and then removes the older files.
+/// The numbers of the table files in the only server's state directory. A defragmentation writes
+/// files with higher numbers, and then removes the older files.
 fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
     let directory = servers.data_dir(0).join("state/group-1/generation-0/tables");
     let files = fs::read_dir(directory)?;

@@ -19,8 +19,7 @@ use xtask::{server::Server, skipped, workspace};
 
 use crate::servers::Servers;
 
-/// Number of new connections. The test opens these connections within one second, or as fast as
-/// this machine can.
+/// Number of new connections. The test opens them within one second if the machine is fast enough.
 const CONNECTIONS: u32 = 1_000;
 
 /// An authority, with certificates for the servers and for the user `alice`.

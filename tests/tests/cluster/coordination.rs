@@ -114,8 +114,8 @@ fn guarded_write(service: Service, key: Bytes, token: i64) -> TxnRequest {
     }
 }
 
-/// Repeatedly acquires the lock or the leadership, writes to the protected key, and gives it up
-/// again. Each round uses the next member.
+/// Repeatedly acquires the lock or the leadership, writes to the protected key, and releases the
+/// lock or the leadership. Each round uses the next member.
 async fn contend(channels: Vec<Channel>, service: Service, client: i64, stop: Arc<AtomicBool>) {
     let first = usize::try_from(client).unwrap_or_default();
     for (round, channel) in (1..).zip(channels.iter().cycle().skip(first)) {

@@ -57,8 +57,8 @@ pub(super) async fn insist<T>(
     unreachable!("there are members")
 }
 
-/// Grants a lease and puts a key with this lease. A retry accepts a lease or key that a failed
-/// attempt has already created.
+/// Grants a lease and puts a key with this lease. On a retry, it is no error if the failed attempt
+/// has already created the lease or the key.
 async fn begin_lease(channels: &[Channel], id: i64) -> Result<Instant> {
     let ttl = i64::try_from(TTL.as_secs())?;
     insist(channels, async |channel| {
@@ -142,8 +142,8 @@ fn watch(
                 ..RangeRequest::default()
             };
             if let Ok(seen) = KvClient::new(channel.clone()).range(all).await {
-                // Take the time after the read. If the answer lacks a key, the key's lease ended
-                // before `seen_by`.
+                // Read the clock after the answer arrives. If the answer lacks a key, the key's
+                // lease ended before `seen_by`.
                 let seen_by = Instant::now();
                 looks += 1;
                 for (id, until) in promised {

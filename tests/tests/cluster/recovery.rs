@@ -117,8 +117,8 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
 async fn a_recovery_that_was_killed_halfway_ends_at_the_next_start() -> Result<()> {
     let (mut trial, written, former) = lost().await?;
     // Imitate a crash in the middle of a recovery. A recovery first writes the identity file and
-    // then the log. After this crash, only the identity file says that the member has left its
-    // cluster.
+    // then the log. After a crash between these writes, only the identity file says that the member
+    // has left its cluster.
     let identity = trial.data_dir(2).join("IDENTITY");
     let text = fs::read_to_string(&identity)?;
     let (before, next) = (format!("\"cluster_id\": \"{former:x}\""), "\"cluster_id\": \"abc\"");

@@ -331,7 +331,8 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
     trial.cluster.check_alive()
 }
 
-/// A paused process keeps its connections open, like a machine that has lost power.
+/// Pauses the member that serves forwarded calls. Like a machine that has lost power, it goes
+/// silent without closing its connections. The calls must move to another member.
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let mut trial = Trial::start(&Setup { nodes: Some(4), ..Setup::default() }).await?;

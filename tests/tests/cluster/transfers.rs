@@ -154,7 +154,7 @@ impl Bank {
         let (acknowledged, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
         let mut tellers = Vec::new();
         for teller in 0..TELLERS {
-            // Each client prefers another node, so every node coordinates transactions.
+            // Each client prefers a different node, so every node coordinates transactions.
             let mut endpoints = trial.endpoints();
             endpoints.rotate_left(teller as usize % trial.ports().len());
             let client = Client::connect(endpoints)?.with_timeout(PATIENCE / 2);

@@ -1,5 +1,5 @@
-//! Tests PostgreSQL as a participant. The tests use two databases of one server, which share the
-//! names of prepared transactions.
+//! Tests PostgreSQL as a participant. The tests use two databases of one server. Both databases
+//! share one namespace for prepared transactions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -356,8 +356,8 @@ async fn an_unreplicated_write_is_not_confirmed(databases: &Databases) -> Result
     wait_for("").await?;
     finish().await?;
 
-    // If the wait for the standby exceeds the statement timeout, PostgreSQL reports that the commit
-    // succeeded, although the standby has not confirmed it.
+    // The statement timeout can end the wait for the standby. PostgreSQL then reports a successful
+    // commit, although the standby has not confirmed it.
     let mut hurried = config(&databases.server, "postgres")?;
     let hurried =
         Postgres::new("test", LEFT, hurried.options("-c statement_timeout=100ms").clone())?;
@@ -392,8 +392,8 @@ impl Connect for Unheard {
     }
 }
 
-/// If the wait for the standby is cancelled, the server reports the transaction as prepared or
-/// committed and sends a warning.
+/// If the wait for the standby is cancelled, the server only sends a warning. It still reports the
+/// transaction as prepared or committed.
 async fn a_canceled_wait_for_a_standby_is_no_confirmation(databases: &Databases) -> Result<()> {
     let standby = Standby(databases);
     let unheard = Postgres::new("test", LEFT, Unheard(config(&databases.server, "postgres")?))?;
@@ -550,8 +550,8 @@ async fn changes_of_a_session_end_with_their_branch(databases: &Databases) -> Re
             end(&postgres, next, &mut sequence).await?;
         }
     }
-    // After a branch has committed, the application can still run `BEGIN` on the branch's session.
-    // If it then drops the branch, the open transaction must not affect the next branch.
+    // After a branch has committed, the application can still run `BEGIN` on the branch's session
+    // and then drop the branch. The open transaction must not affect the next branch.
     let branch = postgres.begin().await?;
     postgres.commit_one_phase(txn(99), Bytes::new(), branch.part(), Patience::None).await?;
     branch.batch_execute("BEGIN; SET search_path TO hidden").await?;
@@ -610,8 +610,8 @@ async fn custom_settings_and_users_of_a_connection_stay(databases: &Databases) -
     let show =
         "SELECT concat_ws(', ', session_user, current_user, current_setting('app.tenant', true),
                                  current_setting('log_min_duration_statement'))";
-    // Each element has the user that logs in, the statements on the new connection, and what each
-    // branch sees. Only a superuser can set `log_min_duration_statement`.
+    // Each case has three fields: the user that logs in, the statements that set up the new
+    // connection, and what each branch sees. Only a superuser can set `log_min_duration_statement`.
     let cases = [
         (
             "postgres",

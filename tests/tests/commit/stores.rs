@@ -60,7 +60,8 @@ async fn the_decision_log_changes_stores_only_if_all_conditions_hold() -> Result
         let own = log.own_part(changes);
         manager.commit(Transaction { own: Some(own.part()), ..Transaction::default() }).await
     };
-    // The log removes these commits by itself, because they have no participants to wait for.
+    // The log removes the records of these commits by itself, because there are no participants to
+    // wait for.
     let mut revision = Revision(0);
     for _ in 0..250 {
         commit(revision, "1").await?;

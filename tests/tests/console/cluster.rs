@@ -134,8 +134,8 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     for name in ["a", "b", "c"] {
         stores.push((name, create_single(&site, name)?));
     }
-    // The newer of two stores records the outcome of a transaction. The test pauses that store's
-    // node, so choose one that does not serve the page.
+    // In a transaction over two stores, the newer store records the outcome. The test pauses that
+    // store's node, so choose a store whose node does not serve the page.
     let (waiting, waits_on) = stores[0];
     let is_elsewhere = |(_, node): &&(&str, usize)| ![0, waits_on].contains(node);
     let &(deciding, node) = stores.iter().find(is_elsewhere).context("three nodes are used")?;
@@ -148,8 +148,9 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     site.open("cluster")?;
     log_in(&site, "root", "root's")?;
     site.page.until("pick('.empty', 'None. Transactions')")?;
-    // Run a transaction directly before the pause. After a minute without work, a coordinator
-    // cannot prepare until it has contacted the deciding store, which will be paused.
+    // Run a transaction just before the pause, so that the coordinator is not idle. After a minute
+    // without work, a coordinator must contact the deciding store before it can prepare. The pause
+    // would block that contact.
     site.node.call("transactions/txn", &txn)?;
     site.nodes.servers().servers()[node].pause()?;
     // Retry in a loop. The paused node may also lead other groups, so an attempt can fail before it

@@ -1,5 +1,5 @@
 //! Tests how users change keys. The page shows a preview of each change, and asks before it
-//! overwrites the change of another user.
+//! overwrites another user's change.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -43,8 +43,8 @@ fn an_edit_does_not_overwrite_the_change_of_somebody_else() -> Result<()> {
     site.page.click("dialog button", "Write")?;
     site.page.until("pick('dialog .error', 'Somebody has changed this key')")?;
     ensure!(site.stored("edit/both")? == "theirs");
-    // The dialog now shows the other user's change, which a second click on "Write" would
-    // overwrite.
+    // The dialog now shows the other user's change. A second click on "Write" would overwrite this
+    // change.
     ensure!(site.text("dialog .change.removed")? == "- theirs");
     site.page.press("Escape")?;
     site.page.until("!pick('dialog') && pick('textarea').value === 'mine'")?;

@@ -35,7 +35,7 @@ impl Nodes {
         certificates: Option<&Path>,
     ) -> Result<Self> {
         let (program, dir, ports) = (program()?, tempfile::tempdir()?, Ports::free(nodes)?);
-        // A test writes 100,000 keys with few transactions.
+        // Raise the limit, because one test writes 100,000 keys in a few transactions.
         let flags = [&["--max-txn-ops=20000".to_owned()], flags].concat();
         let launch =
             Launch { flags: &flags, certificates, ..Launch::new(&program, dir.path(), &ports) };

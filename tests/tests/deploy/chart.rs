@@ -186,7 +186,7 @@ fn settings_without_a_necessary_secret_are_refused() {
     }
 }
 
-/// The paths of all settings in `values.yaml`, or in the schema that describes it.
+/// The paths of all settings in `values.yaml` or in its schema.
 fn paths(value: &Json, is_schema: bool, path: &str, into: &mut BTreeSet<String>) {
     let fields = if is_schema { &value["properties"] } else { value };
     match fields.as_object().filter(|fields| !fields.is_empty()) {

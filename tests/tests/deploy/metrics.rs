@@ -1,5 +1,5 @@
-//! Checks that members serve the metrics that the alert rules and dashboards of Conclave and of
-//! etcd use.
+//! Checks that members serve all metrics used in alert rules and dashboards, both Conclave's and
+//! etcd's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -75,7 +75,7 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
     let mut cluster =
         Launch { flags: &flags, ..Launch::new(&program, dir.path(), &ports) }.start()?;
     cluster.wait_ready(Duration::from_secs(30))?;
-    // The metrics for the durations of a method exist only after the first call of this method.
+    // The latency metrics of a method exist only after its first call.
     connect(&cluster.endpoints()[0])?.put(PutRequest::default()).await.unwrap_err();
     // Per-store metrics exist only after a store was created.
     let endpoint = format!("--endpoints={}", cluster.endpoints()[0]);

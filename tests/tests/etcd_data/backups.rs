@@ -20,8 +20,8 @@ fn find(saved: &Path) -> Option<PathBuf> {
     files.find(|file| file.extension().is_some_and(|extension| extension == "db"))
 }
 
-/// Starts a node with back-ups on existing data. Waits for the first back-up, kills the node, and
-/// returns the path of the back-up.
+/// Starts a node on existing data, with back-ups enabled. Waits for the first back-up, kills the
+/// node, and returns the path of the back-up.
 async fn back_up(directory: &Path, ports: Ports) -> Result<PathBuf> {
     let saved = directory.join("saved");
     let flag = format!("--backup-dir={}", saved.display());

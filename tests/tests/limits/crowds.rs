@@ -136,8 +136,8 @@ async fn a_node_serves_with_idle_connections_beyond_the_hard_limit() -> Result<(
     serves_on(SOFT, &Says::ALL).await
 }
 
-/// One of the three members stays down. So the restarted member can form a quorum only if it
-/// connects to the member with the many idle connections.
+/// One member has many idle connections, a second member restarts, and the third stays down. So
+/// there is a quorum only if the second member can connect to the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_can_connect_to_one_with_many_idle_connections() -> Result<()> {
     open_files::raise_limit()?;
@@ -203,8 +203,8 @@ async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
     Ok(())
 }
 
-/// The node reserves some file descriptors, but they can still run out, for example system-wide.
-/// Operations that need a descriptor must wait until one is free.
+/// The node reserves some file descriptors, but descriptors can still run out, for example at the
+/// system-wide limit. Operations that need a descriptor must wait until one is free.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_survives_a_temporary_lack_of_file_descriptors() -> Result<()> {

@@ -1,8 +1,8 @@
 //! Checks that the package of every published crate contains the licence texts and a README.
 //!
 //! Each crate has its own copies of the licence texts, because a package can contain only files
-//! from the folder of its manifest. Symbolic links to a common copy are not possible, because Git
-//! on Windows can replace them with plain text files.
+//! from the folder of its manifest. Symbolic links to a common copy are not an option, because Git
+//! on Windows may replace them with plain text files.
 
 use std::fs;
 use std::process::Stdio;

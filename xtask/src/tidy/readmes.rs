@@ -21,7 +21,7 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
                 miss(format!("the documentation lacks the README: begin lib.rs with {INCLUDE}"));
             }
         }
-        // The check `packages` reports a missing README.
+        // Ignore a missing README, because the check `packages` reports it.
         let readme = fs::read_to_string(package.dir().join("README.md")).unwrap_or_default();
         let exists = |path: &str| workspace::root().join(path).exists();
         wrong(&package.name, &readme, exists).into_iter().for_each(miss);

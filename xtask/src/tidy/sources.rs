@@ -46,9 +46,9 @@ const COMMENT_COLUMNS: usize = 100;
 const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
 const CONSOLE: &str = "crates/node/console/";
-/// Strings that the console's files must not contain. They turn text into markup or code, or load
-/// from another server. Keys and values can contain anything, so the page must show them only as
-/// text.
+/// Strings that the console's files must not contain. These strings turn text into markup or code,
+/// or load files from another server. Markup and code are dangerous because the page shows keys and
+/// values, which can contain anything.
 const NOT_TEXT: &[&str] = &[
     "innerHTML",
     "outerHTML",

@@ -30,7 +30,7 @@ fn tree(package: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The crates that both trees contain with different features.
+/// The crates that are in both trees, but with different features.
 fn twice<'a>(one: &'a str, other: &'a str) -> BTreeSet<&'a str> {
     let crates = |tree: &'a str| -> BTreeSet<(&'a str, &'a str)> {
         // cargo appends `(*)` to a crate that the tree has already shown. Ignore this mark.
