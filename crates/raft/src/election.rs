@@ -123,9 +123,9 @@ impl Raft {
     /// Whether this replica may start an election. There are two cases (thesis, section 4.2.2):
     ///
     /// * The replica is a voter in the last committed configuration or in a later configuration.
-    /// * The replica is a learner, and a candidate with a shorter log has asked for its vote. So
-    ///   the candidate already counts it as a voter, and it may be the only replica that can win.
-    ///   The learner's own vote does not count.
+    /// * The replica is a learner, and a candidate with a shorter log has asked for its vote. The
+    ///   request shows that the candidate already counts the learner as a voter. The learner may be
+    ///   the only replica that can win. The learner's own vote does not count.
     pub(crate) fn may_campaign(&self) -> bool {
         self.members.may_campaign(self.id) || (self.called && self.members.contains(self.id))
     }
@@ -133,7 +133,8 @@ impl Raft {
     /// Handles the end of the election timeout: asks the other voters for pre-votes.
     pub(crate) fn election_timeout(&mut self) {
         if !self.may_campaign() || self.fetch.is_installing() || self.disk_stalls() {
-            // A replica cannot lead if it has no vote, installs a snapshot, or has a hanging disk.
+            // A replica cannot lead if it is not a voter, is installing a snapshot, or has a
+            // hanging disk.
             self.rearm_election();
             return;
         }
@@ -209,9 +210,9 @@ impl Raft {
             return;
         }
         let is_up_to_date = self.is_up_to_date(candidacy);
-        // Set `called`, which lets this replica start an election, only if it hears from no leader.
-        // With a live leader, no election is necessary. So a late request from an earlier term does
-        // not set `called`.
+        // `called` lets this replica start an election. Set it only if this replica hears from no
+        // leader: with a live leader, no election is necessary. This also keeps a late request from
+        // an earlier term from setting `called`.
         self.called |= !is_up_to_date && !self.hears_leader();
         let granted = term >= self.meta.term && is_up_to_date;
         #[cfg(feature = "mutants")]

@@ -4,9 +4,9 @@
 //! the sender (Ongaro's thesis, section 4.1). There are two reasons:
 //! * A new replica does not know the members yet. It must follow the leader that sends messages to
 //!   it.
-//! * A replica can lack a membership change, or hold a change that will never be committed. If it
-//!   voted only for candidates in its own configuration, a group with a live quorum might be unable
-//!   to elect a leader.
+//! * A replica can lack a membership change, or hold a change that will never be committed. If
+//!   replicas voted only for candidates in their own configuration, a group with a live quorum
+//!   might be unable to elect a leader.
 //!
 //! It is safe to accept these requests, because the sender uses its own configuration to decide
 //! whose answers count.
@@ -94,7 +94,7 @@ impl Raft {
                 .filter(|leader| self.is_asleep() && *leader != self.id && *leader != from);
             self.become_follower(term, None);
             if let Some(leader) = slept_by {
-                // Wake the old leader, which could still sleep and believe that it leads.
+                // Wake the old leader, which may still be asleep and believe that it leads.
                 let message = self.message(leader, Body::Stale(wire::Stale {}));
                 self.outbox.send_after_meta(message);
             }
@@ -151,8 +151,8 @@ impl Raft {
         }
     }
 
-    /// Refuses a message of the current term that no correct peer would send. Must be called before
-    /// the message changes any state.
+    /// Refuses a message of the current term if no correct peer would send it. Must be called
+    /// before the message changes any state.
     fn check_for_this_term(
         &self,
         term: u64,

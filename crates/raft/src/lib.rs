@@ -8,7 +8,7 @@
 //! can communicate.
 //!
 //! Raft uses a leader. The replicas elect a leader for a *term*. The leader gives each entry its
-//! slot. An entry is chosen as soon as a quorum durably holds it, under the condition of rule 9.
+//! slot. An entry of the leader's own term is chosen as soon as a quorum durably holds it (rule 9).
 //!
 //! This crate implements the [`Consensus`](conclave_consensus::Consensus) trait. The caller steps a
 //! [`Raft`] value with inputs, drains the effects, and carries them out. The engine follows Diego
@@ -91,9 +91,9 @@
 //!    `golden::log_conflict_repaired`, `paper::section_5_3_figure_7_every_log_becomes_the_leaders`.
 //! 8. **An acknowledgement depends on the disk.** The follower puts the acknowledgement into the
 //!    field `then` of the `Persist` effect that writes the entries. So the driver sends the
-//!    acknowledgement only after the entries are durable. When a write completes, only the entries
-//!    of this write are durable. If a slot was truncated and written again in the meantime, its new
-//!    entry is not durable yet. *Else* a crash loses acknowledged entries.
+//!    acknowledgement only after the entries are durable. A completed write counts only for the
+//!    entries that it contained. If a slot was truncated and written again during that write, the
+//!    new entry is not durable yet. *Else* a crash loses acknowledged entries.
 //!    `golden::crash_loses_unsynced_entries`,
 //!    `wounds::a_completed_write_does_not_count_for_truncated_entries`.
 //! 9. **A quorum commits only entries of the leader's own term** (paper 5.4.2). The leader counts
@@ -123,8 +123,8 @@
 //!     if the log's entry at that slot matches the snapshot. Until the snapshot is installed and
 //!     durable, the replica starts no election and does not acknowledge the snapshot. A leader
 //!     keeps the entries that live followers still lack, up to a maximum number. *Else* a delayed
-//!     snapshot removes acknowledged entries, or a lagging follower needs another snapshot as soon
-//!     as it has installed a snapshot. `golden::snapshot_for_a_lagging_replica`,
+//!     snapshot removes acknowledged entries, or a lagging follower needs one snapshot after
+//!     another. `golden::snapshot_for_a_lagging_replica`,
 //!     `snapshots::a_delayed_snapshot_is_ignored`,
 //!     `snapshots::the_log_is_kept_for_live_followers_within_a_bound`.
 //!
@@ -161,9 +161,9 @@
 //!     configuration. `golden::membership_through_a_joint_configuration`,
 //!     `membership::thesis_4_1_no_change_before_an_entry_of_the_term_is_committed`,
 //!     `membership::the_next_leader_leaves_a_joint_configuration`.
-//! 18. **A replica accepts requests from replicas outside its configuration, but not their
-//!     answers** (thesis 4.1). The sender of a request uses its own configuration to decide whose
-//!     answers count. *Else* a group that added a voter might be unable to elect a leader, or a
+//! 18. **From replicas outside its configuration, a replica accepts requests but not answers**
+//!     (thesis 4.1). The sender of a request uses its own configuration to decide whose answers
+//!     count. *Else* a group that added a voter might be unable to elect a leader, or a
 //!     non-member's vote counts.
 //!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`,
 //!     `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
@@ -205,8 +205,9 @@
 //!   message. The same message reports the commit slot.
 //! * A `Persist` without operations is a barrier: send the messages in its `then` after all earlier
 //!   writes are durable.
-//! * The core treats all entries in `Boot::entries` as durable. After a crash of only the process,
-//!   some of them can exist only in the page cache. So sync the log before you boot a core.
+//! * The core treats all entries in `Boot::entries` as durable. If the process crashed but the
+//!   machine did not, some of them may exist only in the page cache. So sync the log before you
+//!   boot a core.
 //! * For an `InstallSnapshot`, the driver writes a `LogOp::Reset` to the log. This write must come
 //!   after every `Persist` that was drained earlier. If a drain after `SnapshotReady` gives no
 //!   `InstallSnapshot`, the engine refused the snapshot, and the driver can delete the snapshot.
@@ -215,10 +216,11 @@
 //!   from a snapshot, and until then it starts no election. Meanwhile its driver must be able to
 //!   send messages to the leader, although the core's configuration does not contain the leader
 //!   yet.
-//! * The host can destroy a replica after a `Membership` effect with `committed: true` if the new
-//!   membership [`has_removed`](conclave_consensus::Membership::has_removed) the replica. The
-//!   leader continues to send entries to a removed replica only for a limited time. If the replica
-//!   is unreachable for longer, it never learns of its removal, and its host must ask other nodes.
+//! * The host may destroy a replica once a committed membership
+//!   [`has_removed`](conclave_consensus::Membership::has_removed) it. A `Membership` effect with
+//!   `committed: true` reports such a membership. The leader continues to send entries to a removed
+//!   replica only for a limited time. If the replica is unreachable for longer, it never learns of
+//!   its removal, and its host must ask other nodes.
 //! * Every accepted `Transfer` ends with a `Lost` that has the id of the transfer. `Dropped` means
 //!   that the transfer failed and this replica continues to lead. `Unknown` means that this replica
 //!   no longer leads. A successful transfer also ends with `Unknown`, because the old leader cannot
@@ -249,9 +251,9 @@
 //!
 //! # Caveats
 //!
-//! * A snapshot fetch ends with `SnapshotReady` or `SnapshotFailed`. If another replica offers a
-//!   snapshot before that, a further `FetchSnapshot` names the other replica as an additional
-//!   source.
+//! * A snapshot fetch ends with `SnapshotReady` or `SnapshotFailed`. During the fetch, another
+//!   replica may offer a snapshot. A further `FetchSnapshot` then names that replica as an
+//!   additional source.
 //! * If only one replica can reach a majority, but its log lacks chosen entries, no replica can
 //!   become the leader. The group then waits until the partition ends.
 //! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that

@@ -20,7 +20,8 @@ pub(crate) struct Log {
     /// The slot before the first entry in memory, and the ballot at this slot.
     base: Slot,
     base_ballot: Ballot,
-    /// The slot and the ballot of the last entry. Equal to `base` if memory holds no entry.
+    /// The slot and the ballot of the last entry. If no entry is in memory, they equal `base` and
+    /// `base_ballot`.
     last: Slot,
     last_ballot: Ballot,
     runs: VecDeque<Run>,
@@ -66,7 +67,7 @@ impl Log {
     /// shorter log needs a snapshot.
     ///
     /// The leader must know the ballot at the returned slot, because the next `Append` contains it.
-    /// It always knows the ballot at `state`, the last slot of the newest snapshot.
+    /// `state` is the last slot of the newest snapshot; the ballot there is always known.
     pub(crate) fn floor(&self, state: Slot) -> Slot {
         let cut = self.first.before();
         let known = cut == state || self.ballot_at(cut).is_some();

@@ -13,7 +13,7 @@ const VERSION: u32 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
-    /// A reader must support at least this version of the format to read the record.
+    /// The lowest format version that a reader must support to read this record.
     #[prost(uint32, tag = "1")]
     version: u32,
     #[prost(uint64, tag = "2")]

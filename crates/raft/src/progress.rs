@@ -51,9 +51,9 @@ pub(crate) struct Peer {
     pub(crate) overdue: bool,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The first slot of the leader's log at the time when the follower was told to fetch a
-    /// snapshot. The leader keeps its log from this slot on, so that the follower can continue
-    /// after the snapshot.
+    /// The slot at which the leader's log began when the follower was told to fetch a snapshot. The
+    /// leader keeps its log from this slot on, so that the follower can continue after the
+    /// snapshot.
     pub(crate) awaits: Slot,
     /// A slot that is no longer in memory, with its ballot. The leader has read the ballot from the
     /// log.
@@ -151,8 +151,7 @@ impl Peer {
     /// begins at `first`.
     pub(crate) fn needs(&self, first: Slot) -> Slot {
         match self.mode {
-            // If the snapshot took too long, the leader may already have cut its log after
-            // `awaits`.
+            // If the fetch took too long, the leader may already have cut its log beyond `awaits`.
             Mode::Snapshot => self.awaits.max(first),
             Mode::Probe { .. } | Mode::Replicate => self.matched.next(),
         }

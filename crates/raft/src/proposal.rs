@@ -39,8 +39,9 @@ impl Raft {
         if leader.transfers.is_under_way() || !self.members.current().is_voter(self.id) {
             // A leader refuses proposals with `NotLeader`, not `Busy`, in two cases:
             //
-            // - During a leadership transfer, because another replica will probably lead soon.
-            // - If it is not a voter, because it might never learn their outcome.
+            // - A leadership transfer is under way, so another replica will probably lead soon.
+            // - The leader is no longer a voter, so it might never learn the outcome of the
+            //   proposals.
             return Err(StepError::NotLeader { leader: None });
         }
         self.settings.check_sizes(&batch)?;

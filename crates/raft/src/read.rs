@@ -49,8 +49,8 @@ impl Raft {
         Ok(())
     }
 
-    /// If reads wait, sends a new round of heartbeats to confirm that this leader still leads.
-    /// Sends no heartbeats while too many earlier rounds are unanswered.
+    /// If reads are waiting, sends a new round of heartbeats to confirm that this leader still
+    /// leads. Sends no heartbeats while too many earlier rounds are unanswered.
     pub(crate) fn begin_read_round(&mut self) {
         if self.reads().begin_round() {
             self.beat();

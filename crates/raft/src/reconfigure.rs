@@ -17,17 +17,16 @@
 //!    quorums in two different new configurations (the bug of single-server changes, Ongaro's note
 //!    of 2015). Several entries could also end the same joint configuration.
 //! 4. Once a joint configuration is committed, any serving leader appends the new configuration. It
-//!    does so even if another leader began the change, or if it loses its own vote by the change.
+//!    does so even if another leader began the change, or if the change takes away its own vote.
 //! 5. A leader that appends its own removal continues to lead until the removal is committed
 //!    (section 4.2.2). During this time it accepts no proposals and does not count itself for
 //!    quorums. Then it tells the voter with the most complete log to start an election, and steps
 //!    down. Until it knows that its removal is committed, it may start new elections, because its
 //!    log can be the only complete log. Its own vote does not count.
 //! 6. A learner can start an election after a candidate with a shorter log has asked for its vote.
-//!    This candidate already knows that the learner has become a voter. Perhaps only the learner
-//!    has a complete log, because the last leader crashed before it sent its last entries to the
-//!    other replicas. In that case, no other replica can win. Like the removed leader of invariant
-//!    5, the learner leads without a vote.
+//!    This candidate already knows that the learner has become a voter. The last leader may have
+//!    crashed after sending its last entries only to the learner. In that case, no other replica
+//!    can win. Like the removed leader of invariant 5, the learner leads without a vote.
 //! 7. A removed replica belongs to no quorum. But the leader still sends entries to it, so that the
 //!    replica's host learns of the removal and can destroy the replica. After the removal is
 //!    committed, the leader continues for [`LEAVING_ELECTIONS`] election timeouts. A removed

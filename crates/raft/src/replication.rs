@@ -298,8 +298,8 @@ impl Raft {
         let hint = Slot(reply.hint_slot).min(log.last());
         // Find the next slot to try. Up to `hint`, the follower's terms are at most `hint_term`, so
         // the logs cannot match where the leader has a higher term. Skip these slots. If the
-        // resulting slot is no longer in memory, try `hint` itself. The search ends, because each
-        // hint is lower than the rejected slot.
+        // resulting slot is no longer in memory, try `hint` itself. The search always terminates,
+        // because each hint is lower than the rejected slot.
         let found = log.last_at_most(hint, Ballot::term(reply.hint_term)).unwrap_or(hint);
         peer.probe_from(found.next());
     }

@@ -1,10 +1,10 @@
 //! Fetches and installs snapshots, and cuts the log below checkpoints.
 //!
-//! A leader never sends a snapshot itself. If a follower needs a snapshot, the leader only informs
-//! the follower, and names a slot that the snapshot must contain. The follower's host then fetches
-//! the last durable checkpoint of another replica. The follower installs this snapshot only if it
-//! contains slots that the follower has not delivered yet. Without this condition, a delayed
-//! snapshot could remove acknowledged entries.
+//! A leader never sends a snapshot itself. It only tells the follower to fetch one, and names a
+//! slot that the snapshot must contain. The follower's host then fetches the last durable
+//! checkpoint of another replica. The follower installs this snapshot only if it contains slots
+//! that the follower has not delivered yet. Without this condition, a delayed snapshot could remove
+//! acknowledged entries.
 
 use conclave_consensus::{
     Effect, LogOp, Mark, ReplicaId, Slot, SnapshotMeta, StepError, parts::Fetch,
@@ -41,8 +41,8 @@ impl Raft {
         }
         self.fetch = Fetch::Idle;
         // Validate the snapshot, because it comes from another node. Its slot must be in range, and
-        // its membership must have voters. The membership may lack this replica, which can have
-        // been added after the snapshot.
+        // its membership must have voters. The membership need not contain this replica, which may
+        // have been added after the snapshot was taken.
         if meta.slot.0 > SLOT_MAX || meta.config.voters.is_empty() {
             return;
         }
@@ -111,9 +111,9 @@ impl Raft {
         }
     }
 
-    /// Handles a new durable checkpoint: cuts old entries from the log. Below the checkpoint, the
-    /// log keeps a fixed number of entries. Up to a limit, it also keeps entries that live
-    /// followers still need.
+    /// Handles a new durable checkpoint: cuts old entries from the log. The log keeps a fixed
+    /// number of entries before the checkpoint's slot. Up to a limit, it also keeps entries that
+    /// live followers still need.
     pub(crate) fn on_compacted(&mut self, meta: SnapshotMeta) -> Result<(), StepError> {
         if meta.slot > self.delivery.delivered() {
             return Err(StepError::Broken("a checkpoint covers slots that were never delivered"));

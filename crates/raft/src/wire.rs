@@ -2,8 +2,8 @@
 //! part, see [`conclave_consensus::Message`].
 //!
 //! A head is a protobuf message of at most [`HEAD_BYTES_MAX`] bytes. Later versions can add fields,
-//! and readers skip fields that they do not know. To read the head, a reader must support at least
-//! the format version in the field `version`.
+//! and readers skip fields that they do not know. The field `version` holds the lowest format
+//! version that a reader must support.
 //!
 //! The most frequent messages are encoded as [a few numbers](conclave_consensus::Head::Numbers)
 //! instead.
@@ -167,8 +167,8 @@ pub(crate) struct BeatReply {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct SnapshotOffer {
-    /// The snapshot must contain every entry up to this slot. After an older snapshot, the receiver
-    /// would need entries that the leader's log no longer holds.
+    /// The snapshot must contain every entry up to this slot. With an older snapshot, the receiver
+    /// would still need entries that the leader's log no longer holds.
     #[prost(uint64, tag = "1")]
     pub(crate) at_least: u64,
 }
@@ -214,9 +214,9 @@ impl From<ReadMessage> for Body {
 }
 
 impl Body {
-    /// Whether the receiver accepts the message only from replicas that it knows. This applies to
-    /// all answers, and to a follower's questions to its leader. Requests of a leader or a
-    /// candidate can come from any replica.
+    /// Whether the message counts as an answer. The receiver accepts answers only from replicas
+    /// that it knows. A follower's questions to its leader also count as answers. Requests of a
+    /// leader or a candidate may come from any replica.
     pub(crate) fn is_answer(&self) -> bool {
         match self {
             Self::PreVoteReply(_)

@@ -4,16 +4,16 @@
 //! `cargo run --release -p conclave-replica --example many_groups`
 //!
 //! Three nodes run in one thread, with a network and a log that take no time. So the example
-//! measures only the hosts of the groups, the consensus engines, and the transfer of packets
-//! between them. The example passes each put to a host separately, and carries out the effects
-//! before the next put. So batches do not reduce the costs.
+//! measures only the hosts, the consensus engines, and the transfer of packets between them. The
+//! example passes each put to a host separately, and carries out the effects before the next put.
+//! So batches do not reduce the costs.
 //!
 //! The output shows the CPU time of a put in two columns:
 //!
 //! - `one a ms in each`: every active group gets one put per millisecond. This column shows how the
 //!   cost of a put grows with the number of groups.
 //! - `32 a ms in all`: the active groups share 32 puts per millisecond. Here a put costs less if
-//!   few groups are active, because a busy leader sends the commit of a put together with the next
+//!   few groups are active, because a busy leader reports the commit slot together with the next
 //!   entries.
 
 #[path = "../tests/support/cluster.rs"]

@@ -106,7 +106,7 @@ pub fn begin_epoch(log: &dyn LogStore, cluster: u64, node: NodeId) -> Result<Epo
     Ok(Epoch(record.epoch))
 }
 
-/// Reads the data from which a group's core is created. `state` is the position of the last
+/// Reads the data from which a group's core is created. `state` is the log position of the last
 /// checkpoint. The log provides the entries after this position. If there is no checkpoint, the
 /// group starts with the membership `initial`.
 ///

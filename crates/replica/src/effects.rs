@@ -28,9 +28,9 @@ pub enum HostInput {
         /// The commands, in order.
         batch: Vec<Proposal>,
     },
-    /// A command that can be chosen only in one ballot. If this node does not lead in this ballot,
-    /// the command fails. The host never forwards such a command, and never keeps it for a later
-    /// leader.
+    /// A command that may be chosen only in the given ballot. If this node does not lead in that
+    /// ballot, the command fails. The host never forwards such a command, and never keeps it for a
+    /// later leader.
     ProposeIn {
         /// The id of the group.
         group: GroupId,
@@ -51,8 +51,8 @@ pub enum HostInput {
         /// The id of the group.
         group: GroupId,
         /// The id of the request. When the transfer has ended, the host returns
-        /// [`HostEffect::Failed`] with this id, even after a success. There is no other report,
-        /// because a transfer adds no log entry.
+        /// [`HostEffect::Failed`] with this id, even after a success. A transfer adds no log entry,
+        /// so `Failed` is its only report.
         id: ProposalId,
         /// The node of the new leader.
         to: NodeId,
@@ -187,8 +187,8 @@ pub enum HostEffect {
         /// The entries, without gaps.
         entries: Entries,
     },
-    /// Make `Reset(meta)` durable in the log. Then let the state machine switch to the snapshot,
-    /// and pass `Installed` to the host.
+    /// First write `Reset(meta)` to the log and make it durable. Then let the state machine switch
+    /// to the snapshot, and pass `Installed` to the host.
     Install {
         /// The id of the group.
         group: GroupId,

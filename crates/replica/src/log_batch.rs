@@ -107,12 +107,12 @@ impl LogBatch {
         &self.operations
     }
 
-    /// Chooses operations for the next sync, and moves them to the front. Returns the number of
-    /// chosen elements, which together have about `bytes_max` bytes.
+    /// Chooses operations for the next sync, and moves them to the front. Returns how many elements
+    /// of `operations` it has chosen. Together they have about `bytes_max` bytes.
     ///
-    /// If the batch has more bytes, the groups share `bytes_max` equally: each group's first
-    /// operations come before the later operations of all other groups. The operations of one group
-    /// keep their order.
+    /// If the batch is larger than `bytes_max`, the groups share these bytes equally: each group's
+    /// first operations come before the later operations of all other groups. The operations of one
+    /// group keep their order.
     #[must_use]
     pub fn begin_turn(&mut self, bytes_max: usize) -> usize {
         if self.operations.iter().map(size_bytes).sum::<usize>() <= bytes_max {
@@ -161,8 +161,8 @@ impl LogBatch {
         }
     }
 
-    /// Whether the log must be synced after these operations. True if a core waits for them to be
-    /// durable, or if the installation of a snapshot does.
+    /// Whether the log must be synced after these operations. True if a core or a snapshot
+    /// installation waits for them to be durable.
     #[must_use]
     pub fn must_sync(&self) -> bool {
         self.waiting.iter().any(|waiting| match waiting {

@@ -375,8 +375,9 @@ fn a_checkpoint_without_voters_is_refused() {
     cluster.reconfigure(replica(1), &[Change::AddLearner(NodeId(4))]).unwrap();
     cluster.run_until_idle();
     let ballot = cluster.status(replica(1)).ballot;
-    // The checkpoint has no voters. The core must notice this, although it no longer knows the
-    // membership at slot 2 and so cannot compare the two.
+    // The checkpoint has no voters, so the core must refuse it. A comparison with the real
+    // membership at slot 2 cannot reveal the error, because the core no longer knows that
+    // membership.
     let meta = SnapshotMeta { slot: Slot(2), ballot, ..Default::default() };
     let now = cluster.now;
     let core = cluster.core(replica(1));

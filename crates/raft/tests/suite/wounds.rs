@@ -77,8 +77,8 @@ pub(crate) fn a_completed_write_does_not_count_for_truncated_entries() {
         assert!(cluster.deliver_at(0));
     }
     // Replica 3 is writing four entries to its disk. The other replicas crash before these entries
-    // are durable on their disks. After a restart, one of these replicas leads a later term, and
-    // replaces the four entries with one entry.
+    // are durable on their disks. After they restart, one of them becomes the leader of a later
+    // term, and replaces the four entries with one entry.
     cluster.crash(replica(1));
     cluster.network.clear();
     assert_eq!(cluster.status(replica(2)).last, Slot(5));

@@ -23,23 +23,23 @@ pub struct CheckpointPolicy {
     /// A checkpoint is due when this many entries were applied since the last checkpoint. A restart
     /// must replay these entries. Default 250,000.
     pub entries: u64,
-    /// Percentage of `pending_bytes` and `entries` at which the first checkpoint after a boot is
-    /// due. Give each replica of a group a different value. With equal values, all replicas would
-    /// take their checkpoints at the same moment, because they apply the same entries. Default 100.
+    /// The first checkpoint after a boot is due at this percentage of `pending_bytes` or `entries`.
+    /// Give each replica of a group a different value. With equal values, all replicas would take
+    /// their checkpoints at the same moment, because they apply the same entries. Default 100.
     pub first_percent: u8,
 }
 
 /// Limit for the pending bytes, as a multiple of [`CheckpointPolicy::pending_bytes`]. At this
 /// limit, the group applies no entries until the running checkpoint has ended.
 const SATURATION: usize = 4;
-/// Maximum time from applying an entry until a checkpoint is due. `Applier::spread` can add up to
-/// the same time again. An almost idle group rarely reaches the limits of `CheckpointPolicy`.
-/// Without this maximum, its last checkpoint could be very old, and a restart would replay all
-/// later entries.
+/// Maximum time from applying an entry until a checkpoint is due. `Applier::spread` can almost
+/// double this time. An almost idle group rarely reaches the limits of `CheckpointPolicy`. Without
+/// this maximum, its last checkpoint could be very old, and a restart would replay all later
+/// entries.
 const UNSAVED_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of entries without a command that can follow the last checkpoint without causing
-/// a new checkpoint. Each new leader adds one such entry. These entries are cheap to store and to
-/// replay, so a few elections should not make an unused group write a checkpoint.
+/// Maximum number of empty entries (entries with no command) since the last checkpoint. More of
+/// them cause a new checkpoint. Each new leader adds one empty entry. These entries are cheap to
+/// store and to replay, so a few elections should not make an unused group write a checkpoint.
 const EMPTY_ENTRIES_MAX: u64 = 32;
 /// Minimum pause before a checkpoint that the state machine [asks
 /// for](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
@@ -54,9 +54,9 @@ const REST_MAX: Duration = Duration::from_secs(10);
 const SPREAD: Duration = Duration::from_secs(2);
 /// Pause before the retry of a checkpoint that failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum delay per applied entry, which slows down clients while a checkpoint runs. The delay
-/// starts when the pending bytes reach half of their hard limit (see [`SATURATION`]), and grows
-/// with them. At the hard limit, the group applies no entries.
+/// Maximum delay per applied entry. The delay slows down clients while a checkpoint runs. It starts
+/// when the pending bytes reach half of their hard limit (see [`SATURATION`]), and grows with them.
+/// At the hard limit, the group applies no entries.
 const DELAY_MAX: Duration = Duration::from_micros(200);
 /// Maximum total delay before the entries of one batch are applied.
 const DELAY_TOGETHER_MAX: Duration = Duration::from_millis(20);
@@ -106,8 +106,8 @@ pub struct Applier {
     has_new_commands: bool,
     /// The log position of the running checkpoint.
     running: Option<SnapshotMeta>,
-    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found new entries. An entry
-    /// is new if no completed or running checkpoint contains it.
+    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found entries that are in
+    /// no checkpoint, whether completed or running.
     unsaved_since: Option<Time>,
     /// A checkpoint is due when this time has passed since `unsaved_since`.
     unsaved_max: Duration,
@@ -151,8 +151,8 @@ impl Applier {
         }
     }
 
-    /// Delays the group's time-based checkpoints by up to a minute, depending on the group's id.
-    /// Checkpoints at a limit of the policy are not delayed.
+    /// Delays the group's time-based checkpoints by up to a minute, depending on the group's id. A
+    /// checkpoint that is due because of a `CheckpointPolicy` limit is not delayed.
     ///
     /// If a node fails, many groups elect a new leader at the same time, and each leader adds a log
     /// entry. Without different delays, all these groups would take a checkpoint at the same
@@ -185,7 +185,7 @@ impl Applier {
             ApplyWork::Entries(_) if self.is_saturated() => return None,
             // An installation waits for the running checkpoint, because both write to the state
             // engine. The exception is a checkpoint that was postponed because the disk is full:
-            // the installation replaces it, and can free disk space.
+            // the installation replaces that checkpoint, and may free disk space.
             ApplyWork::Install { .. } if self.is_checkpointing() && self.postponed.is_none() => {
                 return None;
             }
@@ -234,8 +234,8 @@ impl Applier {
     /// Applies entries and adds the replies for waiting clients to `replies`. Returns whether the
     /// membership has changed. Each client that waits for one of the entries gets a reply. The
     /// reply is empty if the state machine returns none, or if the entry changes the membership.
-    /// The state machine can [postpone](StateMachine::take_late_replies) a reply. In this case, the
-    /// client gets its reply when a later entry is applied.
+    /// The state machine can [postpone](StateMachine::take_late_replies) a reply. The client then
+    /// gets that reply when a later entry is applied.
     ///
     /// # Panics
     /// If the first entry does not follow the last applied entry, or if an entry is missing.
@@ -378,9 +378,9 @@ impl Applier {
         let is_at_limit = self.is_at_limit();
         let job = self.machine.checkpoint(self.at.clone())?;
         self.has_new_commands = false;
-        // Keep the checkpoints of the replicas apart. If a checkpoint has another cause than a
-        // limit, all replicas take it at about the same slot. So make the next checkpoint due at
-        // `first_percent` of the limits again, which differs between the replicas.
+        // Keep the replicas from taking their checkpoints at the same time. If this checkpoint is
+        // not caused by a limit, all replicas take it at about the same slot. So make the next one
+        // due at `first_percent` of the limits again. Each replica has a different `first_percent`.
         self.due_percent = if is_at_limit { 100 } else { self.policy.first_percent };
         self.running = Some(self.at.clone());
         Some(job)
@@ -447,7 +447,7 @@ impl Applier {
 
     /// Whether a queued snapshot will replace a checkpoint that was postponed because the disk is
     /// full. If so, the entries ahead of the snapshot are applied regardless of the memory limit,
-    /// so that the installation can begin. These entries need little memory, because the core
+    /// so that the installation can begin. Applying them needs little memory, because the core
     /// delivers only a [window](conclave_consensus::Settings::apply_window_bytes) of entries.
     #[must_use]
     pub fn is_replaced(&self) -> bool {

@@ -4,9 +4,9 @@
 //!
 //! 1. A replica id is never reused, and never moves to another node. So an old configuration still
 //!    names the right node of a removed replica.
-//! 2. The host can also answer an *unknown* replica, which is not yet in any configuration on this
-//!    node. For this, the host remembers which node sent the replica's first accepted message. If a
-//!    later message of this replica comes from another node, the host drops the message.
+//! 2. A replica is *unknown* while no configuration on this node contains it. To answer such a
+//!    replica, the host remembers which node sent its first accepted message. If a later message of
+//!    this replica comes from another node, the host drops the message.
 //! 3. The lists of former members and of unknown replicas are bounded. When a list is full, the
 //!    host forgets the member that was removed first, or the unknown replica that has been silent
 //!    longest.

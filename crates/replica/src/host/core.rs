@@ -1,8 +1,8 @@
 //! The consensus core of a group, as the host uses it.
 //!
 //! If the core of an [isolated](crate::isolation) group panics or violates an invariant, the host
-//! never uses it again. From then on, each step returns [`StepError::Broken`], which the host
-//! reports with [`HostEffect::Halt`](crate::HostEffect::Halt).
+//! never uses that core again. From then on, each step returns [`StepError::Broken`], which the
+//! host reports with [`HostEffect::Halt`](crate::HostEffect::Halt).
 
 use std::cell::Cell;
 

@@ -7,7 +7,7 @@ use conclave_consensus::{GroupId, Time};
 
 use super::{Group, fetch::Fetch};
 
-/// Groups by deadline. Each group is listed under its `Group::indexed`.
+/// Groups by deadline. Each group is listed under the time in `Group::indexed`.
 ///
 /// The real deadline can be later, because each message from the leader postpones a follower's
 /// deadline. The host then visits the group too early. One extra visit costs less than updating the

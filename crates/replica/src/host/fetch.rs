@@ -1,7 +1,7 @@
 //! Fetches a snapshot from another node. The consensus core requests the snapshot, and names
-//! replicas that can send it. A fetch requests a few pieces at a time from the node of one of these
-//! replicas, the *source*. If that source fails, the fetch tries other sources until one of them
-//! can continue.
+//! replicas that can send it. The node of such a replica is a *source*. A fetch requests a few
+//! pieces at a time from one source. If that source fails, the fetch tries other sources until one
+//! of them can continue.
 //!
 //! Pieces can arrive in any order, but are passed to storage in sequence. At any time, at most
 //! [`PIECES_INFLIGHT_MAX`] pieces and about [`BYTES_INFLIGHT_MAX`] bytes are requested but not
@@ -11,23 +11,24 @@
 //!
 //! # When a source fails
 //!
-//! The unit of all times is the *timeout*,
-//! [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout).
+//! Below, a *timeout* is one [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout).
+//!
 //! - A missing piece is requested again after a wait. The first wait is one timeout or twice the
 //!   average latency of a piece, whichever is longer. The wait doubles with each request, up to
 //!   eight times its first value, but never exceeds sixteen timeouts.
 //! - If a source is silent, the fetch changes to another source. It first waits for [`PATIENCE`]
-//!   timeouts or twice the usual interval between two pieces, whichever is longer. The first source
-//!   that the fetch tries is the one that the core named most recently. If there is no other source
-//!   and nothing was received, the fetch ends after [`SILENCE_MAX`] timeouts.
+//!   timeouts or twice the usual interval between two pieces, whichever is longer. The fetch
+//!   prefers the source that the core named most recently. If there is no other source and nothing
+//!   was received, the fetch ends after [`SILENCE_MAX`] timeouts.
 //! - If the next source has the same snapshot, the fetch continues where the previous source
-//!   stopped. If all answering sources have other snapshots, the fetch first retries the silent
-//!   sources. The retries last one second per 16 MiB of received data, but at most 60 timeouts. If
-//!   they fail, the fetch drops the received data, and starts again with another snapshot.
+//!   stopped. If every source that answers has a different snapshot, the fetch first retries the
+//!   silent sources. The retries last one second per 16 MiB of received data, but at most 60
+//!   timeouts. If they fail, the fetch drops the received data, and starts again with another
+//!   snapshot.
 //! - A fetch also ends if it stores nothing for [`STANDSTILL_MAX`] timeouts, or if nothing was
-//!   received and no source can serve it. The core requests a snapshot again if it still needs a
-//!   snapshot. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the next fetch
-//!   can continue with this data.
+//!   received and no source can serve it. If the core still needs a snapshot, it requests one
+//!   again. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the next fetch can
+//!   continue with this data.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -49,8 +50,9 @@ const STANDSTILL_MAX: u32 = 60;
 /// Number of [timeouts](super::HostConfig::piece_timeout) for which the received data is kept after
 /// a fetch has ended.
 pub(super) const KEPT_FOR: u32 = 120;
-/// Number of received bytes that justify one second of retries. Before a fetch drops its received
-/// data, it retries the silent sources for `bytes / WORTH_A_SECOND_BYTES` seconds.
+/// Number of received bytes per second of retries. Before a fetch drops its received data, it
+/// retries the silent sources. The more data it would lose, the longer it retries:
+/// `bytes / WORTH_A_SECOND_BYTES` seconds.
 const WORTH_A_SECOND_BYTES: u64 = 16 << 20;
 /// Maximum number of sources of a fetch. If the consensus core names more sources, the fetch
 /// forgets the oldest one.
@@ -414,8 +416,8 @@ impl Fetch {
     fn patience_ends(&self) -> Time {
         let timeouts = if self.sources.len() == 1 { SILENCE_MAX } else { PATIENCE };
         let ends = self.heard.after((self.timeout * timeouts).max(self.pace * 2));
-        // End the wait at `retry_until` at the latest, unless `heard` is later. A later `heard`
-        // means that the current source was first asked, or has answered, after `retry_until`.
+        // End the wait no later than `retry_until`. Ignore that limit if `heard` is later: the
+        // current source's last answer, or the first request to it, then came after `retry_until`.
         self.retry_until.filter(|until| *until > self.heard).map_or(ends, |until| ends.min(until))
     }
 

@@ -20,9 +20,8 @@ use super::{
 };
 use crate::{HostEffect, ProposeError};
 
-/// Maximum time after a command's deadline during which the host still resends the command, as a
-/// multiple of [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much
-/// earlier.
+/// Maximum time for which the host keeps resending a command after its deadline, as a multiple of
+/// [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much earlier.
 const PATIENCE: u32 = 3;
 /// Minimum time between two notifications by [`Host::announce_bindings`] for the same group.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -112,8 +111,9 @@ impl Host {
     /// Handles another node's report that forwarded proposals have failed, or that their outcome is
     /// unknown.
     ///
-    /// Ignores the report if its first id is empty, because it can then be about an earlier attempt
-    /// to send the same command. This host learns the outcome from the chosen entries instead.
+    /// Ignores the report if its first id is `ProposalId::NONE`. This id warns that the report may
+    /// be about an earlier copy of the command. This host learns the outcome from the chosen
+    /// entries instead.
     pub(super) fn refused(
         &mut self,
         group: GroupId,
@@ -209,9 +209,9 @@ impl Host {
         }
     }
 
-    /// Asks the leader to fill undecided slots with no-ops, if commands that were sent to earlier
-    /// leaders can still be chosen there. Once these slots are decided, the outcome of the commands
-    /// is known.
+    /// Asks the leader to fill undecided slots with no-ops. This is needed if a command was sent to
+    /// an earlier leader and can still be chosen in these slots. Once the slots are decided, the
+    /// outcome of the command is known.
     pub(super) fn have_filled(&mut self, group: GroupId) {
         let Some(g) = self.groups.get(group) else { return };
         let (Some(leader), Some(upto)) = (g.leader, g.in_flight.undecided_upto(g.ballot)) else {
@@ -244,8 +244,8 @@ impl Host {
     }
 
     /// Proposes lost commands again, unless their deadline passed long ago. A command that was
-    /// forwarded without a [binding](super::in_flight) is never proposed again, because it might
-    /// not be lost. Its client gets an error instead.
+    /// forwarded without a [binding](super::in_flight) is never proposed again, because the first
+    /// copy might still take effect. Its client gets an error instead.
     pub(super) fn resend_lost(&mut self, group: GroupId, decided: &[Sent]) {
         let now = self.now;
         for batch in decided.chunk_by(Sent::is_of_batch_of) {

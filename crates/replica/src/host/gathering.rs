@@ -15,9 +15,9 @@
 //!    client sends its next command soon after its last command was chosen.
 //! 3. No command waits longer than [`ROUNDS_MAX`] times the duration of the group's last round, and
 //!    never longer than [`HostConfig::gather_for`]. A round begins when the leader proposes
-//!    commands, and ends when all proposed commands are chosen. If several batches in a row time
-//!    out incomplete, the missing clients have probably left. So the next batch waits for only one
-//!    round.
+//!    commands, and ends when all proposed commands are chosen. If several batches in a row are
+//!    still incomplete when their wait ends, the missing clients have probably left. So the next
+//!    batch waits for only one round.
 //! 4. The host delays the commands on their way to the consensus engine, and keeps their order. For
 //!    the engine and for the other nodes, a gathered command is a command that has arrived a little
 //!    later.
@@ -120,7 +120,7 @@ impl Gathering {
     }
 }
 
-/// A moving average of the number of groups that have work per call of [`Host::drain`].
+/// A moving average of how many groups have work at each call of [`Host::drain`].
 #[derive(Debug, Default)]
 pub(super) struct Busy {
     /// The average multiplied by [`DRAINS`].

@@ -1,8 +1,8 @@
 //! Tracks forwarded commands until the host knows their outcome.
 //!
 //! A follower forwards a command to the leader. If that leader dies, either the command is lost, or
-//! the log of some replica still contains it. The host sends the command again only when no earlier
-//! copy can be chosen.
+//! the log of some replica still contains it. The host sends the command again only when it knows
+//! that no earlier copy can still be chosen.
 //!
 //! # Rules
 //!
@@ -25,9 +25,9 @@
 //!    client gets the error [`Unknown`](crate::ProposeError::Unknown).
 //!
 //! Raft uses rule 4, and its bindings allow any slot. Multi-Paxos uses rule 3, because a command
-//! can still be chosen in its slot until another entry is chosen there. In Multi-Paxos, a binding
-//! ends a few slots after the end of the log. A new leader fills these slots with no-ops when a
-//! follower asks it to.
+//! can still be chosen in its slot until another entry is chosen there. A Multi-Paxos binding
+//! allows only a few slots beyond the end of the log. A new leader fills these slots with no-ops
+//! when a follower asks it to.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -45,8 +45,8 @@ const RESEND_AFTER: Duration = Duration::from_millis(500);
 /// Maximum total size of commands that are sent again at the same time, in bytes. The limit
 /// protects a slow leader from overload.
 const RESENT_BYTES_MAX: usize = 1 << 20;
-/// Initial number of slots after the end of the log that a bound command can take (see
-/// [`InFlight::reach`]). The number doubles each time it is too small.
+/// Initial value of [`InFlight::reach`]: how many slots beyond the end of the log a bound command
+/// may take. `reach` doubles each time it proves too small.
 const REACH: u64 = 16;
 /// Maximum value of [`InFlight::reach`]: how many slots beyond the end of the log a bound command
 /// can take. The limit is necessary, because a new leader must fill all these slots with no-ops.
@@ -99,8 +99,7 @@ pub(super) struct InFlight {
     /// The last slot of the current leader's log. The leader reports this slot when it declines a
     /// batch.
     leader_last: Option<Slot>,
-    /// The number of slots after the known end of the log that a new [bound](self) command can
-    /// take.
+    /// How many slots beyond the known end of the log a new [bound](self) command may take.
     reach: u64,
     /// The time of the next check for missing answers.
     check_at: Option<Time>,
@@ -134,8 +133,8 @@ impl InFlight {
         }
     }
 
-    /// The message with which the leader of this ballot has said that it supports bindings. `None`
-    /// if no such message has arrived.
+    /// The announcement that the leader of `ballot` supports bindings. `None` if no such
+    /// announcement has arrived.
     pub(super) fn leads_in(&self, ballot: Ballot) -> Option<Leads> {
         self.leads.filter(|leads| leads.ballot() == ballot)
     }
@@ -272,7 +271,7 @@ impl InFlight {
     }
 
     /// Returns the bound batches to send again to the leader of `ballot`, the oldest first. These
-    /// batches have no answer, and were last sent at least [`RESEND_AFTER`] ago.
+    /// batches are unanswered, and were last sent at least [`RESEND_AFTER`] ago.
     pub(super) fn resend(&mut self, now: Time, ballot: Ballot) -> Vec<(Binding, Vec<Proposal>)> {
         let mut batches: Vec<(Binding, Vec<Proposal>)> = Vec::new();
         let mut bytes = 0;

@@ -9,18 +9,19 @@
 //!    [`HostConfig::alive_for`](super::HostConfig::alive_for). If the heartbeats continued,
 //!    sleeping groups would rely on a replica that cannot act.
 //! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. When a
-//!    remote node returns, restarts or falls silent, the host immediately informs each group that
-//!    is led from that node or from the local node. All other groups learn of the change only
-//!    before their next step, because they do not rely on that node while they sleep.
+//!    remote node returns, restarts or falls silent, the host immediately informs the groups whose
+//!    leader is on that node or on the local node. The other groups do not rely on that node while
+//!    they sleep, so the host informs them just before their next step.
 //! 3. A core's information about other nodes expires after some time. Before each step of the core,
 //!    the host renews this information if less than half of `alive_for` is left. The host reports
 //!    the leader's node first, because a follower checks that node for every request.
 //! 4. A node keeps sending heartbeats after it removes its replica of a group. So heartbeats do not
-//!    reveal the removal, and the host must announce it to the group's other nodes. These nodes
-//!    then report the node as silent, but only to this group. The host sends this message again
-//!    after `alive_for`, because the first packet can be lost. If both packets are lost, heartbeats
-//!    are usually lost too, and the other nodes treat this node as silent.
-//! 5. A heartbeat that only confirms that a node is still alive costs the same for ten thousand
+//!    reveal the removal, and the host must announce it to the group's other nodes. Each of them
+//!    then tells its core of this group, and no other core, that the sender is silent. The host
+//!    repeats the announcement after `alive_for`, because the first packet can be lost. If both
+//!    packets are lost, heartbeats are usually lost too, and the other nodes treat this node as
+//!    silent.
+//! 5. If a heartbeat changes nothing about a node's liveness, it costs the same for ten thousand
 //!    groups as for one.
 
 use std::{
@@ -49,8 +50,8 @@ pub(super) struct Nodes {
     ///   if that is later.
     /// - The [`Mark`] of the last sync that the group requested.
     writing: Groups<(Time, Mark)>,
-    /// Groups that this node has removed. Each item holds the time at which the host announces the
-    /// removal a second time, the group, and the nodes to tell.
+    /// Groups that this node has removed. Each item holds three values: when to repeat the
+    /// announcement of the removal, the group, and the nodes to tell.
     removed: VecDeque<(Time, GroupId, BTreeSet<NodeId>)>,
 }
 
@@ -64,7 +65,7 @@ struct Node {
 struct Heard {
     epoch: Epoch,
     until: Time,
-    /// Whether the host last told the groups that the node is alive.
+    /// Whether the node is alive, according to the host's last report to the groups.
     lives: bool,
 }
 

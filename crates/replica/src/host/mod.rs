@@ -4,9 +4,10 @@
 //! to [`Host::step`], and takes [`HostEffect`]s from [`Host::drain`]. Like a core, a host reads no
 //! clock and never waits, so a simulator can use it without changes.
 //!
-//! In addition to the duties of the cores, a host has these duties:
-//! - It finds the node of each replica. It drops a message that comes from another node than the
-//!   sender's (see `addresses`).
+//! Besides running the cores, a host has these duties:
+//!
+//! - It finds the node of each replica. It drops a message if the sending replica is known to be on
+//!   a different node (see `addresses`).
 //! - It forwards proposals to the leader's node. If the leader fails and a proposal is lost, the
 //!   host forwards the proposal to the next leader (see `in_flight`). While no leader is known,
 //!   proposals are *parked*: they wait, with limits for their number, bytes and time.
@@ -217,7 +218,7 @@ pub struct Host {
     scratch: Vec<Effect>,
     /// The number of groups whose core needs the input `Applied` before it delivers more entries.
     awaiting_applied: usize,
-    /// The counter that numbers the batches that are forwarded with a binding (see [`in_flight`]).
+    /// Counter for the numbers of batches that are forwarded with a binding (see [`in_flight`]).
     /// All groups share the counter, so a group that is removed and added again never reuses a
     /// number.
     forwards: u64,
@@ -353,8 +354,8 @@ impl Host {
     }
 
     /// Tells the host how much free space this node's disks have. The initial value is
-    /// [`Room::Enough`]. While the disks are almost full, this node tries to leave the leadership
-    /// of its groups to other nodes.
+    /// [`Room::Enough`]. While the disks are almost full, this node tries to let other nodes lead
+    /// its groups.
     pub fn set_room(&mut self, room: Room) {
         self.room = room;
         for (_, g) in self.groups.iter_mut() {
@@ -486,8 +487,9 @@ impl Host {
         let Some(g) = self.groups.get(group) else {
             return self.early.keep(self.now, group, from, message);
         };
-        // Drop the message if its sender is known to be on another node than `from`. Accept an
-        // unknown sender, because the entry that adds it might not have arrived yet.
+        // `from` is the node that sent the packet. Drop the message if the sending replica is known
+        // to be on a different node. Accept an unknown replica, because the entry that adds it
+        // might not have arrived yet.
         let replica = message.from;
         if g.addresses.of(replica).is_some_and(|node| node != from) {
             self.counters.bad_messages += 1;

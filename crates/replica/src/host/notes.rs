@@ -1,7 +1,7 @@
 //! Messages between hosts about forwarded commands.
 //!
-//! A [`Note`] travels as a response without a request. Earlier releases do not know notes, and
-//! ignore such a response.
+//! A [`Note`] travels as a `Packet::Response` that answers no request. Earlier releases do not
+//! support notes, and ignore such a packet.
 //!
 //! A [`Binding`] limits the ballot and the slots in which the leader can propose a forwarded batch.
 //! It travels as the first element of the batch, with the empty proposal id. A host sends bindings

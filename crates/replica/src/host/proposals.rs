@@ -1,8 +1,8 @@
 //! Brings proposals to the leader. The host handles a proposal in one of three ways:
 //!
-//! - It proposes it on this node.
-//! - It forwards it to the leader's node.
-//! - It *parks* it: the proposal waits until a leader is known.
+//! - It passes the proposal to this node's core.
+//! - It forwards the proposal to the leader's node.
+//! - It *parks* the proposal, which then waits until a leader is known.
 //!
 //! Reads, transfers and membership changes go only to this node's core.
 
@@ -233,9 +233,9 @@ impl Host {
             };
             self.fail(id, why);
         } else if !id.is_none() {
-            // The other node may already have forwarded the command again, so this report can be
-            // about an earlier copy. `ProposalId::NONE` as the first id warns of this. A host that
-            // forwards with bindings (see `in_flight`) then ignores the report.
+            // The node that forwarded the command may already have sent it again, so this report
+            // may be about an earlier copy. `ProposalId::NONE` as the first id marks such a report.
+            // A host that supports bindings (see `in_flight`) ignores marked reports.
             let ids = vec![ProposalId::NONE, id];
             let packet = Packet::Refused { group, ids, outcome, busy: false };
             self.effects.push(HostEffect::Send { to: id.node, packet });

@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{ArrivedPiece, HostEffect, PieceRequest, Room};
 
-/// Minimum silence of an [`UnknownNode`] before the host serves another unknown node. The host
-/// serves only one unknown node per group at a time.
+/// Time for which an [`UnknownNode`] must be silent before the host serves a different unknown
+/// node. The host serves only one unknown node per group at a time.
 const UNKNOWN_NODE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Pause after a failed fetch while the disks of this node are almost full, as a multiple of
-/// [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout). The next fetch would probably
-/// fail too. The pause does not end early when space becomes free, because that space may only come
-/// from deleting the data of the failed fetch.
+/// [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout). An immediate retry would
+/// probably fail too. The pause does not end early when space becomes free: that space may be just
+/// the deleted data of the failed fetch.
 const FULL_PAUSE: u32 = 40;
 
 /// A node that fetches a snapshot, but is not a known member of the group.
@@ -168,8 +168,9 @@ impl Host {
     ///
     /// - The host always serves current and former members, and nodes whose replicas have sent
     ///   messages.
-    /// - It also serves one unknown node at a time, because the entry that adds this node might not
-    ///   have arrived here yet. An unknown node can restart its fetch only after a pause.
+    /// - It also serves one unknown node at a time, because the entry that adds that node to the
+    ///   group might not have arrived here yet. An unknown node can restart its fetch only after a
+    ///   pause.
     pub(super) fn serve(&mut self, to: NodeId, group: GroupId, request: PieceRequest) {
         let fetch = request.fetch;
         let (now, pause) = (self.now, self.config.piece_timeout);

@@ -57,8 +57,8 @@ pub(super) enum ApplyJob {
     },
 }
 
-/// Interval at which the thread looks for due checkpoints and for unused data. Without this check,
-/// idle groups would get no checkpoints.
+/// Interval at which the thread looks for due checkpoints and for data to unload. Without this
+/// check, idle groups would get no checkpoints.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 
 /// Maximum time for which one group applies entries before the next group gets a turn. This keeps a
@@ -67,8 +67,8 @@ const TURN_MAX: Duration = Duration::from_micros(500);
 /// Number of entries after which the thread checks whether it must continue with another group.
 const ENTRIES_PER_PART: usize = 32;
 
-/// Number of applied entries after which the thread reports the results of all groups. Batching is
-/// cheaper, because a report wakes each receiver once for any number of results.
+/// Number of applied entries after which the thread reports the results of all groups. Reporting in
+/// batches is cheap: a report wakes each receiver only once, however many results it contains.
 const ENTRIES_PER_REPORT: usize = 128;
 
 /// Results that the thread will report together: replies for clients, and inputs for the host.
@@ -91,9 +91,10 @@ impl ApplyResults {
         let is_applied =
             |input: &ShellInput| matches!(input, ShellInput::Host(HostInput::Applied { .. }));
         let all_applied = self.inputs.iter().all(is_applied);
-        // The order prevents a lost wake-up. This thread first adds the inputs to the mailbox, and
-        // then reads `applies_awaited`. The host's task first stores `applies_awaited`, and then
-        // checks the mailbox. So either the task finds the inputs, or `urgent` sees the new value.
+        // The order of these steps prevents a lost wake-up. This thread first adds the inputs to
+        // the mailbox, and then reads `applies_awaited`. The host's task first stores
+        // `applies_awaited`, and then checks the mailbox. So either the task finds the inputs, or
+        // `urgent` sees the new value.
         let urgent = || !all_applied || shared.applies_awaited.load(Ordering::Relaxed);
         shared.inbox.push_all_ringing_if(&mut self.inputs, urgent);
     }
@@ -126,8 +127,8 @@ struct Applying {
     /// Whether the thread looks for due checkpoints of this group.
     is_watched: bool,
     /// Whether this replica was removed and the other replicas no longer need it. Under
-    /// Multi-Paxos, they can need a removed replica for some time, because it may be the only
-    /// replica that knows that its removal is chosen.
+    /// Multi-Paxos, they may still need it for some time: it may be the only replica that knows
+    /// that the removal is chosen.
     is_released: bool,
     /// Set if the group must end. The end waits until no checkpoint is running.
     ending: Option<Ending>,

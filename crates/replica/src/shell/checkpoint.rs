@@ -25,7 +25,7 @@ pub(super) enum CheckpointEnd {
 }
 
 /// Minimum interval at which the thread returns the allocator's unused memory to the operating
-/// system. The call is expensive, so it must not follow each of many small checkpoints.
+/// system. The call is too expensive to make after every small checkpoint.
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes checkpoints, one at a time.
@@ -83,7 +83,7 @@ pub(super) fn run(shared: &Arc<Shared>, observer: Option<&dyn ShellObserver>) {
 
 /// Removes and returns the next job. The shell's initial groups have priority over groups that were
 /// added later. Without this priority, thousands of added groups could delay an initial group's
-/// checkpoint so long that it stops applying entries.
+/// checkpoint until that group stops applying entries.
 fn next(waiting: &mut VecDeque<CheckpointJob>) -> Option<CheckpointJob> {
     let place = waiting.iter().position(|job| !job.group.is_isolated);
     waiting.remove(place.unwrap_or(0))

@@ -27,11 +27,11 @@ pub struct ShellConfig {
     pub packets_max: usize,
     /// Maximum rate at which this node sends snapshots, in bytes per second. All fetching nodes
     /// share this limit. `None`, the default, means no limit. Allow at least 100 KiB per second for
-    /// each fetching node. With much less, a piece of about 1 MiB takes longer than 60 times
-    /// [`HostConfig::piece_timeout`], and the fetch ends.
+    /// each fetching node. At a much lower rate, a piece of about 1 MiB takes longer than 60 times
+    /// [`HostConfig::piece_timeout`], and the fetch gives up.
     pub serve_bytes_per_second: Option<u64>,
-    /// Idle time after which a group can [unload](conclave_storage::StateMachine::unload) its data.
-    /// The unloading happens after one to two times this duration. This option affects only groups
+    /// Idle time after which a group may [unload](conclave_storage::StateMachine::unload) its data.
+    /// The actual delay is between this time and twice this time. This option affects only groups
     /// that were added to the running shell. `None`, the default, means that no group unloads its
     /// data.
     pub unload_after: Option<Duration>,
