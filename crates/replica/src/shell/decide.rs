@@ -1,6 +1,6 @@
-//! Runs the task that passes inputs to the host and distributes its effects. This task waits only
-//! for its mailbox, and never for a disk. So it can run on the transport's runtime. The thread that
-//! receives a peer's message can then also send the host's answer.
+//! Runs the task that passes inputs to the host and distributes the host's effects. This task never
+//! waits for a disk, so it can run on the transport's runtime without blocking it. One thread can
+//! then both receive a peer's message and send the host's answer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,8 +105,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     let _ = answer.send(());
                 }
                 // This node's replica was removed from one of the shell's initial groups, so the
-                // shell stops. No message is lost by this: the core returned its last messages
-                // together with the entries of the removal, so they are already sent.
+                // shell stops. The core's last messages are already sent, because the core returned
+                // them together with the entries that removed the replica.
                 ShellInput::End { group, why: GroupEnd::Removed } if !group.is_isolated => {
                     shared.waiters.fail_all(ProposeError::Unknown);
                     shared.halt(Fatal::Removed { group: group.id });
@@ -148,11 +148,12 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
 }
 
 /// Size limit of a joined batch of proposals, in bytes. At this size, the task passes the batch to
-/// the host. The limit is necessary, because a follower forwards the batch as one packet.
+/// the host. A follower forwards the batch as one packet, so the batch must not grow without limit.
 const JOINED_BYTES: usize = 1 << 20;
 
 /// Proposals that the task took from the mailbox at the same time, joined into one batch per group.
-/// So the host calls each core only once, even if proposals to many groups alternate.
+/// Joining lets the host call each core only once, even if the groups' proposals arrive
+/// interleaved.
 #[derive(Default)]
 struct Proposals(BTreeMap<GroupId, Joined>);
 
@@ -189,8 +190,8 @@ impl Proposals {
     }
 }
 
-/// The packets and jobs that one call of `Host::drain` has returned. The task first collects them,
-/// so that it locks each queue only once for all groups.
+/// The packets and jobs that one call of `Host::drain` has returned. The task collects them for all
+/// groups before it passes them on, so that it locks each queue only once.
 #[derive(Default)]
 struct Outgoing {
     packets: BTreeMap<NodeId, Vec<Packet>>,

@@ -26,7 +26,7 @@ pub struct Role {
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: GroupId,
-    /// Whether a failure of this group ends only this group. See [`isolation`](crate::isolation).
+    /// Whether the shell keeps running if this group fails. See [`isolation`](crate::isolation).
     pub(super) is_isolated: bool,
     replica: ReplicaId,
     /// The reads that wait for a barrier, and the last applied slot.
@@ -42,8 +42,8 @@ pub(super) struct Group {
     /// The committed membership at the last applied slot.
     membership: watch::Sender<Membership>,
     end: watch::Sender<Option<GroupEnd>>,
-    /// Each unanswered proposal of an isolated group holds a clone of this `Arc`, so its reference
-    /// count shows the number of these proposals.
+    /// Counts the unanswered proposals of an isolated group. Each proposal holds a clone of this
+    /// `Arc`, and so adds one to the reference count.
     pub(super) proposals: Arc<()>,
 }
 

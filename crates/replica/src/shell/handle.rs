@@ -43,9 +43,9 @@ impl Handle {
     }
 
     /// Like [`propose`](Self::propose), but only this node can propose the command, and only as the
-    /// leader of `ballot`. After the error [`LeaderChanged`](ProposeError::LeaderChanged), the
-    /// command will never be chosen. Concurrent calls put their commands into the log in the order
-    /// in which their futures are first polled.
+    /// leader of `ballot`. If the call fails with [`LeaderChanged`](ProposeError::LeaderChanged),
+    /// the command will never be chosen. The commands of concurrent calls enter the log in the
+    /// order in which the futures are first polled.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -77,12 +77,13 @@ impl Handle {
         }
     }
 
-    /// Counts a proposal of an isolated group, which is a group that was added to the running
-    /// shell. Returns a guard and the number `n` of the group's other unanswered proposals. The
-    /// proposal counts until the guard is dropped.
+    /// Counts a proposal if its group is *isolated* (added to the running shell). Returns a guard
+    /// and the number `n` of the group's other unanswered proposals. The proposal counts until the
+    /// guard is dropped.
     ///
-    /// The shell accepts the proposal only if the node has room for `n` more. So a group without a
-    /// quorum can use at most half of the node's limit.
+    /// The shell accepts the proposal only if the node has room for it and for `n` more. So one
+    /// group can use at most half of the node's limit, even if its proposals pile up without a
+    /// quorum.
     fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, usize) {
         if self.shared.has_one_group() {
             return (None, 0);
@@ -105,8 +106,8 @@ impl Handle {
     /// accepts changes.
     ///
     /// The call returns after this node has applied the log entry with the changes. If the voters
-    /// change, the group can then still be in a *joint* configuration, in which the old and the new
-    /// voters decide together. The engine leaves the joint configuration by itself. Watch
+    /// change, the group may still be in a *joint* configuration when the call returns: the old and
+    /// the new voters decide together. The engine leaves the joint configuration by itself. Watch
     /// [`membership`](Self::membership) to see when.
     ///
     /// There is no time limit. If the caller drops the future after a timeout, the outcome is
@@ -216,10 +217,13 @@ impl Handle {
     /// this node no longer leads. [`role`](Self::role) then shows the next leader.
     ///
     /// # Errors
-    /// `Busy` if the leader cannot transfer now, for example because it completes a membership
-    /// change. The caller can retry. `LeaderChanged` if this node does not lead, or if the replica
-    /// on `to` did not take over within an election timeout. For the other errors, see
-    /// [`ProposeError`].
+    ///
+    /// - `Busy` if the leader cannot transfer now, for example during a membership change. The
+    ///   caller can retry.
+    /// - `LeaderChanged` if this node does not lead, or if the replica on `to` did not take over
+    ///   within an election timeout.
+    ///
+    /// For the other errors, see [`ProposeError`].
     pub async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<(), ProposeError> {
         match self.submit(group, |id| HostInput::Transfer { group, id, to }).await {
             Ok(_) | Err(ProposeError::Unknown) => Ok(()),
@@ -304,8 +308,9 @@ impl Handle {
     }
 }
 
-/// Yields to the runtime's other ready tasks, and then starts the next read barrier by dropping the
-/// baton. The delay lets reads that have already arrived on a connection share the barrier.
+/// Yields to the runtime's other ready tasks, and then starts the next read barrier by dropping
+/// `baton`. During the delay, reads that have already arrived on a connection can join this
+/// barrier.
 fn pass_on(baton: Option<Baton>) {
     if let Some(baton) = baton {
         tokio::spawn(async move {

@@ -66,7 +66,8 @@ impl Handle {
         if group.id == HOST_GROUP || !shared.groups.add(&group) {
             return Err(AddError::Exists(group.id));
         }
-        // This check cannot race with `destroy_log`, which fails now that the group's id is in use.
+        // This check cannot race with `destroy_log`: the group's id is now in use, so `destroy_log`
+        // would fail.
         if is_destroyed(&shared.log().state(group.id)) {
             shared.groups.remove(&group);
             return Err(AddError::Destroyed(group.id));
@@ -131,7 +132,7 @@ impl Handle {
         if is_forgotten { Ok(()) } else { Err(DestroyError::NotDestroyed(group)) }
     }
 
-    /// Durably creates the log of a stopped group. The log begins after the last slot of a
+    /// Durably creates the log of a stopped group. The log's first slot follows the last slot of a
     /// snapshot. After this call, write the snapshot to the group's state, and then add the group.
     ///
     /// # Errors

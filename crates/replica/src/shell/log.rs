@@ -20,8 +20,9 @@ use crate::{HostInput, LogBatch, Logged, Room};
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which an idle thread checks how much room the disk has.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Number of bytes after which the thread syncs the log and takes new jobs, if the node has several
-/// groups. So a group that writes a lot does not delay the other groups for long.
+/// Maximum number of bytes that the thread writes before it syncs the log and takes new jobs. The
+/// limit applies only if the node has several groups. It keeps a group that writes a lot from
+/// delaying the others for long.
 const TURN_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -172,8 +173,8 @@ impl<'a> Writer<'a> {
         if ready.is_empty() {
             return Ok(());
         }
-        // Sync even if nothing waits for the last operations. The group may be added again, and its
-        // new core treats everything in the log as durable.
+        // Sync even if nothing waits for the last operations. If the group is added again, its new
+        // core will treat everything in the log as durable.
         let is_synced = self.sync()?
             && match self.log.sync() {
                 Err(LogError::Full) => false,
@@ -214,8 +215,8 @@ impl<'a> Writer<'a> {
         Ok(self.log.try_append(&[(group, destruction())])?.elements > 0)
     }
 
-    /// Creates a log that begins after a snapshot, if the log is empty. Returns false if the disk
-    /// is full.
+    /// If the group's log is empty, makes it begin after the last slot of `snapshot`. Returns false
+    /// if the disk is full.
     fn begin(&self, group: GroupId, snapshot: &SnapshotMeta) -> Result<bool, LogError> {
         let found = self.log.state(group);
         if !found.meta.is_empty() || found.reset.is_some() || found.first.0 > 1 || found.last.0 > 0

@@ -159,8 +159,8 @@ impl<T> Mailbox<T, Condvar> {
 }
 
 /// A timer that wakes a task at the requested time or earlier. Resetting the timer can cost a
-/// system call and an additional cycle of the runtime. So it is reset only if it would fire too
-/// late or has already fired.
+/// system call and an additional cycle of the runtime. So the timer is reset only if it would fire
+/// too late or has already fired.
 #[derive(Debug)]
 pub(crate) struct Alarm(Pin<Box<Sleep>>);
 

@@ -1,12 +1,12 @@
 //! Serves linearizable reads. Several reads can share a read barrier.
 //!
-//! A *read barrier* asks the leader up to which slot this node must apply the log before it can
-//! serve the read. A read can use any barrier that *started after the read arrived*. So reads that
-//! arrive during a barrier are collected and share the next barrier.
+//! A *read barrier* asks the leader how far this node must apply the log before it can serve a
+//! read. A read can use any barrier that *started after the read arrived*. So reads that arrive
+//! during a barrier are collected and share the next barrier.
 //!
 //! Some reads accept a stale state, up to a maximum age. Such a read can also use an earlier
-//! barrier that started within this age. It first tries the last completed barrier, and then the
-//! running barriers. Only if all are too old does it need a new barrier.
+//! barrier that started at most that long ago. The read first tries the last completed barrier, and
+//! then the running barriers. If all are too old, it needs a new barrier.
 //!
 //! If a barrier fails because there is no leader, it is started again. The retries have no time
 //! limit, so callers must set their own timeout.
@@ -85,8 +85,8 @@ struct State {
     /// Whether a reader has the [`Baton`], and so must start the next barrier.
     baton: bool,
     rounds: BTreeMap<ReadId, Round>,
-    /// Confirmed read barriers whose reads still wait. The key is the slot that must be applied
-    /// before these reads can be served.
+    /// Confirmed read barriers whose reads still wait. Each key is the slot that must be applied
+    /// before the barrier's reads can be served.
     ready: BTreeMap<Slot, Round>,
     last_id: u64,
     /// Whether a read barrier has failed since the last tick. If so, no barrier starts before the

@@ -1,5 +1,5 @@
-//! The data that a program provides for each group, and its validation at startup. Without the
-//! validation, inconsistent data would make a background thread panic later.
+//! The data that a program provides for each group. The shell validates this data at startup,
+//! because inconsistent data would make a background thread panic later.
 
 use std::{collections::BTreeSet, io};
 
@@ -65,8 +65,8 @@ pub enum SetupError {
         /// The last slot of [`GroupSetup::state`].
         state: Slot,
     },
-    /// The membership names another node for the replica. So the other replicas would ignore
-    /// messages from this node.
+    /// According to the membership, the replica is on another node. The other replicas would
+    /// therefore ignore messages from this node.
     #[error(
         "according to the membership, replica {replica} of group {group} is on node {named}, but this is node {node}"
     )]

@@ -30,12 +30,13 @@ use super::{
 use crate::{Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room};
 
 /// Maximum queue length of the catch-up thread. At this length, the thread refuses requests for
-/// snapshot pieces, which the other nodes then repeat. It always accepts all other jobs.
+/// snapshot pieces, and the requesting nodes must ask again. The thread always accepts all other
+/// jobs.
 const CATCHUPS_MAX: usize = 1_024;
 
-/// Number of low bits of a read barrier's id that count the barriers of one group. The higher bits
-/// identify the group: they hold the value of [`Shared::created`] at the time when the group was
-/// added.
+/// Number of low bits in a read barrier's id. These bits count the barriers of one group. The
+/// higher bits identify the group: they hold the value that [`Shared::created`] had when the group
+/// was added.
 const BARRIER_BITS: u32 = 40;
 
 /// The data that the shell's threads and handles share.
@@ -81,7 +82,7 @@ pub(super) enum ShellInput {
     Host(HostInput),
     /// The [`Room`] of this node has changed: its disks have more or less free space.
     Room(Room),
-    /// The group must cut its log below a slot, because old entries take too much of the disk.
+    /// The group must remove its log entries below a slot, because they take too much disk space.
     CutLog {
         group: GroupId,
         below: Slot,
@@ -160,8 +161,8 @@ impl Shared {
     pub(super) fn create_group(&self, setup: &GroupSetup, is_isolated: bool) -> Arc<Group> {
         let (group, inbox) = (setup.group, Arc::clone(&self.inbox));
         let begin = move |id| inbox.push(ShellInput::Host(HostInput::ReadBarrier { group, id }));
-        // Each added group gets new ids for its read barriers. So if a group is added again, a late
-        // answer to a barrier of its earlier run cannot confirm a new read.
+        // Each time a group is added, it gets new ids for its read barriers. So a late answer from
+        // an earlier run of the group cannot confirm a new barrier.
         let last_id = self.created.fetch_add(1, Ordering::Relaxed) << BARRIER_BITS;
         let gate = ReadGate::new(setup.state.slot, self.reads_max, ROUNDS_MAX, last_id, begin);
         Arc::new(Group::new(setup, gate, is_isolated))

@@ -182,8 +182,8 @@ fn a_group_whose_checkpoint_does_not_keep_up_does_not_delay_the_others() {
     assert_eq!(turns, [busy, FIRST, busy]);
 }
 
-/// Under Multi-Paxos, the new voters can need a removed replica for some time, because only this
-/// replica may know that its removal is chosen.
+/// Under Multi-Paxos, the new voters may need a removed replica for some time. That replica may be
+/// the only one that knows that the removal is chosen.
 #[tokio::test]
 async fn a_removed_replica_runs_until_the_others_no_longer_need_it() {
     let config =

@@ -103,8 +103,8 @@ impl Waiters {
         Some(PendingAnswer { waiters: Arc::clone(self), id, answer })
     }
 
-    /// Whether this node created `id` after its last start. No client of this node waits for any
-    /// other id.
+    /// Whether this node has created `id` since its last start. The clients of this node wait only
+    /// for such ids.
     pub(crate) fn is_ours(&self, id: ProposalId) -> bool {
         id.node == self.node && id.epoch() == self.epoch
     }

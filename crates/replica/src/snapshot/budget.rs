@@ -10,7 +10,7 @@ use conclave_consensus::Time;
 #[derive(Debug)]
 pub(super) struct Budget {
     bytes_per_second: Option<u64>,
-    /// The time from which the sender can send again.
+    /// The earliest time at which the sender can send again.
     paid_off: Time,
 }
 
@@ -20,7 +20,7 @@ impl Budget {
         Self { bytes_per_second, paid_off: Time(0) }
     }
 
-    /// The time from which the sender can send again.
+    /// The earliest time at which the sender can send again.
     pub(super) fn free_at(&self) -> Time {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::ServedWithoutLimit.is_on() {

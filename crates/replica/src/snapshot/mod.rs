@@ -6,14 +6,14 @@
 //! The pieces of a snapshot form a *chain*. Each piece comes with a [`SnapshotPrefix`], which
 //! describes everything before the piece: the slot of the snapshot, the number of earlier pieces,
 //! and a hash of all their bytes. A receiver accepts a piece only if this prefix describes exactly
-//! the pieces that it has stored. So pieces of two snapshots are never mixed, even if a piece is
-//! late or comes from another source.
+//! the pieces that are already stored. So pieces of two snapshots are never mixed, even if a piece
+//! is late or comes from another sender.
 //!
 //! With each request, a receiver sends the prefix that it has stored. A *source* (a sending node)
 //! continues the transfer only if its own snapshot starts with the same bytes. So the previous
-//! source can continue, even after a restart, and so can another source with an equal checkpoint.
-//! If a source does not remember sending the stored pieces, it first reads them from its own disk
-//! to verify the prefix.
+//! source can continue, even after a restart. Another source can continue if it has an equal
+//! checkpoint. If a source does not remember sending the stored pieces, it first reads them from
+//! its own disk to verify the prefix.
 //!
 //! Replicas take their checkpoints at different slots, so another source rarely has an equal
 //! checkpoint. If no source has an equal checkpoint, the transfer starts again. A source can always
@@ -22,8 +22,8 @@
 //! # Invariants
 //!
 //! 1. The stored pieces are always the start of a single snapshot.
-//! 2. A source keeps sent pieces in memory until the receiver has stored them. The number and bytes
-//!    of these pieces are limited. Requests beyond the limit get no answer, and the receiver
+//! 2. A source keeps sent pieces in memory until the receiver has stored them. The number and total
+//!    size of these pieces are limited. Requests beyond the limit get no answer, and the receiver
 //!    repeats them.
 //! 3. To verify a prefix, a source reads about [`REPLAY_BYTES`] at a time, and serves other
 //!    requests in between.

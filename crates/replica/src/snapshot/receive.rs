@@ -14,7 +14,8 @@ pub struct ArrivedPiece {
     /// The id of the fetch. When piece 0 of a new fetch arrives, the receiver drops the data of the
     /// older fetch.
     pub fetch: u64,
-    /// The number of the new state that the pieces form. Each fetch gets a higher number.
+    /// The generation number of the state that the pieces will form. Each fetch gets a higher
+    /// number.
     pub generation: u64,
     /// Describes all earlier pieces of the snapshot.
     pub after: SnapshotPrefix,
@@ -40,8 +41,8 @@ struct Building {
 
 impl SnapshotReceiver {
     /// Stores a piece if it directly follows the pieces that are already stored, and returns the
-    /// result for the host. `open` creates the sink for a new state with the given number. If the
-    /// piece is invalid or the disk is full, all data of the fetch is dropped.
+    /// result for the host. `open` takes a generation number and creates the sink for the new
+    /// state. If the piece is invalid or the disk is full, all data of the fetch is dropped.
     pub fn store(
         &mut self,
         group: GroupId,

@@ -213,7 +213,7 @@ fn unused_streams_are_dropped_and_at_most_four_nodes_are_served() {
     assert_eq!(server.askers(), [5]);
 }
 
-/// The receiver changes between two sources whose snapshots have the same slot but different data.
+/// The receiver switches between two sources whose snapshots have the same slot but different data.
 /// The sources also restart, and pieces arrive late. The stored data must always be the start of
 /// one of the two snapshots.
 #[test]

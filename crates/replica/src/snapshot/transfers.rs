@@ -13,7 +13,7 @@ use super::{
 };
 use crate::HostInput;
 
-/// Interval at which this node drops its state for other nodes' fetches that have become idle.
+/// Interval at which this node drops the data that it keeps for idle fetches by other nodes.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// The snapshots that a node sends and receives, for all of its groups.
@@ -32,7 +32,7 @@ pub struct SnapshotTransfers {
     piece_bytes: usize,
     budget: Budget,
     turns: Turns,
-    /// For each group whose snapshot other nodes fetch, the server of this snapshot.
+    /// One server for each group whose snapshot is being fetched by other nodes.
     servers: BTreeMap<GroupId, SnapshotServer>,
     swept: Time,
     receivers: BTreeMap<GroupId, SnapshotReceiver>,
@@ -97,8 +97,8 @@ impl SnapshotTransfers {
     }
 
     /// Queues another node's request for a piece. If the request is a repetition, returns an empty
-    /// packet to send back. The packet tells the node that this source is still alive, so that the
-    /// node does not change to another source.
+    /// packet to send back. The packet tells the requesting node that this source is still alive,
+    /// so that it does not switch to another source.
     pub fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> Option<Packet> {
         let PieceRequest { fetch, have, .. } = request;
         self.turns.ask(to, group, request).then(|| Packet::SnapshotPiece {

@@ -62,8 +62,8 @@ impl Turns {
         false
     }
 
-    /// Takes the next request of the first node in the queue. If this node has further requests,
-    /// moves it to the end of the queue.
+    /// Takes the next request of the first node in the queue. If that node has further requests, it
+    /// moves to the end of the queue.
     pub(super) fn next(&mut self) -> Option<(NodeId, GroupId, PieceRequest)> {
         let QueuedPieces { to, group, mut requests } = self.0.pop_front()?;
         let request = requests.pop_front()?;

@@ -1,5 +1,5 @@
-//! Tests that a replica soon takes a checkpoint if its state machine requests one after a
-//! compaction, even if no limit of the policy is reached.
+//! Tests that a state machine can request a checkpoint after a compaction. The replica must take
+//! the checkpoint soon, even if no limit of the policy is reached.
 
 use std::sync::{
     Arc,

@@ -101,8 +101,7 @@ fn a_core_gets_a_tick_at_its_deadline_and_not_before() {
     let mut fixture = Fixture::new();
     let applied = || HostInput::Applied { group: GROUP, slot: Slot(0) };
     let ticks = |fixture: &Fixture| fixture.steps().iter().filter(|step| *step == "Tick").count();
-    // If the core postpones its deadline, the host keeps the earlier deadline until that has
-    // passed.
+    // If the core postpones its deadline, the host keeps the old deadline until it has passed.
     for (now, input, deadline, next) in [
         (0, applied(), 10, 10),
         (5, applied(), 20, 10),

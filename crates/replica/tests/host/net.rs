@@ -1,5 +1,5 @@
-//! Runs the hosts of one group with real cores. The network loses or delays the packets that a test
-//! selects.
+//! Runs the hosts of one group with real cores. Each test selects which packets the network loses
+//! or delays.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -12,8 +12,7 @@ use crate::fixture::{Fixture, GROUP, says};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns four numbers for each request for a piece: the node, the fetch, the piece, and the
-/// number of stored pieces.
+/// Returns `(node, fetch, piece, number of stored pieces)` for each request for a piece.
 fn pulls(effects: &[HostEffect]) -> Vec<(u64, u64, u64, u64)> {
     let pull = |effect: &HostEffect| match effect {
         HostEffect::Send { to, packet: Packet::SnapshotPull { fetch, piece, have, .. } } => {
@@ -412,8 +411,8 @@ fn received_data_is_kept_after_a_fetch_has_ended() {
     let effects = offer(&mut it.fixture, 9, &[3]);
     assert_eq!(pulls(&effects), [(30, it.fetch, 3, 3)]);
     assert_eq!((stores(&it.small(30, 3)), it.resumed()), (vec![3], 1));
-    // The host keeps the data for some time after the fetch has ended. Then the host drops the
-    // data, because no other fetch has used it.
+    // The host keeps the data for some time after the fetch has ended. No other fetch uses the data
+    // in that time, so the host drops it.
     it.stored(4);
     assert_eq!(forgets(&it.pass(SECOND * 40)), []);
     assert_eq!(it.failures(), 2);

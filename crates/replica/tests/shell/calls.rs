@@ -73,8 +73,8 @@ async fn unanswered_requests_are_limited() {
         &|_| {},
         Some(Arc::clone(&kept) as Arc<dyn Answerer>),
     );
-    // The caller drops each request without waiting for the answer, so it never reaches its own
-    // limit of open requests. Only the answering node reaches its limit.
+    // The caller drops each request without waiting for the answer. So the caller never reaches its
+    // limit of open requests, but the answering node does.
     for _ in 0..1_100 {
         let asked = asker.handle.ask(NodeId(2), Bytes::new());
         drop(tokio::time::timeout(Duration::ZERO, asked).await);

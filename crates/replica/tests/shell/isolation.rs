@@ -1,5 +1,5 @@
-//! Tests that a panic or a broken invariant ends only the affected group, if the group was added to
-//! a running shell.
+//! Tests groups that were added to a running shell: a panic or a broken invariant ends only the
+//! affected group.
 
 use std::{
     sync::{
@@ -235,8 +235,8 @@ async fn a_failure_of_a_core_ends_one_group() {
     }
 }
 
-/// A panic stops the whole shell if the shell started with the group that panics. A panic in a
-/// group that was added later ends only that group.
+/// A panic in one of the shell's initial groups stops the whole shell. A panic in a group that was
+/// added later ends only that group.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_of_a_founding_group_still_stops_the_shell() {
     let nodes = start(1, |_| {});

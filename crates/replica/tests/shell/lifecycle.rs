@@ -85,8 +85,9 @@ async fn a_group_is_added_stopped_and_destroyed_while_another_one_serves() {
         let again = within(nodes[0].handle.add_group(boot(&nodes, 0, life).unwrap())).await;
         assert_eq!(again, Err(AddError::Exists(ADDED)));
         for node in &nodes {
-            // A follower numbers the commands that it forwards, and the leader ignores numbers that
-            // it has already received. So a restarted replica must continue with higher numbers.
+            // A follower gives each forwarded command a sequence number. The leader ignores a
+            // command whose number it has already seen. So a restarted replica must continue with
+            // higher numbers.
             for _ in 0..8 {
                 sum += 1;
                 let added =

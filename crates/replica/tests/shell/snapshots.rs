@@ -29,7 +29,7 @@ fn pull(piece: u64, have: SnapshotPrefix) -> Packet {
 }
 
 /// Three nodes fetch a snapshot as fast as they can, each with four open requests at all times. The
-/// fetched node must serve them in turn and stay within its rate limit. It must also keep answering
+/// sending node must serve them in turn and stay within its rate limit. It must also keep answering
 /// its clients quickly.
 #[tokio::test(flavor = "multi_thread")]
 async fn fetching_nodes_share_one_rate_limit_and_do_not_delay_clients() {

@@ -1,5 +1,5 @@
-//! Tests that a group unloads its unused data from memory, and that reloading the data does not
-//! block other groups. This applies to groups that were added to a running shell.
+//! Tests groups that were added to a running shell: a group unloads its unused data from memory,
+//! and reloading the data does not block other groups.
 
 use std::{
     sync::{
@@ -90,8 +90,8 @@ impl StateMachine for Lazy {
     }
 }
 
-/// Starts a node with an unloaded group. Also returns the number of calls of `unload`, and the
-/// channel that lets the group load its data.
+/// Starts a node with an unloaded group. Also returns a counter of the `unload` calls, and a
+/// channel through which the test lets the group load its data.
 async fn unloaded() -> (Vec<Node>, Arc<AtomicUsize>, mpsc::Sender<Loaded>) {
     let nodes = start(1, |config| config.unload_after = Some(Duration::from_millis(1)));
     let (allow, may_load) = mpsc::channel();

@@ -1,5 +1,6 @@
-//! Measures, for many seeds, how long writes are blocked after links or leaders have failed. The
-//! program prints a table. With `--svg`, it also draws a chart of the results for partitions.
+//! Measures how long writes are blocked after links or leaders have failed. The program runs many
+//! seeds and prints a table. With `--svg`, it also draws a chart of the results for network
+//! partitions.
 
 #![forbid(unsafe_code)]
 
@@ -55,8 +56,8 @@ struct Row {
     engine: Engine,
     case: Case,
     quorums: Option<Quorums>,
-    /// The times from the failure to the next acknowledged write, measured in election timeouts, in
-    /// ascending order. Each seed with a successful write adds one time.
+    /// For each seed with a successful write, the time from the failure to the next acknowledged
+    /// write. The times are measured in election timeouts and sorted in ascending order.
     after: Vec<f64>,
     /// The number of seeds in which no write succeeded.
     stuck: usize,

@@ -48,7 +48,7 @@ const TEAMS_MAX: u32 = 400;
 struct Arguments {
     seeds: Range<u64>,
     engine: Option<Engine>,
-    /// Maximum total of the simulated times of all seeds.
+    /// Maximum simulated time, summed over all seeds.
     limit: SimTime,
     /// The run stops after this many cross-store transactions have committed, summed over all
     /// seeds.
@@ -145,7 +145,7 @@ fn list_mutants(has_transactions: bool) {
     }
 }
 
-/// Time between two totals in the output of `--brief`.
+/// Interval at which `--brief` prints a line of totals.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// The results of all seeds so far.

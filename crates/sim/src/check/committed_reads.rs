@@ -1,6 +1,6 @@
-//! Checks that each read shows a committed state: the content of the store at the revision that the
-//! answer names. This is the only guarantee of [`Stale`](crate::history::Level::Stale) reads. Other
-//! checkers test the stronger consistency levels.
+//! Checks that each read shows a committed state: the answer must match the store's content at the
+//! answer's revision. This is the only guarantee of [`Stale`](crate::history::Level::Stale) reads.
+//! Other checkers test the stronger consistency levels.
 
 use super::Violation;
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
     model::Model,
 };
 
-/// Checks the answer to a read. `model` must be at the revision in the answer, or one revision
-/// later if the read was refused. A refusal is correct only if the requested revision is compacted.
+/// Checks the answer to a read. `model` must be at the answer's revision, or one revision later if
+/// the read was refused. A refusal is correct only if the requested revision is compacted.
 pub(super) fn check_committed_read(
     index: usize,
     operation: &Operation<impl AnyRequest>,

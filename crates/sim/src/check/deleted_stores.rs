@@ -19,7 +19,8 @@ pub struct DeletedStores {
 
 impl DeletedStores {
     /// Records that a client has learned of a deletion. `version` is the version of the store's
-    /// entry after the deletion. Has no effect if the store has been restored since then.
+    /// catalog entry after the deletion. Has no effect if the store has been restored since the
+    /// deletion.
     pub fn deleted(&mut self, group: GroupId, version: u64, at: SimTime) {
         if self.active.get(&group).is_none_or(|active| *active < version) {
             self.since.entry(group).or_insert(at);

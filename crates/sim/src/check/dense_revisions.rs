@@ -15,8 +15,11 @@ const NAME: &str = "dense revisions";
 /// Checks a history against the store's final revision.
 ///
 /// # Errors
-/// If two acknowledged modifications have the same revision, if a revision is higher than the final
-/// one, or if too many revisions belong to no acknowledged modification.
+/// Fails in these cases:
+///
+/// * Two acknowledged modifications have the same revision.
+/// * A revision is higher than the final one.
+/// * Too many revisions do not come from an acknowledged modification.
 pub fn check_dense_revisions(
     history: &History<impl AnyRequest>,
     last: i64,

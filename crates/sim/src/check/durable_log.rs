@@ -46,9 +46,9 @@ impl Durable {
 pub struct DurableLog {
     asleep: bool,
     replicas: BTreeMap<ReplicaId, Durable>,
-    /// The configurations that replicas wrote to their logs, each with its slot and ballot. Joint
-    /// configurations are left out: the checker searches this list only for the successor of a
-    /// joint configuration, and a successor is never joint.
+    /// The configurations that replicas wrote to their logs, each with its slot and ballot. The
+    /// checker uses this list only to find the successor of a joint configuration. A successor is
+    /// never joint, so the list omits joint configurations.
     ends: Vec<(Slot, Ballot, Membership)>,
 }
 
@@ -97,7 +97,8 @@ impl DurableLog {
     /// `first`. `entries` are the log entries from `first` on.
     ///
     /// # Errors
-    /// If the log is not the durable entries plus a prefix of the pending writes.
+    /// If the log does not consist of the durable entries, followed by a prefix of the pending
+    /// writes.
     pub fn booted(
         &mut self,
         replica: ReplicaId,

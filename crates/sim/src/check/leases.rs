@@ -15,8 +15,8 @@ use crate::clock::{SECOND, SimTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     ttl: SimTime,
-    /// When the client sent its last renewal that was answered. Before the first such renewal, when
-    /// the client requested the lease.
+    /// When the client sent its last answered renewal. If no renewal has been answered yet, this is
+    /// when the client requested the lease.
     renewed: SimTime,
 }
 

@@ -190,8 +190,8 @@ fn bound_unknown(parts: &mut Vec<Part>) {
                 }
                 Register::Write(_) | Register::RemovedUnseen => None,
             };
-            // A swap of unknown outcome may never have happened. But if an operation saw the new
-            // value, the swap has happened, and found the expected value.
+            // A swap of unknown outcome might not have happened. But if an operation saw the new
+            // value, then the swap did happen, and it found the expected value.
             let until = match (&part.register, part.returned) {
                 (_, Some(at)) => Some(at),
                 (Register::Swapped(_, wrote), None) => seen.get(wrote).copied(),

@@ -1,12 +1,12 @@
 //! Checks two rules for locks:
 //!
-//! * A client that is told that it owns a lock really owns it.
+//! * If an answer says that a client owns a lock, the client really owns it.
 //! * After a write with a *fencing token*, no write with an older token takes effect. An owner's
 //!   token is the creation revision of its key in the lock's queue.
 //!
 //! The second rule matters if an owner pauses until its lease has expired, and then continues as if
 //! it still held the lock. To show that the simulation creates this situation, some writes do not
-//! check the token. Over many runs, some of these writes must violate the second rule.
+//! check the token. Over many runs, some of these unchecked writes must violate the second rule.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -54,7 +54,7 @@ pub fn check_ownership(mut owned: Vec<Owned>, model: &Model) -> Result<(), Viola
     Ok(())
 }
 
-/// Returns the stale writes. A write is stale if it follows a write of the same key under a newer
+/// Returns the stale writes. A write is stale if an earlier write to the same key had a newer
 /// token. `tokens` maps each written value to its token.
 #[must_use]
 pub fn stale_effects(model: &Model, tokens: &BTreeMap<Value, i64>) -> Vec<Change> {

@@ -75,8 +75,8 @@ impl LogMatching {
     /// Checks a change of a node's log.
     ///
     /// # Errors
-    /// If an entry differs from the entry with the same slot and term in another log, or if it has
-    /// a different predecessor.
+    /// If two logs hold entries with the same slot and term, but these entries or their
+    /// predecessors differ.
     pub fn change(&mut self, node: NodeId, op: &LogOp) -> Result<(), Violation> {
         match op {
             LogOp::Put(_) | LogOp::Accept { .. } => {

@@ -28,7 +28,7 @@ pub struct MembershipRules {
     /// The configurations in each node's log, with the ballots of their entries.
     logs: BTreeMap<u64, BTreeMap<Slot, (Ballot, Membership)>>,
     chosen: BTreeMap<Slot, Membership>,
-    /// The replicas that have a vote in any configuration that was ever in a log.
+    /// The replicas that have ever had a vote in a configuration of any log.
     voters: BTreeSet<ReplicaId>,
     /// Whether the first entry of every log is the group's first configuration.
     founding_in_log: bool,
@@ -101,8 +101,8 @@ impl MembershipRules {
     /// Checks a change of a node's log. If the node is a leader, `leads` is its ballot.
     ///
     /// # Errors
-    /// If a leader appends a configuration that must not follow the current one, or appends it too
-    /// early.
+    /// If a leader appends a configuration too early, or appends one that is not a valid successor
+    /// of the current configuration.
     pub fn change(
         &mut self,
         node: u64,
@@ -205,7 +205,7 @@ impl MembershipRules {
     /// Checks that a chosen configuration is a valid successor of the previous one.
     ///
     /// # Errors
-    /// If the configuration must not follow the previous one.
+    /// If the configuration is not a valid successor.
     pub fn chosen(&mut self, slot: Slot, membership: &Membership) -> Result<(), Violation> {
         let before = self.chosen.insert(slot, membership.clone());
         match self.chosen.range(..slot).next_back() {

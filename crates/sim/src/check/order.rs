@@ -1,9 +1,9 @@
-//! Searches for an order of concurrent operations that a sequential model accepts.
+//! Searches for a way to order concurrent operations so that a sequential model accepts them.
 //!
 //! The search builds the order by placing one operation at a time (Wing and Gong, 1993). An
-//! operation can be placed once all operations that returned before its call are placed. If no
+//! operation must be placed after all operations that returned before it was called. If no
 //! operation can be placed, the search backtracks: it removes the last placed operation and tries
-//! another one. The search remembers each pair of placed operations and model state, and never
+//! another one. The search remembers each pair `(placed operations, model state)`, and never
 //! explores a pair twice (Lowe, 2017).
 
 use std::{
@@ -61,8 +61,8 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
             break;
         }
         let Some(operation) = events.called(at) else {
-            // This event is the return of an operation that is not placed yet. No operation with a
-            // later call can be placed before it, so the search must backtrack.
+            // This event is the return of an operation that is not placed yet. That operation must
+            // come before all operations that are called later, so the search must backtrack.
             let Some((last, before)) = order.pop() else { return Verdict::Impossible };
             state = before;
             flip(&mut placed, last);
@@ -97,7 +97,7 @@ fn flip(set: &mut [u64], operation: usize) {
 struct Events {
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// For each event, the operation that is called, or `None` if the event is not a call.
+    /// For each event, its operation if the event is a call, or `None` for any other event.
     calls: Vec<Option<usize>>,
     /// For each operation, its call event and, if it has returned, its return event.
     of_operation: Vec<(usize, Option<usize>)>,

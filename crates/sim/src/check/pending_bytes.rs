@@ -4,7 +4,7 @@
 
 use super::Violation;
 
-/// Limit for the data that waits in memory while a checkpoint runs. The unit is the size that
+/// Limit for the data that waits in memory while a checkpoint runs, as a multiple of the size that
 /// triggers a checkpoint. A node at the limit must not apply entries.
 const LIMIT: usize = 4;
 

@@ -14,8 +14,8 @@ use crate::clock::SimTime;
 pub struct ReadFreshness {
     /// Maximum drift of a slow clock, in parts per million.
     drift_ppm: u64,
-    /// The time and the new value of each increase of the highest revision. The list keeps only one
-    /// increase that is older than [`AGE_MAX`]: the most recent one.
+    /// Each increase of the highest revision, as `(time, new revision)`. Of the increases that are
+    /// older than [`AGE_MAX`], the list keeps only the most recent one.
     told: VecDeque<(SimTime, i64)>,
 }
 
@@ -100,8 +100,8 @@ mod tests {
             check.told(5 * SECOND + revision * 10 * MS, revision as i64);
         }
         assert!(check.told.len() < 200, "old revisions are dropped");
-        // The slowest clock needs 100 ms of simulated time to count 90 ms. 100 ms ago, the highest
-        // revision was 989.
+        // The slowest clock needs 100 ms of simulated time to count 90 ms. The highest revision 100
+        // ms ago was 989.
         assert_eq!(check.floor_within(age, 15 * SECOND), 989);
         check.told(20 * SECOND, 1_001);
         assert_eq!(check.floor_within(age, 20 * SECOND), 1_000, "also after a long pause");

@@ -20,7 +20,7 @@ use crate::{clock::SimTime, history::Value};
 pub type Cell = (usize, Option<Value>);
 
 /// What an operation found and wrote, as far as its client knows. If the outcome is unknown, the
-/// fields say what the operation found and wrote in case it succeeded.
+/// fields assume that the operation succeeded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// The cells that the operation read or compared.

@@ -13,8 +13,7 @@ use super::Violation;
 #[derive(Debug, Default)]
 pub struct SnapshotTurns {
     bytes_per_second: Option<u64>,
-    /// The time at which a node last received a piece of a snapshot, and the number of bytes in
-    /// this piece.
+    /// The time and the size in bytes of the last snapshot piece that any node received.
     last: Option<(Time, usize)>,
     /// For each waiting node, the other nodes that have received a snapshot piece during its wait.
     passed_by: BTreeMap<NodeId, BTreeSet<NodeId>>,
@@ -43,7 +42,7 @@ impl SnapshotTurns {
     ) -> Result<(), Violation> {
         if let (Some(rate), Some((at, sent))) = (self.bytes_per_second, self.last) {
             let nanos = now.since(at).as_nanos();
-            // Add one nanosecond, because the serving node can round down the time for a piece.
+            // Add one nanosecond, because the serving node may round down its pause after a piece.
             if (nanos + 1) * u128::from(rate) < sent as u128 * 1_000_000_000 {
                 let what = format!(
                     "node {to} gets a piece {nanos} ns after one of {sent} bytes, at a limit of \

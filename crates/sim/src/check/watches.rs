@@ -120,9 +120,9 @@ struct Account<'a> {
     began: usize,
     /// The index of the first change that the current stream has not sent.
     at: usize,
-    /// The client has received all requested changes before this index in `changes`, on any of its
-    /// streams. If a revision has arrived only in part, the index points to its first change.
-    /// `None` until the first stream starts.
+    /// An index in `changes`: the client has received all requested changes before it, on any of
+    /// the watch's streams. If a revision has arrived only in part, the index points to that
+    /// revision's first change. `None` until the first stream starts.
     whole: Option<usize>,
     /// The revision that the next response must continue, if the last response was a fragment.
     open: Option<i64>,
@@ -131,7 +131,7 @@ struct Account<'a> {
 /// Compares the responses that a client received with the committed history.
 ///
 /// # Errors
-/// The first response that violates one of the guarantees.
+/// Fails at the first response that violates one of the guarantees.
 pub fn check_watch(watched: &Watched, model: &Model) -> Result<(), Violation> {
     let changes = model.changes();
     let mut account = Account {

@@ -23,8 +23,8 @@ pub enum Answered {
 }
 
 /// The bit of the decision log in a [`ParticipantSet`]. Ordinary participants use bits 0 to 62. The
-/// decision log is a participant only as the *last agent* of a transaction. A last agent executes
-/// its own part and records the decision in one write.
+/// decision log takes part in a transaction only as its *last agent*: a single write both executes
+/// the log's own part and records the decision.
 pub const OWN: usize = 63;
 
 /// A set of participants, with one bit for each participant.
@@ -79,9 +79,12 @@ impl Audit {
     /// Checks the commit of a participant. `path` says whether the transaction changes data.
     ///
     /// # Errors
-    /// If this participant has already committed, if another participant committed with a different
-    /// `path`, if a participant has not promised to commit, or if the client was told that the
-    /// transaction was aborted.
+    /// Fails in these cases:
+    ///
+    /// * This participant has already committed.
+    /// * Another participant committed with a different `path`.
+    /// * A participant has not promised to commit.
+    /// * The client was told that the transaction was aborted.
     pub fn committed(
         &mut self,
         txn: TxnId,

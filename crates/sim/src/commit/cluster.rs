@@ -22,8 +22,8 @@ use crate::check::Violation;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Endpoint {
     /// A coordinator: its number, and the number of its process. Process numbers start at 1 and
-    /// increase with each restart. The current process drops the log's answers to other processes.
-    /// So an answer to process 0 is always dropped.
+    /// increase with each restart. The coordinator drops any answer from the log that is not
+    /// addressed to its current process. So an answer to process 0 is always dropped.
     Coordinator(u8, u32),
     /// The participant with this number.
     Shard(u8),
@@ -47,8 +47,8 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Duplicates this packet. A duplicate of a proposal to the log gets process number 0 as its
-    /// sender, so that the coordinator drops the answer to the duplicate.
+    /// Duplicates this packet. If the packet is a proposal to the log, the duplicate names process
+    /// 0 as its sender. This makes the coordinator drop the answer to the duplicate.
     ///
     /// The log might refuse the duplicate. The coordinator must not mistake that refusal for the
     /// answer to its own call of [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
@@ -432,8 +432,8 @@ impl Cluster {
         &self.audit
     }
 
-    /// Checks the final state after all timeouts: no process holds locks, waits, or keeps
-    /// unnecessary records, and every transaction committed completely or not at all.
+    /// Checks the final state after all timeouts. No process may still wait, hold locks, or keep
+    /// unnecessary records. Every transaction must have committed completely or not at all.
     ///
     /// # Errors
     /// If a process still has work or records, or if a transaction committed only partly.

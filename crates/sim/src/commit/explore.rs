@@ -57,8 +57,8 @@ pub struct Bounds {
     /// Maximum number of times that a second process of the coordinator starts while the first
     /// process still runs.
     pub usurpers: u8,
-    /// How often the explorer runs all remaining work to completion and checks the result: from
-    /// about one in `rest_every` states. 1 means from every state.
+    /// The explorer runs all remaining work to completion from about one in `rest_every` states,
+    /// and checks the result. 1 means that it does so from every state.
     pub rest_every: u64,
     /// The number of states after which the exploration stops, even if it is incomplete.
     pub states_max: usize,

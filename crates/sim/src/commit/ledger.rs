@@ -1,6 +1,6 @@
 //! Simulates a decision log: the production code's [`Decisions`], a write-ahead log and a small
-//! store. The store lets the decision log take part in a transaction as the *last agent*. A last
-//! agent executes its own part and records the decision in one write.
+//! store. The store lets the decision log take part in a transaction as the *last agent*: a single
+//! write both executes the log's own part and records the decision.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ pub enum Question {
     /// the epoch's [floor](Proposal::floor): the log refuses to commit older transactions.
     Forget(Vec<TxnId>, TxnId),
     /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. The
-    /// answer contains only transactions with a higher id than the given one.
+    /// answer contains only transactions whose id is higher than the given `TxnId`.
     Unfinished(Epoch, TxnId),
 }
 

@@ -4,9 +4,9 @@
 //! Keys are numbers, and values are lists of numbers. A balance is a list with one element.
 //!
 //! A *part* is the list of [`Op`]s that a transaction requests from one participant. The
-//! participant's vote says whether the part's conditions hold, and contains the data that the part
-//! reads. If the conditions of all parts hold, the transaction commits with its changes. If a
-//! condition fails, the transaction does not abort: it commits without changes.
+//! participant's vote says whether the part's conditions hold. The vote also contains the data that
+//! the part reads. If the conditions of all parts hold, the transaction commits with its changes.
+//! If a condition fails, the transaction does not abort: it commits without changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,8 +40,8 @@ pub enum Op {
 /// The keys of a store, each with its list of numbers.
 pub type Data = BTreeMap<u32, Vec<i64>>;
 
-/// The first byte of a vote if all conditions of the part hold. If all votes start with `YES`, the
-/// transaction commits with its changes, and [`Outcome::Commit`] also contains `YES`.
+/// A vote starts with this byte if all conditions of its part hold. If all votes start with `YES`,
+/// the transaction commits with its changes, and [`Outcome::Commit`] also contains `YES`.
 const YES: &[u8] = &[1];
 const NO: &[u8] = &[0];
 

@@ -226,8 +226,8 @@ impl Clients {
         (key % self.shards) as u8
     }
 
-    /// Groups operations by the participant that stores the key. For each read, also returns the
-    /// position of the result: the index of the vote, and the index of the result within this vote.
+    /// Groups operations by the participant that stores their key. Also returns where the result of
+    /// each read will be: `(index of the vote, index within that vote)`.
     fn plan(&self, ops: impl IntoIterator<Item = (u32, Op)>) -> (Plan, Vec<(u8, usize)>) {
         let mut parts: BTreeMap<u8, Vec<Op>> = BTreeMap::new();
         let mut places = Vec::new();
@@ -298,8 +298,8 @@ impl Clients {
         (Asked::ForkWrite, self.plan([(key, Op::Append(key, 1))]).0)
     }
 
-    /// Reads all keys of one group: either the group that clients currently write, or the previous
-    /// group.
+    /// Reads all keys of one group: either the group to which clients are currently writing, or the
+    /// previous group.
     fn read_fork(&mut self) -> (Asked, Plan) {
         let group = ((self.fork + 1) / GROUP).saturating_sub(self.rng.below(2) as u32);
         let keys = (0..GROUP).map(|place| FORKS + group * GROUP + place);

@@ -9,9 +9,9 @@
 //! wrong place. Reads return the written data until the next power cut. After the power cut, the
 //! damage is visible, but only in *damageable* sectors.
 //!
-//! A synced sector becomes damageable when a later sync writes other data of the file. So the data
-//! of the last sync is never damaged. A log could not distinguish such damage from a *torn tail*,
-//! which is an incomplete write after a power cut.
+//! A synced sector becomes damageable when a later sync writes other data of the file. The
+//! simulation never damages the data of the last sync, because a log would mistake that damage for
+//! a *torn tail* (a write that a power cut left incomplete).
 
 use std::collections::BTreeMap;
 
@@ -65,8 +65,7 @@ struct Lied {
     lie: Lie,
     /// The number of the sync that confirmed the write.
     batch: u64,
-    /// The written sectors, each with its content before the write and its correct content after
-    /// the write.
+    /// The written sectors, each as `(sector, [old content, intended new content])`.
     sectors: Vec<(u64, [Box<[u8; SECTOR]>; 2])>,
 }
 
@@ -80,13 +79,13 @@ pub(super) struct Image {
     /// The lengths of the file since the last sync. The first is the durable length and has the
     /// operation number 0. Empty if the length has not changed.
     lengths: Vec<(OpNumber, usize)>,
-    /// The durable content of the sectors that a failed sync did not write. That sync still marked
-    /// the sectors as clean.
+    /// The old durable content of each sector that a failed sync marked as clean without writing
+    /// it.
     forsaken: BTreeMap<u64, Version>,
     /// The number of syncs that wrote at least one sector.
     batches: u64,
-    /// For each sector, the number of the sync that covers the sector's last write. 0 if the sector
-    /// was never written.
+    /// For each sector, the number of the sync that makes the sector's last write durable. 0 if the
+    /// sector was never written.
     written: Vec<u64>,
     lies: Vec<Lied>,
 }
@@ -145,8 +144,8 @@ impl Image {
         self.written.get(sector as usize).is_some_and(|batch| *batch < self.batches)
     }
 
-    /// The sectors that the simulator is allowed to damage: all written sectors, except those with
-    /// unsynced data or with data of the last sync.
+    /// The sectors that the simulator is allowed to damage: those that were made durable before the
+    /// last sync and have not been written since.
     pub(super) fn damageable(&self) -> Vec<u64> {
         (0..self.written.len() as u64)
             .filter(|sector| self.written[*sector as usize] > 0 && self.is_damageable(*sector))
@@ -216,8 +215,8 @@ impl Image {
         }
     }
 
-    /// Saves the durable version of a sector, if the sector was not changed since the last sync.
-    /// Call this before each change of a sector.
+    /// Saves the durable version of a sector before its first change since the last sync. Call this
+    /// before each change of a sector.
     fn save_durable_version(&mut self, sector: u64) {
         if !self.dirty.contains_key(&sector) {
             let live = |image: &Self| Version { op: 0, bytes: image.sector(sector) };

@@ -219,7 +219,7 @@ impl SimDisk {
 
     /// Makes the disk falsely confirm a later write. `writes` selects the write, counted from now
     /// on: 1 is the next write. Reads return the written data until the next power cut. The power
-    /// cut damages the data only if a later write to the same file was synced.
+    /// cut damages the data only if the file has been written and synced again by then.
     pub fn lie_after(&self, writes: u64, lie: Lie) {
         self.lock().lie_after = Some((writes.max(1), lie));
     }

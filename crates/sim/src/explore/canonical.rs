@@ -6,13 +6,13 @@
 //!
 //! * It removes the settings, the random numbers, and the time until future deadlines.
 //! * It replaces each point in time with a description relative to the replica's clock.
-//! * It replaces each write number with its distance from the last durable write.
+//! * It replaces the sequence number of each write with its distance from the last durable write.
 
 use conclave_consensus::Time;
 
 use super::replica::TIMING;
 
-/// The fields that contain the number of a write.
+/// The fields that contain the sequence number of a write.
 const WRITES: [&str; 7] =
     ["issued", "durable", "meta_in", "voted_in", "promised_in", "entered_in", "written"];
 /// Number of heartbeats after which a candidate no longer waits for other nodes.
@@ -117,8 +117,8 @@ fn relation(field: &str, time: Time, now: Time) -> String {
     let relation = match field {
         "now" | "election_due" | "beat_due" => "",
         _ if time > now => "ahead",
-        // Fields named `*until` or `*after` hold the end of a period. That time has already passed,
-        // so its exact value makes no difference.
+        // Fields named `*until` or `*after` hold the end of a period. In this arm, the period has
+        // already ended, so the exact time makes no difference.
         _ if field.ends_with("until") || field.ends_with("after") => "over",
         // A candidate waits for other nodes for `PATIENCE_BEATS` heartbeats. After that, the exact
         // time makes no difference.

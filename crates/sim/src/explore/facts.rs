@@ -357,8 +357,8 @@ mod tests {
             assert_eq!(check(engine, &facts, &[&leader, &behind, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &empty, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &leader, &behind]), "durability");
-            // In Multi-Paxos, a new membership applies only to later slots. So its own entry needs
-            // a quorum of the previous voters.
+            // In Multi-Paxos, a new membership applies only to later slots. So the entry that
+            // contains the new membership needs a quorum of the previous voters.
             let found = check(engine, &facts, &[&changed(alone.clone()), &empty, &empty]);
             assert_eq!(found, if engine == Raft { "none" } else { "durability" });
         }
