@@ -84,8 +84,8 @@ async fn prepare_restart(
     Ok(stored.map_or(bootstrap, |stored| stored.bootstrap))
 }
 
-/// Returns the error with which a member stops after the others have proved that its data is wrong.
-/// `has_rejoin` says whether `--rejoin` was already set when they proved it.
+/// Returns the error that stops this member after the other members have proved its data wrong.
+/// `has_rejoin` says whether `--rejoin` was already set at the time of the proof.
 fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
     let wrong = if has_rejoin { Unusable::WrongDataKept } else { Unusable::WrongData };
     wrong.for_data_dir(data_dir).into()
@@ -108,8 +108,8 @@ async fn rebuild(
     drop(Network::listen(config, &stored.bootstrap, peering).await?);
     let mut config = config.clone();
     if config.initial_cluster.len() < 2 {
-        // Take the list of members from the data directory, because the flags do not have to
-        // contain it after the first start.
+        // Take the list of members from the data directory, because the flags may omit the list
+        // after the first start.
         let members = stored.bootstrap.members.iter();
         config.initial_cluster =
             members.map(|peer| (peer.name.clone(), peer.peer_urls.clone())).collect();
@@ -161,9 +161,9 @@ impl Node {
 
     async fn begin(config: &Config) -> Result<Self, NodeError> {
         let stored = StoredMember::find(&config.data_dir, config)?;
-        // Bind the ports before creating the data directory. Once the directory exists, later
-        // starts ignore changes to some flags. But if binding fails, the operator may need to
-        // change exactly these flags.
+        // Bind the ports before creating the data directory. If binding fails, the operator may
+        // need to correct some flags, and the node ignores changes to those flags once the
+        // directory exists.
         let listeners = Listeners::bind(config)?;
         let peering = Arc::new(Peering::new(config)?);
         if stored.is_none() {

@@ -7,7 +7,7 @@ use std::io;
 /// is not set.
 ///
 /// # Errors
-/// The socket exists but does not accept the message.
+/// Fails if the variable is set but the message cannot be sent.
 #[cfg(target_os = "linux")]
 pub fn notify(state: &str) -> io::Result<()> {
     match std::env::var_os("NOTIFY_SOCKET") {

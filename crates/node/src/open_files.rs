@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// configuration. A lower limit causes a warning.
 pub const RECOMMENDED_LIMIT: u64 = 4096;
 
-/// Fallback for the soft limit, if the system refuses to raise it to the hard limit. macOS refuses
-/// if the hard limit is "unlimited".
+/// Soft limit to use if the system refuses to raise the soft limit to the hard limit. macOS refuses
+/// this if the hard limit is "unlimited".
 const PORTABLE_LIMIT: u64 = 10_240;
 
 /// File descriptors reserved for peer connections. This number is also the maximum number of
@@ -27,18 +27,18 @@ pub(crate) const PEERS_RESERVE: usize = 128;
 /// for new segments of the log.
 const STORAGE_RESERVE: u64 = 320;
 
-/// Minimum share of the clients: they get at least `1 / CLIENTS_SHARE_MIN` of the free file
-/// descriptors, even if the reserves then get too few.
+/// Minimum share of the free file descriptors for clients, as a divisor: 4 means a quarter. Clients
+/// get this share even if it leaves too few descriptors for the peers and the storage.
 const CLIENTS_SHARE_MIN: u64 = 4;
 
 /// Raises the process's soft limit of open files to its hard limit, as Go programs do at their
 /// start. Returns the new soft limit.
 ///
-/// Only the binary calls this. A program that embeds a node must decide for itself, because
-/// descriptors above 1,023 break `select(2)`.
+/// Only the binary calls this. A program that embeds a node must decide for itself whether to raise
+/// the limit, because descriptors above 1,023 break `select(2)`.
 ///
 /// # Errors
-/// The operating system refuses the new limit. The old limit stays in effect.
+/// Fails if the operating system refuses the new limit. The old limit stays in effect.
 pub fn raise_limit() -> io::Result<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {

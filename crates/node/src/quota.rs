@@ -26,8 +26,8 @@ const TICK: Duration = Duration::from_millis(100);
 const QUIET_CHECKS: u32 = 10;
 /// Maximum time between two checks of an idle store.
 const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Pause after a failure to raise or end the alarm for a full store. It also applies after a
-/// failure to raise the feature level for alarms.
+/// Pause after the leader fails to raise or end the alarm for a full store, or to raise the feature
+/// level that alarms need.
 const PAUSE: Duration = Duration::from_secs(5);
 /// Usage of the quota, in percent, above which the leader raises the store's feature level so that
 /// alarms are allowed.
@@ -84,8 +84,8 @@ pub(crate) struct Enforcement {
 impl Enforcement {
     /// Enforces the quota whenever this member leads. Runs until the task is aborted.
     pub(crate) async fn run(self) {
-        // Continue even without a quota, because the leader must still end the alarms of an earlier
-        // quota.
+        // Continue even without a quota, because the leader must still end alarms that were raised
+        // under an earlier quota.
         let quota_bytes = self.quota.bytes().unwrap_or(u64::MAX);
         let usage = self.group.reader.usage();
         let started_bytes = (usage.revision > 1).then_some(usage.size_bytes);
@@ -144,8 +144,8 @@ impl Enforcement {
                     }
                     is_ended
                 }
-                // Ask the members again. When this ballot began, the members that remember the
-                // default quota may have been down.
+                // Ask the members again whether they have recorded the default quota. The members
+                // with this record may have been down when this ballot began.
                 QuotaDuty::Exempt if self.is_default_quota_remembered().await => {
                     keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
                     true
@@ -184,8 +184,8 @@ impl Enforcement {
     }
 
     /// Makes the members record that the default quota applies, although the store now exceeds it.
-    /// Without this record, a restart would exempt the store from the quota, like a large store
-    /// from a version without quotas.
+    /// Without this record, a restarted node would assume that the large store comes from a version
+    /// without quotas, and would exempt it.
     async fn remember_default_quota(&self) {
         if self.is_default_quota_of_default() {
             self.features.apply_default_quota().await;

@@ -35,7 +35,8 @@ use crate::{
     stores,
 };
 
-/// Makes this member the only member of a new cluster, unless it has no data or is already alone.
+/// Makes this member the only member of a new cluster. The membership stays unchanged if the member
+/// has no data or is already alone.
 pub(crate) async fn force_new_cluster(
     config: &Config,
     bootstrap: &Bootstrap,
@@ -109,7 +110,7 @@ mod tests {
                 config.consensus_settings(),
             )
             .unwrap();
-        // `force_sole_member` is only a way to get a record of a vote. The test ignores its other
+        // The test calls `force_sole_member` only to get a vote record, and ignores the other
         // records.
         core.force_sole_member(NodeId(bootstrap.identity.member_id)).unwrap();
         let mut effects = Vec::new();

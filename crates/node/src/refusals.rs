@@ -1,5 +1,5 @@
-//! Logs refused connections. If a client retries constantly, the log gets one line per reason and
-//! minute, not thousands.
+//! Logs refused connections. If a client retries constantly, the log gets one line a minute for
+//! each reason, not thousands.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

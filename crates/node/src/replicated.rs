@@ -207,8 +207,9 @@ impl Backend for Replicated {
             leader: role.leader.map(|node| node.0),
             committed_index: group.committed().0,
             applied_index: group.applied().0,
-            // Report a learner only for the store `default`, where a learner refuses most requests,
-            // as in etcd. In other stores, a replica serves all requests even before it has a vote.
+            // Only in the store `default` does this member report that it is a learner. There, a
+            // learner refuses most requests, as in etcd. In other stores, a replica serves all
+            // requests even before it has a vote.
             is_learner: self.is_default() && self.node.members.is_learner(),
         }
     }

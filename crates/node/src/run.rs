@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::notify::notify;
 use crate::open_files;
 
-/// Why the process ended although it received no signal.
+/// The reasons why the process can end without a signal.
 #[derive(Debug, Error)]
 pub enum RunError {
     /// Logging cannot start with this configuration.
@@ -41,8 +41,8 @@ impl From<NodeError> for RunError {
 
 /// Returns advice for an operator whose disk refuses writes.
 fn remedy(error: &NodeError) -> &'static str {
-    // Search the message for the operating system's text for `EROFS`. The data directory, the log
-    // and the state have different error types, but all of them include this text.
+    // Search the error message for the system's description of `EROFS`. The data directory, the log
+    // and the state have different error types, but all of them include this description.
     let read_only = io::Error::from(rustix::io::Errno::ROFS).to_string();
     match error.to_string().contains(&read_only) {
         true => "; check the disk, mount it with write access, and start the node again",

@@ -233,7 +233,7 @@ pub enum SnapshotFileError {
     },
 }
 
-/// The rule for the checksum at the end of a file.
+/// Whether to require and verify the checksum at the end of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashCheck {
     /// The checksum must exist and match the contents.

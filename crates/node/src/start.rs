@@ -34,8 +34,8 @@ use crate::{
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which a shutdown checks whether a request still uses the disk.
 const RELEASE_PAUSE: Duration = Duration::from_millis(1);
-/// Maximum time that a store's leader collects commands to propose them as one batch. It applies
-/// while many stores are busy.
+/// Maximum time for which a store's leader collects commands to propose them as one batch. Leaders
+/// do this only while many stores are busy.
 const GATHER_FOR: Duration = Duration::from_millis(50);
 
 /// The running parts of a node, without its services.
@@ -68,7 +68,8 @@ impl Running {
         }
         network.transport.shutdown().await;
         // Wait until nothing uses the disk, so that another node can start on this directory. The
-        // watch thread may still be reading, and so may requests whose clients have disconnected.
+        // watch thread may still be reading. Requests may be reading too, even if their clients
+        // have disconnected.
         let in_use = self.backend.node().durable.in_use();
         drop((self.backend, self.stores));
         let released = async {
@@ -234,8 +235,8 @@ fn shell_config(
     ShellConfig {
         host: HostConfig {
             parked_for: config.election_timeout * 3,
-            // Idle stores send no heartbeats of their own. These heartbeats between nodes replace
-            // them.
+            // Idle stores send no heartbeats of their own. They rely on these heartbeats between
+            // nodes.
             alive_every: Some(config.heartbeat_interval),
             alive_for: config.election_timeout,
             gather_for: GATHER_FOR,

@@ -34,8 +34,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Starts the tasks that compact and back up the store `default`. All other stores of this node
-    /// share one task for each kind of work.
+    /// Starts the tasks that compact and back up the store `default`. The other stores of this node
+    /// need no tasks of their own: they share one task for each kind of work.
     pub(crate) fn begin_upkeep(&mut self, config: &Config, member: NodeId) -> Vec<JoinHandle<()>> {
         let (group, mut tasks) = (&self.group, Vec::new());
         if let Some(retention) = config.auto_compaction {

@@ -12,9 +12,9 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Interval at which an idle thread wakes up. The wake-up timer saves system calls. Tokio makes a
-/// system call whenever a new timer is due before all existing timers. The wake-up timer is always
-/// due before the timeout of a new request, so requests never cause this call.
+/// Interval at which an idle thread wakes up. This timer saves system calls. Tokio makes a system
+/// call whenever a new timer is due before all existing timers. The wake-up timer is always due
+/// before the timeout of a new request, so such a timeout never causes a system call.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of cores that this process can use, or 1 if the number is unknown.
@@ -32,12 +32,12 @@ pub(crate) struct Thread {
 
 impl Thread {
     /// # Errors
-    /// The operating system refuses to create the thread or its event queue.
+    /// Fails if the operating system refuses to create the thread or its event queue.
     pub(crate) fn start(name: &str) -> io::Result<Self> {
         let mut builder = Builder::new_current_thread();
         builder.thread_name(name).enable_all();
-        // `reset_policy` gives the normal scheduling policy to the threads that the runtime starts
-        // for blocking work.
+        // The runtime starts extra threads for blocking work. `reset_policy` gives them the normal
+        // scheduling policy.
         builder.on_thread_unpark(scheduling::on_wakeup).on_thread_start(scheduling::reset_policy);
         let (running, mut ended) = oneshot::channel::<()>();
         // The new thread creates and also drops the runtime, because a runtime must not be dropped

@@ -10,8 +10,8 @@
 //! 2. The registered addresses change to TLS.
 //! 3. The members stop listening for plain text.
 //!
-//! After step 3, a member uses TLS even for addresses without `https`. Old addresses can remain in
-//! its data directory or at other members.
+//! After step 3, a member uses TLS even for addresses without `https`, because such old addresses
+//! can remain in its data directory or at other members.
 //!
 //! A handshake computes signatures, which takes up to a millisecond. Handshakes run on a separate
 //! thread, so that many new connections do not delay heartbeats.
@@ -97,7 +97,7 @@ impl Peering {
     /// use.
     ///
     /// # Errors
-    /// A file cannot be used, or the system refuses to start a thread.
+    /// Fails if a file cannot be used, or if the system refuses to start a thread.
     pub(crate) fn new(config: &Config) -> Result<Self, PeeringError> {
         let tls = &config.peer_tls;
         let is_secure = |url: &Url| url.scheme().is_secure();
@@ -120,8 +120,8 @@ impl Peering {
             };
             let settings = ClientSettings {
                 key_pair: dialing,
-                // If the members made their certificates themselves, no member can verify them. In
-                // this case, this member accepts every server.
+                // Nobody can verify certificates that the members have generated themselves. With
+                // such certificates, this member accepts every server.
                 servers: (!tls.is_made()).then(trust),
                 // With DNS discovery and without a configured CA, each certificate must contain the
                 // discovery domain instead of the host name. So all members can share one public
@@ -225,7 +225,7 @@ impl Peering {
     /// Whether a connection uses TLS, according to its first byte.
     ///
     /// # Errors
-    /// The connection uses plain text, and its listening address accepts only TLS.
+    /// Fails if the connection uses plain text but its listening address accepts only TLS.
     fn uses_tls(&self, accepts: Accepts, first: u8, from: Option<SocketAddr>) -> io::Result<bool> {
         if first != HANDSHAKE && !accepts.plain {
             let why = "the peer speaks plain text, and this address needs TLS (https://)";
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
     use crate::config::url::parse_members;
 
-    /// A member with these addresses that makes its certificate itself.
+    /// Creates a member that has these addresses and generates its own certificate.
     fn member(own_urls: &str) -> Peering {
         let urls = Url::parse_list(own_urls).unwrap();
         let mut config = Config {

@@ -20,7 +20,8 @@ use crate::dns;
 /// Maximum number of successful lookups to remember. A cluster has far fewer members.
 const KNOWN_MAX: usize = 256;
 
-/// An IP address, and the host names in a certificate that was accepted from it.
+/// An IP address, and the host names of a certificate that this member has accepted from that
+/// address.
 type Known = (IpAddr, Vec<String>);
 
 /// The cache of successful lookups. Each entry has a member's IP address, and the host names from
@@ -32,7 +33,8 @@ impl Origins {
     /// Checks that the peer's address is listed in the peer's certificate.
     ///
     /// # Errors
-    /// The certificate lists only other addresses. The text of the error is the same as in Go.
+    /// Fails if the certificate lists only other addresses. The text of the error is the same as in
+    /// Go.
     pub(super) async fn check(
         &self,
         certificate: &Certificate,
@@ -82,7 +84,7 @@ async fn resolve_to(hosts: &[String], from: IpAddr) -> bool {
     names.iter().any(|name| hosts.iter().any(|host| matches(host, name)))
 }
 
-/// Whether a host name in a certificate matches this name. The host name can be a wildcard.
+/// Whether `host`, a host name from a certificate, matches `name`. `host` can be a wildcard.
 fn matches(host: &str, name: &str) -> bool {
     match host.strip_prefix('*') {
         Some(domain) => name.len() > domain.len() && name.ends_with(domain),

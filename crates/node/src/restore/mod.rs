@@ -109,7 +109,7 @@ fn remedy(error: &LogError) -> &'static str {
 /// Settings of a restore, apart from the settings of the member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The rule for the checksum of a snapshot's file.
+    /// Whether to require and verify the checksum of a snapshot's file.
     pub hash_check: HashCheck,
     /// The number by which the revision increases. If the number is not 0, all earlier revisions
     /// count as compacted.
@@ -121,7 +121,7 @@ pub struct Options {
 pub struct Restored {
     /// The newest revision in the restored data.
     pub revision: i64,
-    /// The number of changes that etcd's log contained and its database lacked.
+    /// The number of changes that were in etcd's log but not yet in its database.
     pub from_log: usize,
 }
 

@@ -18,7 +18,7 @@ use crate::snapshot_file::{HashCheck, SnapshotFile};
 pub(super) struct Source {
     pub(super) path: PathBuf,
     pub(super) database: Database<File>,
-    /// The changes that etcd's log contains and its database lacks.
+    /// The changes that are in etcd's log but not yet in its database.
     pub(super) commands: Vec<(u64, Bytes)>,
     /// A SHA-256 hash that identifies the data.
     pub(super) digest: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Applies the commands of transactions across stores to one store, for a user of this store.
+//! Applies a command of a cross-store transaction to one store, on behalf of a user of this store.
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;

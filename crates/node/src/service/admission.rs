@@ -14,7 +14,8 @@ use super::Serving;
 use super::methods::Need;
 use crate::auth::Credentials;
 
-/// As the first key, a zero byte is the smallest key. As the end of a range, it means "no end".
+/// A single zero byte. As the start of a range, it is the smallest key. As the end of a range, it
+/// means "no end".
 static ZERO: Bytes = Bytes::from_static(&[0]);
 
 fn all_keys() -> Access<'static> {
@@ -49,8 +50,9 @@ impl Serving {
                 Need::Nothing | Need::Request | Need::Parts => return Ok(()),
                 Need::User => Access::Identified,
                 Need::Root | Need::Admin => Access::Root,
-                // Try the role `root` first. Unlike the check of all keys below, this check accepts
-                // a token from before the last change of permissions.
+                // Check for the role `root` first, because this check accepts a token that was
+                // issued before the last change of permissions. The `all_keys` check below refuses
+                // such a token.
                 Need::Overview if serving.permit(&credentials, Access::Root).is_ok() => {
                     return Ok(());
                 }

@@ -12,8 +12,8 @@ use super::Serving;
 use super::serving::{Origin, mismatched, refusal};
 
 impl Serving {
-    /// Carries out a client's request about alarms. As in etcd, the answer contains the alarms that
-    /// the request lists, raises or ends.
+    /// Carries out a client's request to list, raise or end alarms. As in etcd, the answer contains
+    /// the listed, raised or ended alarms.
     pub(super) async fn alarm(
         &self,
         request: &Request<AlarmRequest>,

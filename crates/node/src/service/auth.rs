@@ -33,15 +33,15 @@ use super::Serving;
 use super::serving::{Origin, mismatched};
 use crate::auth::{Credentials, NewToken};
 
-/// etcd's text for a user that can only authenticate with a certificate. In etcd, this error has no
-/// gRPC code.
+/// etcd's error text for a password login by a user who can only authenticate with a certificate.
+/// In etcd, this error has no gRPC code.
 const NO_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
 
-/// Maximum number of characters that the log shows of a user's name after a failed login. Without
-/// this limit, an unknown client could fill the disk with long names.
+/// Maximum number of characters of a user's name that are logged after a failed login. Without this
+/// limit, an unknown client could fill the disk with long names.
 const LOGGED_CHARS_MAX: usize = 100;
 
-/// Maximum number of attempts to issue a token while the user's password changes.
+/// Maximum number of attempts to issue a token if the user's password keeps changing.
 const ATTEMPTS_MAX: usize = 8;
 
 pub(crate) struct AuthService(pub(crate) Arc<Serving>);
@@ -73,11 +73,11 @@ impl AuthService {
         Ok(self.0.header())
     }
 
-    /// Ensures that every member supports the commands for users. Returns `false` if the change
-    /// would have no effect.
+    /// Raises the feature level, if necessary, so that the commands for users are allowed. Returns
+    /// `false` if `change` would have no effect.
     ///
-    /// This step is irreversible: afterwards, no member can return to the first released version.
-    /// So the function first checks the change, and skips the step if the change would fail or do
+    /// Once the level is raised, no member can return to the first released version. So the
+    /// function first checks `change`, and keeps the old level if `change` would fail or do
     /// nothing.
     async fn prepare(&self, change: &Change) -> Result<bool, Status> {
         let backend = &self.0.backend;

@@ -40,7 +40,8 @@ impl StoreHost {
 }
 
 impl ClusterService {
-    /// Changes the membership. Returns the member's id and a list that shows the change.
+    /// Changes the membership. Returns the id of the affected member, and the list of members after
+    /// the change.
     async fn change(&self, change: Change) -> Result<(u64, Vec<Member>), Status> {
         let id = self.0.backend.change_members(change).await?;
         Ok((id, self.0.backend.members()))

@@ -11,8 +11,8 @@ use crate::config::flags::parse_duration;
 
 const CONSISTENCY: &str = "conclave-consistency";
 
-/// Key of the response metadata that says how fresh the answer is. The value is a duration `d`: the
-/// answer contains every write that was acknowledged at least `d` before the client sent the
+/// Key of the response metadata that says how fresh the answer is. If the value is `500ms`, the
+/// answer contains every write that was acknowledged at least 500 ms before the client sent the
 /// request.
 const FRESH_WITHIN: &str = "conclave-fresh-within";
 

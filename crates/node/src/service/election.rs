@@ -71,7 +71,7 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        // Without a lease in the request, this call grants one.
+        // If the request names no lease, this call grants one.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let CampaignRequest { name, lease, value } = request.into_inner();
@@ -89,8 +89,8 @@ impl Election for ElectionService {
         Ok(response)
     }
 
-    /// Replaces the leader's proclamation, which is the value of its key, if the leader still owns
-    /// this key.
+    /// Replaces the value of the leader's key (its proclamation), if the leader still owns this
+    /// key.
     async fn proclaim(
         &self,
         request: Request<ProclaimRequest>,

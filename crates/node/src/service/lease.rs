@@ -73,9 +73,9 @@ impl Serving {
                     return Ok(response);
                 }
                 Ok(_) => return Err(mismatched(origin.id)),
-                // The random lease id is already in use, so try another one. This does not work
-                // with a request id (`origin.id`): the store would see a retry, and return the same
-                // error.
+                // The random lease id is already in use, so try another one. Do not try again if
+                // the request has an id (`origin.id`): the store would take the second attempt for
+                // a retry, and return the same error.
                 Err(status)
                     if id == 0
                         && origin.id.is_none()

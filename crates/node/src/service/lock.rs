@@ -26,7 +26,7 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        // Without a lease in the request, this call grants one.
+        // If the request names no lease, this call grants one.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let LockRequest { name, lease } = request.into_inner();

@@ -85,8 +85,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(self.0.alarm(&request).await?))
     }
 
-    /// Frees the space of removed data in the background. Unlike in etcd, the member continues to
-    /// serve requests, and the call returns immediately.
+    /// Starts a background job that frees the space of removed data. Unlike in etcd, the member
+    /// continues to serve requests, and the call returns immediately.
     async fn defragment(
         &self,
         request: Request<DefragmentRequest>,

@@ -198,7 +198,7 @@ const fn is_complete() -> bool {
     true
 }
 
-/// Whether two texts are equal. The compiler can evaluate this function, unlike `==`.
+/// Whether two texts are equal. Unlike `==`, this function can run at compile time.
 const fn are_equal(a: &[u8], b: &[u8]) -> bool {
     let mut at = 0;
     while at < a.len() && at < b.len() && a[at] == b[at] {

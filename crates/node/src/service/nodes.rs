@@ -1,5 +1,5 @@
-//! `conclave.v1.Nodes`: lists the nodes of the cluster, and changes which of them get replicas of
-//! stores.
+//! `conclave.v1.Nodes`: lists the nodes of the cluster, and changes the settings that decide which
+//! nodes get replicas of stores.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ impl NodesService {
         found.cloned().ok_or_else(unknown)
     }
 
-    /// The member and the new settings that a request contains.
+    /// Returns the member that a request names, and the new settings for this member.
     fn read(&self, request: pb::SetNodeRequest) -> Result<(Member, NodeChange), Status> {
         let pb::SetNodeRequest { node, zone, weight, draining, is_new } = request;
         let zone = zone.map(|zone| clean(&zone).to_owned());

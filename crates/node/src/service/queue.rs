@@ -49,8 +49,8 @@ const SESSION_SECONDS: i64 = 60;
 /// Each new owner has a higher token than the owner before it.
 const FENCING_TOKEN: &str = "conclave-fencing-token";
 
-/// The queue of a lock or an election, for the sender of one request. As in etcd, the sender must
-/// be allowed to read the whole queue, and to write its own key.
+/// The queue of a lock or an election, accessed on behalf of one request's sender. As in etcd, the
+/// sender must be allowed to read the whole queue, and to write its own key.
 #[derive(Clone)]
 pub(super) struct Queue {
     serving: Arc<Serving>,
@@ -188,10 +188,11 @@ impl Queue {
         Ok((response.kvs.pop(), header))
     }
 
-    /// Puts a key into the queue. If the lease already has a key there, this function puts the key
-    /// again. A caller without a lease gets a new session: a lease of [`SESSION_SECONDS`]. If the
-    /// client cancels the call, the server undoes the changes of the call. A retry with the same
-    /// request id uses the session of the first request.
+    /// Puts a key into the queue, even if the lease already has a key there. If the client cancels
+    /// the call, the server undoes the changes of the call.
+    ///
+    /// A caller without a lease gets a new session: a lease of [`SESSION_SECONDS`]. A retry with
+    /// the same request id uses the session of the first request.
     pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let _ = self.permit_after_barrier().await?;
         let queue = self.clone();
@@ -203,8 +204,8 @@ impl Queue {
     async fn put_entry(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let Self { serving, origin, .. } = self;
         let mut rollback = Rollback { serving: serving.clone(), withdrawal: None, session: None };
-        // All attempts with the same request id share one session. This attempt may be an old one
-        // that arrives late. So if the session already has a key in the queue, keep the key's
+        // All attempts with the same request id share one session. If the session already has a key
+        // in the queue, keep the key's value: this attempt may arrive late and carry an outdated
         // value.
         let may_be_late = lease == 0 && origin.id.is_some();
         let lease = if lease == 0 {
@@ -253,8 +254,8 @@ impl Queue {
     /// Waits until the caller's key is the first in its queue.
     ///
     /// # Errors
-    /// The text `lost` if the key was deleted, `Stopped` if the node stops, or an error of the
-    /// store.
+    /// Fails with the message in `lost` if the key was deleted, with `Stopped` if the node stops,
+    /// or with an error of the store.
     pub(super) async fn wait(
         &self,
         place: &QueueEntry,
@@ -262,8 +263,8 @@ impl Queue {
     ) -> Result<ResponseHeader, Status> {
         let reader = self.serving.backend.reader();
         let mut waiter = Waiter::new(self.folder.clone(), place.key.clone(), place.created);
-        // A watcher for the caller's key, a watcher for the key just ahead in the queue, and the
-        // name of the key ahead.
+        // Holds three things: a watcher for the caller's key, a watcher for the previous key in the
+        // queue, and that previous key.
         let mut waiting: Option<(Waiting, Waiting, Bytes)> = None;
         let owned = loop {
             match waiter.look(reader).map_err(refusal)? {

@@ -31,15 +31,15 @@ const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
 const SHORT_RANGE_KEYS: i64 = 1_000;
-/// Maximum number of keys in a store where a range request with a limit counts as short. In a
-/// larger store, the request can take long, because it also counts all matching keys beyond the
-/// limit.
+/// Maximum number of keys in a store for which a range request with a `limit` is treated as short.
+/// In a larger store, the request can take long, because it also counts all matching keys beyond
+/// the `limit`.
 const COUNTED_KEYS: u64 = 200_000;
 /// Time that a `session` read waits for the client's revision before it asks the leader whether
 /// this revision exists. A member that is connected to the leader usually lags much less than this.
 const LATE_AFTER: Duration = Duration::from_millis(100);
-/// Maximum number of reads that wait for a change of the store. At this limit, the member refuses
-/// further reads.
+/// Maximum number of reads that can be waiting for the store to change. At this limit, the member
+/// refuses further reads.
 const WAITING_MAX: usize = 16_384;
 
 /// The metadata of a read.
@@ -205,8 +205,8 @@ impl Serving {
             }
             Consistency::Stale => None,
         };
-        // Get the age first, then the revision. In the opposite order, a barrier could pass in
-        // between, and the old revision would be reported with the newer age.
+        // Get the age first, then the revision. In the opposite order, a read barrier could
+        // complete between the two steps, and the old revision would look fresher than it is.
         let fresh_within = read.arrived.and_then(|arrived| {
             let waited = arrived.elapsed();
             let known = self.backend.state_age().map(|age| age.saturating_sub(waited));

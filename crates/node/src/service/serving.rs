@@ -40,8 +40,8 @@ const REQUEST_ID: &str = "conclave-request-id";
 /// this text.
 pub(crate) const DISK_FULL: &str = "etcdserver: no space left on the member's disk";
 
-/// The error for a command that adds data, if too many other members have a full disk. The crate
-/// `conclave-client` recognizes this text too.
+/// The error for a command that adds data while too many other members have a full disk. Like
+/// `DISK_FULL`, this text is known to the crate `conclave-client`.
 const OTHERS_FULL: &str = "etcdserver: no space left on the disks of other members";
 
 /// The request's id, if the client sent one.
@@ -80,7 +80,7 @@ impl Origin {
     }
 }
 
-/// Maximum number of attempts to replicate a command while permissions change.
+/// Maximum number of attempts to replicate a command if the permissions keep changing.
 const PERMISSION_ATTEMPTS_MAX: usize = 8;
 
 /// The state that all services of a store share.
@@ -142,8 +142,8 @@ impl Serving {
         }
     }
 
-    /// Creates the state for another store of this member. All stores share the limits for work
-    /// that takes long, such as long reads and snapshots.
+    /// Creates the state for another store of this member. All stores share the limits on slow
+    /// work, such as long reads and snapshots.
     pub(crate) fn of_store(
         &self,
         config: &Config,
@@ -252,9 +252,9 @@ impl Serving {
             }
         };
         if let Some(full) = self.disk_full(&command) {
-            // Return `Unavailable` for a request with an id, because it may be the retry of an
-            // applied request. The first release of `conclave-client` takes `ResourceExhausted` to
-            // mean "no effect", which could be wrong. After `Unavailable`, it asks another member.
+            // A request with an id may be the retry of an applied request, so return `Unavailable`.
+            // The client then asks another member. `ResourceExhausted` could mislead: the first
+            // release of `conclave-client` takes it to mean "no effect".
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -279,7 +279,7 @@ impl Serving {
         self.apply_as(caller.as_ref(), &command).await?.map_err(refusal)
     }
 
-    /// The text of the error for a command if there is no disk space for it.
+    /// Returns the error text if there is no disk space for the command.
     pub(crate) fn disk_full(&self, command: &Bytes) -> Option<&'static str> {
         if !self.backend.room().admits(|| takes_space(command)) {
             return Some(DISK_FULL);
@@ -310,9 +310,9 @@ impl Serving {
         self.backend.reader().authorize(caller.as_ref(), access)
     }
 
-    /// Like [`permit`](Self::permit), for a call that has not waited for a read barrier. This
-    /// member may not know a new permission yet. So after a refusal, the function waits for a
-    /// barrier and checks again. If there is no leader, the first refusal is final.
+    /// Like [`permit`](Self::permit), for a call that has not waited for a read barrier. If the
+    /// first check fails, the function waits for a barrier and checks again, because this member
+    /// may not know a new permission yet. If there is no leader, the first refusal is final.
     pub(crate) async fn permit_after_barrier(
         &self,
         credentials: &Credentials,

@@ -25,14 +25,14 @@ use crate::turns::{Turn, Turns};
 
 /// Maximum number of the snapshot's bytes in one message, as in etcd.
 const PIECE_BYTES: usize = 32 << 10;
-/// Maximum number of messages that wait for a slow client. At this number, the thread that reads
-/// the store waits.
+/// Maximum number of messages queued for a slow client. When the queue is full, the thread that
+/// reads the store waits.
 const PIECES_WAITING_MAX: usize = 16;
 /// Maximum time until the next message fits into the queue. After this time, the snapshot fails, so
 /// that a stalled client does not block other snapshots.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of snapshots that are sent at the same time. All other snapshots wait, because
-/// each one can need as much disk space as the data.
+/// Maximum number of snapshots that are sent at the same time. Further snapshots wait. The limit
+/// exists because each snapshot can need as much disk space as the store's data.
 const SNAPSHOTS_MAX: usize = 2;
 /// Maximum time that a snapshot waits for its turn. After this time, the snapshot fails.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -77,8 +77,8 @@ impl Snapshots {
             drop(backend);
             let out = pieces.clone();
             let written = turn.run(move || write(&reader, log, &this.directory, &out)).await;
-            // The snapshot has already released its turn, so the next snapshot can start. A stalled
-            // client that blocks this `send` delays nobody else.
+            // The snapshot has already released its turn. So even if a stalled client blocks this
+            // `send`, the next snapshot can start.
             if let Err(status) = written.unwrap_or_else(|error| Err(error.into())) {
                 let _ = pieces.send(Err(status)).await;
             }

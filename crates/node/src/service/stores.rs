@@ -109,8 +109,8 @@ impl StoresService {
         }
     }
 
-    /// Refuses a DNS domain for the stores if it contains a member's client host, such as
-    /// `n1.DOMAIN`. Requests to that member would go to a store `n1` instead of `default`.
+    /// Refuses a DNS domain for the stores if a member's client URL has a host in this domain, such
+    /// as `n1.DOMAIN`. Requests to that member would go to a store `n1` instead of `default`.
     fn check_domain(&self, domain: &str) -> Result<(), Status> {
         let is_label = |label: &str| {
             let is_inside = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
@@ -158,8 +158,8 @@ fn state(state: State) -> &'static str {
 /// the list, and the catalog refuses it later.
 ///
 /// # Errors
-/// The list contains a name of the calling client. A listed client cannot use the store `default`.
-/// So the caller would lock itself out of administering the cluster, and could not undo the change.
+/// Fails if the list contains a name of the calling client. A listed client cannot use the store
+/// `default`, so the caller could no longer administer the cluster or undo the change.
 fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<String>, Status> {
     let names: Vec<_> = names.iter().map(|name| clean(name).to_owned()).collect();
     let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);

@@ -26,13 +26,14 @@ use crate::across::{Across, Failure, Metrics, PARTS_MAX, Part, Running};
 use crate::auth::Credentials;
 use crate::backend::Stores;
 
-/// Key of the error metadata that names the store that caused the error.
+/// Key of the error metadata whose value is the name of the failing store.
 const STORE: &str = "conclave-store";
 
 /// Returns an error if a client cannot use the store with this name.
 type StoreCheck = dyn Fn(&str) -> Result<(), Status> + Send + Sync;
 
-/// Information from the client's connection that the parts of a transaction need.
+/// Information from the client's connection, needed to find and check the store of each part of a
+/// transaction.
 #[derive(Clone)]
 pub(crate) struct PartStores {
     /// The store for those parts of a transaction that name no store.
@@ -48,7 +49,7 @@ impl fmt::Debug for PartStores {
 }
 
 pub(crate) struct TransactionsService {
-    /// The state of the store `default`, which has the list of the members.
+    /// The state of the store `default`. This store holds the list of members.
     serving: Arc<Serving>,
     stores: Arc<dyn Stores>,
     across: Across,
@@ -84,7 +85,7 @@ impl TransactionsService {
         &self.across.metrics
     }
 
-    /// The parts of transactions that are prepared in the stores that this member leads.
+    /// Returns the prepared transaction parts of all stores that this member leads.
     pub(crate) fn own_parts(&self) -> pb::ListTransactionsResponse {
         let Some(replicas) = self.stores.replicas() else {
             return pb::ListTransactionsResponse::default();
@@ -163,7 +164,7 @@ fn token_of(token: &str) -> Result<Credentials, Status> {
     Ok(Credentials::of_token(token))
 }
 
-/// Adds the name of the store to its error.
+/// Adds the name of a store to an error from that store.
 fn in_store(store: &str, why: Status) -> Status {
     let mut named = Status::new(why.code(), format!("store {store}: {}", why.message()));
     // The conversion cannot fail for an existing store, because store names are valid header

@@ -1,4 +1,4 @@
-//! Gives transactions across stores access to this node's replicas. This also works for deleted
+//! Lets cross-store transactions access this node's replicas, including the replicas of deleted
 //! stores.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -108,8 +108,8 @@ pub(super) fn is_in_transactions(reader: &Reader) -> bool {
 
 impl NodeStores {
     /// Returns the other nodes that serve a store. A new replica is included only after it has
-    /// received the data. This node is never included, because callers need the list only if this
-    /// node does not serve the store.
+    /// received the data. This node is never included, because callers need the list only when the
+    /// store is not served here.
     ///
     /// Each node rotates the list differently, so that not all nodes ask the same replica first.
     pub(super) fn others(&self, store: &Store) -> Vec<u64> {

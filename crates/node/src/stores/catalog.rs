@@ -59,16 +59,16 @@ pub(super) async fn catch_up<R>(group: &Group<R>) -> bool {
 impl NodeStores {
     /// Waits until the cluster creates the catalog, and returns the catalog's founders.
     ///
-    /// During the wait, sets `knows_domain` if it is certain that no catalog exists. Without a
-    /// catalog, there is no DNS domain for stores that this node could miss.
+    /// During the wait, sets `knows_domain` once this node is certain that no catalog exists.
+    /// Without a catalog, the stores have no DNS domain, so there is nothing more to learn.
     async fn founders(&self) -> Vec<CatalogFounder> {
         let default = &self.default.store.group;
         let mut changes = self.node.members.changes();
         // Try to avoid a read barrier. The cluster creates the catalog only after every member has
         // promised to support it. So if this member has not promised, there is no catalog.
         //
-        // This does not hold for a new member without a membership: the catalog may be older than
-        // the member.
+        // The exception is a new member that does not know the membership yet: the cluster may have
+        // created the catalog before this member joined.
         let has_promised = self.node.features.promised_level() >= Feature::Stores.level();
         let mut is_current = !has_promised && !default.membership.borrow().nodes.is_empty();
         let mut caught_up = pin!(async {
@@ -101,8 +101,9 @@ impl NodeStores {
         let is_founder = founders.iter().any(own);
         let initial =
             if is_founder { founding_membership(&founders) } else { Membership::default() };
-        // One founder starts the first election immediately. Until the new catalog has a leader,
-        // the nodes cannot tell whether a request's host name selects a store.
+        // One founder starts the first election immediately, because requests need the catalog.
+        // Until it has a leader, the nodes cannot tell whether a request's host name selects a
+        // store.
         let leads_first = founders.iter().find(|founder| !founder.learner).is_some_and(own)
             && has_no_data(&self.node.durable.wal.state(CATALOG));
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));

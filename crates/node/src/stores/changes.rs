@@ -78,8 +78,8 @@ impl CatalogObserver for Changes {
     }
 
     fn checkpointed(&self) {
-        // After this checkpoint, the removal of stores from the catalog is durable. So the node can
-        // now delete its "log destroyed" records for these stores.
+        // This checkpoint makes earlier removals of stores from the catalog durable. So the node no
+        // longer needs the records which say that it has destroyed the logs of these stores.
         self.add_all();
     }
 }

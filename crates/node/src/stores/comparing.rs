@@ -30,8 +30,8 @@ use crate::{
 
 /// Maximum interval at which the node looks for stores to compare.
 const TICK_MAX: Duration = Duration::from_secs(10);
-/// Maximum time that a member keeps a comparison without a question from the store's leader.
-/// Normally, the leader asks several times a second.
+/// Maximum time that a member waits for the leader's next question before it drops a comparison.
+/// Normally, the store's leader asks several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The comparisons of replicas in which this node takes part.
@@ -79,7 +79,7 @@ impl Comparisons {
         self.asked.lock().retain(|_, (_, asked)| asked.elapsed() < SILENCE_MAX);
     }
 
-    /// Removes all data about stores that are not in `stores`. This list is ordered by group.
+    /// Forgets all stores that are not in `stores`. `stores` must be ordered by group.
     fn forget_gone(&self, stores: &[(Arc<Store>, Arc<Hosted>)]) {
         let is_here = |group: &GroupId| {
             stores.binary_search_by_key(&group.0, |(store, _)| store.group).is_ok()

@@ -1,6 +1,6 @@
 //! Decides when the data of a deleted store is removed. After that, the store cannot be restored.
 //!
-//! Two conditions must hold, because the wall clock can be wrong:
+//! Two conditions must hold. The second one protects against a wrong wall clock:
 //!
 //! - The planned time of the removal has come.
 //! - The catalog's current leader has known about the deletion for the whole retention time.

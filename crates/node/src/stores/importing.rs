@@ -50,9 +50,9 @@ impl NodeStores {
         let check = || SnapshotFile::of(snapshot, Path::new(SNAPSHOT), HashCheck::Required);
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
         self.node.features.require(Feature::Stores).await?;
-        // Refuse the import if the store needs several replicas while an operator has stopped all
+        // Refuse the import if the store needs several replicas but an operator has stopped all
         // moves of replicas. The store starts with one replica on this node, and the catalog's
-        // leader could not add the others.
+        // leader would be unable to add the others.
         let replicas = self.possible_replicas(replica_count).await?;
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
@@ -108,8 +108,8 @@ impl NodeStores {
         importing.await.map_err(unusable)?.map(drop)
     }
 
-    /// Removes the catalog's entry of the new store, after its snapshot could not be used. This
-    /// node then destroys the replica.
+    /// Removes the new store from the catalog after its import has failed. This node then destroys
+    /// the replica.
     async fn discard(&self, group: GroupId) {
         for _ in 0..REMOVALS_MAX {
             let Some(store) = self.catalog().await.reader.store(group) else { return };

@@ -1,5 +1,5 @@
-//! Does the work of this node for the stores that it leads. The node changes the membership of each
-//! group until it matches the catalog, and seals deleted stores, so that they refuse requests.
+//! Does this node's work as the leader of stores. The node changes the membership of each group
+//! until it matches the catalog. It also seals deleted stores, so that they refuse requests.
 //!
 //! Each step depends only on the current state of the group and of the catalog. So a new leader can
 //! complete a change that an earlier leader began.
@@ -63,7 +63,8 @@ impl NodeStores {
         }
     }
 
-    /// Whether the leader knows which replicas of the group answer. See [`Group::knows_replicas`].
+    /// Whether the leader knows which of the group's replicas are responding. See
+    /// [`Group::knows_replicas`].
     pub(super) fn knows_replicas<R>(&self, group: &Group<R>) -> bool {
         group.knows_replicas(self.node.config.election_timeout)
     }

@@ -28,7 +28,7 @@ use crate::{
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
-/// Maximum time to wait until a deleted store answers whether it still takes part in a transaction.
+/// Maximum time to wait for a deleted store to say whether it still takes part in a transaction.
 const SETTLED_MAX: Duration = Duration::from_secs(3);
 /// Maximum time for the removal of a member. Within this time, the operator can retry a failed
 /// removal. After it, `end_departures` cancels or completes the removal.
@@ -55,16 +55,15 @@ fn node_change(
     })
 }
 
-/// Returns the stores with a replica on this node. A replica also counts while its removal is in
-/// progress.
+/// Returns the stores with a replica on `node`, including replicas that are being removed.
 fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Store>> {
     let is_here = move |replica: &Replica| replica.node == node;
     let stores = catalog.reader.stores().into_iter();
     stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
 }
 
-/// Returns an active store that still has a replica on this node. Deleted stores are ignored,
-/// because one that has lost its quorum could never remove its replica.
+/// Returns an active store that still has a replica on `node`. Deleted stores are ignored, because
+/// a deleted store without a quorum could never remove its replica.
 fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
@@ -116,8 +115,8 @@ impl NodeStores {
     /// that an earlier leader of the catalog knew. Without the barrier, a lagging leader could
     /// remove a new member from the catalog.
     ///
-    /// Read the catalog before this call. If you read it afterwards, it can contain newer members
-    /// that this node does not know yet.
+    /// Read the catalog before this call. After the call, the catalog may already contain newer
+    /// members that this node does not know yet.
     pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
         let barrier = self.default.store.group.read_barrier();
         match timeout(self.node.config.request_timeout(), barrier).await {
@@ -196,8 +195,8 @@ impl NodeStores {
     }
 
     /// Whether a deleted store has no unfinished transactions: it waits for no decision, and no
-    /// other store needs a decision from its log. Only the store itself knows this. If it does not
-    /// answer, the result is false, so its data stays.
+    /// other store needs a decision from its log. Only the store itself knows this. If the store
+    /// does not answer, the result is false, and the store's data is kept.
     pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
         // A store that still waits for its snapshot has never taken part in a transaction.
         if store.awaits_snapshot || can_never_answer(store, nodes) {
@@ -238,10 +237,11 @@ impl NodeStores {
         }
     }
 
-    /// Ends each removal of a member that takes longer than [`DEPARTURE_MAX`]:
+    /// Completes or cancels the removal of a member if the removal has taken longer than
+    /// [`DEPARTURE_MAX`]:
     ///
-    /// - If the node has already lost its replica of the catalog, the removal is completed.
-    /// - If the node still has this replica, the removal is cancelled.
+    /// - If the node has already lost its replica of the catalog, completes the removal.
+    /// - If the node still has this replica, cancels the removal.
     ///
     /// `began` maps each node that is being removed to the start time of its removal.
     pub(super) async fn end_departures(
@@ -281,8 +281,8 @@ impl Departures for NodeStores {
     /// The removal can be cancelled only before the second step.
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async move {
-            // Replicas can leave a member only through the catalog. So the removal must fail if a
-            // catalog exists but this node does not run it. `current_catalog` times out with an
+            // Only the catalog can move replicas away from a member. So if a catalog exists but
+            // this node does not run it, the removal must fail. `current_catalog` times out with an
             // error in this case.
             let Some(catalog) = self.current_catalog().await? else { return Ok(()) };
             let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {
@@ -335,7 +335,7 @@ mod tests {
         Node { id, incarnation: id * 7, ..Node::default() }
     }
 
-    /// A group whose replicas 1, 2 and so on are on the nodes 10, 20 and so on.
+    /// Returns a membership with replica 1 on node 10, replica 2 on node 20, and so on.
     fn membership(
         voters: &[u64],
         learners: &[u64],

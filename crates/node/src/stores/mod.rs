@@ -97,8 +97,8 @@ pub(crate) struct NodeStores {
     changes: Arc<Changes>,
     /// The group of the catalog. Empty until this node's replica of the catalog has started.
     catalog: OnceLock<CatalogGroup>,
-    /// Whether this node knows the current DNS domain of the stores' host names. False after the
-    /// start of the node, until the node's catalog is up to date.
+    /// Whether this node knows the current DNS domain of the stores' host names. False from the
+    /// node's start until its catalog is up to date.
     knows_domain: AtomicBool,
     steward: Mutex<Steward>,
     /// The replicas that have started.

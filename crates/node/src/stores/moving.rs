@@ -18,8 +18,8 @@ const RECEIVING_MAX: usize = 8;
 /// If a node has not answered for this number of election timeouts, it gets no further replicas.
 const SILENT_ELECTIONS: u32 = 5;
 /// Time for which a newly started move always counts towards [`RECEIVING_MAX`]. Later, the move
-/// counts only while the target node reports that it is receiving data. This keeps stuck moves from
-/// blocking all others: a store without a quorum cannot send its data.
+/// counts only while the target node reports that it is receiving data. So a stuck move, for
+/// example of a store without a quorum, does not block other moves.
 const START_MAX: Duration = Duration::from_secs(10);
 
 /// What the leader of the catalog knows about the nodes and the moves of replicas.
@@ -55,8 +55,8 @@ impl Moves {
         self.reports.extend(reports.into_iter().map(|(node, report)| (node, (now, report))));
     }
 
-    /// Records when this leader first saw each node of the catalog. A node that has just joined the
-    /// cluster has not answered yet. Without this record, the node would count as lost.
+    /// Records when this leader first saw each node of the catalog. Without this record, a node
+    /// that has just joined the cluster would count as lost, because it has not answered yet.
     fn find(&mut self, nodes: &[Node], now: Instant) {
         self.found.retain(|found, _| nodes.iter().any(|node| node.id == *found));
         for node in nodes {

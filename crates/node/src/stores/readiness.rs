@@ -16,13 +16,14 @@ use tokio::time::Instant;
 
 use super::{NodeStores, members::is_lost, replicas::Hosted};
 
-/// Maximum time to wait for the number of incomplete stores to fall. After this time, the node
-/// counts as ready anyway. A store without a quorum stays incomplete, but the node must still serve
-/// all other stores.
+/// Maximum time that the node waits for the number of incomplete stores to fall. After this time,
+/// the node counts as ready anyway. The limit is needed because a store without a quorum stays
+/// incomplete, and the node must still serve all other stores.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
-/// Maximum time after its start that a node waits for replica data or for the DNS domain of the
-/// stores. Without this limit, one store without a quorum could keep the node unready forever.
+/// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted
+/// from the node's start. Without this limit, one store without a quorum could keep the node
+/// unready forever.
 const EXTENSION_MAX: Duration = Duration::from_secs(2 * 3600);
 
 /// The progress of a node from its start until it is ready.
@@ -106,8 +107,8 @@ impl NodeStores {
     }
 }
 
-/// Whether a replica on this node still receives its first data. If the store has no leader, the
-/// result is false, because no other replica can send the data.
+/// Whether a replica on this node is still receiving its initial data. If the store has no leader,
+/// the result is false, because only a leader can send the data.
 pub(super) fn is_receiving(hosted: &Hosted) -> bool {
     let group = &hosted.group;
     group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()

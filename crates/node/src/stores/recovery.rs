@@ -1,5 +1,5 @@
-//! Lets the last member of a cluster without a quorum continue alone, with all its stores. This is
-//! a part of `--force-new-cluster`, and runs before the node starts.
+//! Lets one member continue alone, with all its stores, after its cluster has lost the quorum. This
+//! is a part of `--force-new-cluster`, and runs before the node starts.
 
 use std::sync::Arc;
 

@@ -94,7 +94,7 @@ impl Hosted {
 }
 
 /// Lets a new replica start an election immediately, as if its election timeout had already passed.
-/// Otherwise each new store would have no leader for one election timeout.
+/// Otherwise each new store would be without a leader until that timeout ends.
 pub(super) fn hurried(boot: Boot, election_timeout: Duration) -> Boot {
     let earlier = u64::try_from(2 * election_timeout.as_nanos()).unwrap_or(u64::MAX);
     Boot { now: Time(boot.now.0.saturating_sub(earlier)), ..boot }
@@ -181,8 +181,8 @@ impl NodeStores {
         let (has_ended, service) = (AtomicBool::new(false), Mutex::default());
         let hosted = Arc::new(Hosted { group, open, has_ended, service });
         self.hosted.write().insert(id, Arc::clone(&hosted));
-        // Register the store for a check of unfinished transactions. The replica may have reported
-        // some before it was in `hosted`, and that report may be lost.
+        // Register the store for a check of unfinished transactions. If the replica reported such
+        // transactions before it was added to `hosted`, that report may be lost.
         self.changes.in_transactions.add(id);
         let (role, changes) = (hosted.group.role.clone(), Arc::clone(&self.changes));
         tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), role, changes));
@@ -269,7 +269,7 @@ impl NodeStores {
         self.remove_state(group).await
     }
 
-    /// Deletes this replica's "log destroyed" record from the node's log.
+    /// Deletes from the node's log the record which says that this replica's log was destroyed.
     pub(super) async fn forget_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
         // If the node stopped in the middle of `destroy_replica`, the state still exists.
         self.remove_state(group).await?;

@@ -1,5 +1,5 @@
-//! Asks the other nodes how many stores they lead, and how many replicas they receive. The answers
-//! also show the catalog's leader which nodes are alive.
+//! Asks the other nodes how many stores they lead, and how many replicas they are receiving. The
+//! answers also tell the catalog's leader which nodes are alive.
 
 use std::{collections::BTreeMap, time::Duration};
 

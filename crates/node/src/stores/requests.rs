@@ -28,7 +28,7 @@ use crate::{
     utc,
 };
 
-/// Returns the earliest time for removing the data of a store that is deleted now.
+/// Returns the earliest time at which a store's data may be removed if the store is deleted now.
 pub(super) fn purge_time() -> u64 {
     (utc::now() + RETENTION).as_secs()
 }
@@ -55,7 +55,7 @@ impl NodeStores {
         self.catalog_barrier().await.map(Some)
     }
 
-    /// Returns a store's entry in the catalog, unless the store is deleted.
+    /// Returns a store's entry in the catalog. Fails if the store is deleted.
     async fn entry(&self, name: &str) -> Result<Arc<Store>, StoreError> {
         if name == DEFAULT_NAME {
             return Err(StoreError::Default);
@@ -116,9 +116,9 @@ impl NodeStores {
         Ok(store)
     }
 
-    /// Returns the number of replicas for a new store. `chosen` is the operator's choice, and the
-    /// cluster must have enough nodes for it. With 0, the store gets three replicas, or fewer in a
-    /// small cluster.
+    /// Returns the number of replicas for a new store. `chosen` is the number that the operator
+    /// asks for, and the cluster must have that many nodes. If `chosen` is 0, the store gets three
+    /// replicas, or fewer in a small cluster.
     pub(super) async fn possible_replicas(&self, chosen: u32) -> Result<usize, StoreError> {
         let nodes = self.usable_nodes().await?;
         match chosen as usize {
@@ -145,7 +145,7 @@ impl NodeStores {
                 members.iter().filter(has_started).all(is_listed) && nodes.iter().all(is_member);
             (is_current && usable > 0).then_some(usable)
         };
-        // Check at short intervals, because no single notification covers changes of both the
+        // Poll at short intervals, because no single notification reports changes of both the
         // members and the catalog. It is rarely necessary to wait here.
         let waiting = async {
             loop {

@@ -1,4 +1,4 @@
-//! Saves the stores of this node and the list of all stores at regular intervals. The store
+//! Backs up the stores of this node, and the list of all stores, at regular intervals. The store
 //! `default` [saves itself](crate::backups::Backups). The directory for back-ups gets these files:
 //!
 //! ```text
@@ -13,8 +13,8 @@
 //! within the interval, to spread the load. If a store has not changed since its last back-up, the
 //! node only updates the modification time of the newest file.
 //!
-//! A member must catch up before it writes a back-up. `conclave store restore` picks the newest
-//! file from any member, so a new file must not contain old data.
+//! A member must apply all acknowledged writes before it writes a back-up. A new file must not
+//! contain old data, because `conclave store restore` picks the newest file from any member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,8 +43,8 @@ use crate::{
 /// The subdirectory of `--backup-dir` for the back-ups of all stores except `default`.
 const DIRECTORY: &str = "stores";
 /// Maximum time that a back-up waits until this member has applied all acknowledged writes of a
-/// store. During this time, the member saves no other store. After that, the back-up fails, and the
-/// member tries again later.
+/// store. The member saves no other store while it waits. If the time runs out, the back-up fails,
+/// and the member tries again later.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// Duration of the pause after each back-up, as a multiple of the back-up's duration. With the
 /// value 9, back-ups take at most a tenth of the time.
@@ -115,7 +115,7 @@ async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
 }
 
 /// Sets the modification time of the newest file to the current time. Returns false if there is no
-/// file, or if this fails.
+/// file, or if the time cannot be set.
 async fn renew(files: Files) -> bool {
     spawn_blocking(move || files.renew().unwrap_or(false)).await.unwrap_or(false)
 }

@@ -62,8 +62,8 @@ impl Question {
 
 impl NodeStores {
     /// Writes a *seal* to the log of a deleted store, so that the store refuses all commands. For a
-    /// restored store, ends the seal. Returns whether the store still has unfinished transactions
-    /// across stores. A sealed store begins no new ones.
+    /// restored store, lifts the seal. Returns whether the store still has unfinished cross-store
+    /// transactions. A sealed store begins no new transactions.
     pub(super) async fn seal(&self, store: &Store) -> Result<bool, EtcdError> {
         let deleted = store.state() == State::Deleted;
         let question = Question { group: store.group, version: store.version, deleted };
@@ -91,8 +91,8 @@ impl NodeStores {
         let command = command::seal(Seal { version, deleted });
         let is_written =
             propose(&hosted.group, command, Instant::now() + ATTEMPT_MAX).await.is_ok();
-        // `in_transactions` is up to date: this node has applied the seal entry, and so all earlier
-        // commands too.
+        // `in_transactions` is up to date: this node has applied the seal entry, so it has also
+        // applied all earlier commands.
         Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
     }
 

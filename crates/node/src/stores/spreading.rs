@@ -1,8 +1,8 @@
 //! Spreads the leaders of the stores over the nodes.
 //!
-//! The catalog names a preferred leader for each store. Another replica can become the leader, for
-//! example after a restart of a node. It then transfers the leadership to the preferred replica.
-//! Each node does this for a few stores at a time.
+//! The catalog names a preferred leader for each store. If another replica becomes the leader, for
+//! example after a restart of a node, it transfers the leadership to the preferred replica. Each
+//! node does this for a few stores at a time.
 //!
 //! All nodes use the same catalog, so the leadership never moves back and forth between healthy
 //! replicas.
@@ -20,11 +20,11 @@ const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of stores whose leadership a node transfers at the same time.
 const TRANSFERS_MAX: usize = 8;
 /// Minimum time that a node leads a store before it transfers the leadership, in election timeouts.
-/// The delay keeps a node that crashes repeatedly from getting the leadership back after each
+/// Without the delay, a node that crashes repeatedly would get the leadership back after each
 /// restart.
 const LEAD_MIN: u32 = 5;
-/// Minimum pause before the next attempt to transfer the leadership of a store. After each failed
-/// transfer, the pause doubles, because the store accepts no writes during the attempt.
+/// Minimum pause before the next attempt to transfer the leadership of a store. Each attempt blocks
+/// the store's writes, so the pause doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Maximum pause before the next attempt to transfer the leadership of a store.
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);

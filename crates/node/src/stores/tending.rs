@@ -23,9 +23,9 @@ use crate::membership::has_no_data;
 
 /// Maximum number of groups that the node starts or stops at the same time.
 const VISITS_MAX: usize = 16;
-/// Pause before the node repeats a failed action. It is also the interval of a fallback check for
-/// work on the stores that the node leads. The check rarely finds any, because changes of the
-/// catalog or the leader trigger the work immediately.
+/// Pause before the node repeats a failed action. At the same interval, the node checks whether any
+/// store that it leads has work left. This check is only a fallback: a change of the catalog or of
+/// the leader triggers the work immediately.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Pause before the node continues with unfinished work for a store that it leads. Such work often
 /// waits for the progress of another replica.
@@ -148,8 +148,8 @@ impl NodeStores {
     }
 
     /// Waits until this node's catalog is up to date. After that, the node knows the DNS
-    /// [domain](crate::backend::Stores::domain) of the stores. It can also delete its "log
-    /// destroyed" records for removed stores.
+    /// [domain](crate::backend::Stores::domain) of the stores. The node can then also forget that
+    /// it has destroyed the logs of removed stores.
     pub(super) async fn confirm_catalog(&self, catalog: &CatalogGroup) {
         if !catch_up(catalog).await {
             return;

@@ -280,8 +280,8 @@ async fn stores_and_their_data_survive_restarts() {
     cluster.create(1, "c").await;
 }
 
-/// A removed member stops. In a cluster of two, the stores must remove their replicas from this
-/// member first, because afterwards they have no quorum.
+/// A removed member stops. In a cluster of two, the stores would then have no quorum. So they must
+/// remove their replicas from this member first.
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_follow_the_members_of_the_cluster() {
     let mut cluster = Cluster::start(2).await;
@@ -390,8 +390,8 @@ async fn a_member_that_is_down_can_be_removed_and_its_replicas_too() {
         }
     };
     within("the member is removed", removed).await;
-    // This works only if the store has dropped its replica on the member that was removed first.
-    // With that replica, the last member would hold one of three replicas, which is no quorum.
+    // This removal works only if the store has dropped its replica on the member `gone`. Otherwise
+    // the last member would hold only one of three replicas, which is not a quorum.
     cluster.remove(1).await;
     put(&cluster.open(0, "a").await, "k", "1").await;
 }

@@ -23,8 +23,7 @@ use crate::{
 
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
-/// Half-life of a change in the measure of how busy a store is. After this time, a change counts
-/// only half.
+/// Half-life of the measure of how busy a store is. A write that is this old counts only half.
 const HALF_LIFE: Duration = Duration::from_secs(10 * 60);
 /// After this number of stores, the collection of metrics lets other tasks run.
 const STORES_PER_TURN: usize = 64;

@@ -234,7 +234,7 @@ impl Jwt {
         let (header, claims) = signed.split_once('.')?;
         let Header { alg, crit } = decoded(header)?;
         // Accept only the configured method. If the token's header could select HMAC, an attacker
-        // could sign it with the public key as the secret.
+        // could sign the token with the public key as the secret.
         if alg != self.method.name || crit.is_some() {
             return None;
         }

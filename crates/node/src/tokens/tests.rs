@@ -90,7 +90,7 @@ fn a_member_with_the_public_key_accepts_the_tokens_of_others_and_issues_none() {
 }
 
 /// With HMAC, the key that verifies can also sign. So if a token could choose HMAC, an attacker
-/// could sign it with the public RSA key.
+/// could sign the token with the public RSA key.
 #[test]
 fn a_token_cannot_choose_its_method() {
     let rsa = jwt("RS256", "rsa-pkcs8.key", "rsa.pub");

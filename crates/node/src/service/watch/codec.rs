@@ -49,7 +49,8 @@ impl Reply {
     }
 }
 
-/// The text of a refusal. For a missing permission, etcd sends the text of the gRPC error.
+/// The text of a refusal. For a missing permission, the text has the form
+/// `rpc error: code = ... desc = ...`, as in etcd.
 fn reason(refusal: &Refusal) -> String {
     use EtcdError::{AuthOldRevision, InvalidAuthToken, PermissionDenied, UserEmpty};
     match refusal {

@@ -1,4 +1,4 @@
-//! Keeps what the console shows about a stream: its client, and since when each watch is open.
+//! Keeps what the console shows about a stream: its client, and the creation time of each watch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use crate::utc::now_ms;
 pub(super) struct Details {
     /// The client's connection. `None` for forwarded calls.
     pub(super) connected: Option<Arc<Connected>>,
-    /// The id and the time of creation of each open watch, ordered by id. Most streams have one
-    /// watch, so a map would waste memory. Clients usually cancel the oldest or the newest watch.
+    /// The id and the creation time of each open watch, ordered by id. Most streams have one watch,
+    /// so a map would waste memory. Removal from a deque is cheap, because clients usually cancel
+    /// the oldest or the newest watch.
     created: VecDeque<(i64, u64)>,
 }
 

@@ -232,7 +232,7 @@ impl OpenStream {
     fn with_current_revision(&self, asks: impl FnOnce(&mut Hub, Now)) {
         let mut inner = self.inner();
         // Read the current revision under the hub's lock. Without the lock, the hub could deliver
-        // newer events between this read and the request.
+        // newer events between this read and the call of `asks`.
         let now = self.shared.reader.now();
         asks(&mut inner.hub, now);
         let has_work = inner.hub.work(now.revision).is_some();

@@ -23,7 +23,7 @@ const REQUESTS_MAX: usize = 64;
 /// Maximum number of consecutive responses that the stream sends before it reads requests again.
 const RESPONSES_MAX: u32 = 64;
 
-/// A repeated permission check for a new watch, after the first check has failed.
+/// The second permission check for a new watch. It runs if the first check has failed.
 type SecondCheck =
     Pin<Box<dyn Future<Output = (WatchCreateRequest, Result<Permit, EtcdError>)> + Send>>;
 
@@ -36,8 +36,8 @@ pub(crate) struct Responses {
     serving: Arc<Serving>,
     stream: OpenStream,
     credentials: Credentials,
-    /// The requests of the client. `None` after the client has ended its requests. The client's
-    /// watches continue.
+    /// The requests of the client. `None` after the client has closed its side of the stream. The
+    /// client's watches continue even then.
     requests: Option<Streaming<WatchRequest>>,
     /// The pending second permission check for a new watch. The first check may have failed only
     /// because this member lags behind. So the member checks again after a read barrier. All later
@@ -128,9 +128,9 @@ impl Responses {
         }));
     }
 
-    /// Sends ready responses first, and only then looks for requests. Requests are rare, so looking
-    /// first would usually be wasted work. The saving matters when ten thousand streams have
-    /// responses at once.
+    /// Sends the responses that are ready, and only then looks for requests. Requests are rare, so
+    /// looking first would usually be wasted work. The saving matters when ten thousand streams
+    /// have responses at once.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
         if self.responses_since_read < RESPONSES_MAX
             && let Poll::Ready(reply) = self.poll_frame(cx)

@@ -75,7 +75,7 @@ impl Cluster {
         self.create_on("b", Engine::Paxos, 0).await;
     }
 
-    /// The ids of the members that the member `at` asks if it has no replica of the store.
+    /// The ids of the members to which member `at` turns when it has no replica of the store.
     fn elsewhere(&self, at: usize, name: &str) -> Vec<u64> {
         crate::backend::Stores::elsewhere(&**self.stores(at), name)
     }

@@ -1,4 +1,4 @@
-//! Tests members whose replicas of single stores are damaged.
+//! Tests members that have a damaged replica of an individual store.
 
 use conclave_catalog::CATALOG;
 

@@ -47,7 +47,7 @@ async fn learners_and_members_that_never_started_can_be_removed() {
 }
 
 /// A newly elected leader does not know yet which members are running. It must not remove a running
-/// member while another one is lost, because the cluster would lose its quorum forever.
+/// member while another member is down, because the cluster would lose its quorum forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_keeps_a_running_member_while_another_one_is_lost() {
     let mut cluster = Cluster::start(3).await;

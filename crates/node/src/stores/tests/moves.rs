@@ -16,7 +16,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until no move is left to do, and `is_right` is true for every node.
+    /// Waits until all moves are done and `is_right` is true for every node.
     async fn wait_until_calm(&self, what: &str, is_right: impl Fn(&NodeState) -> bool) {
         let other = self.nodes.iter().position(Option::is_some).unwrap();
         let calm = async {
