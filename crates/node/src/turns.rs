@@ -12,8 +12,8 @@ use tokio::task::spawn_blocking;
 pub(crate) struct Turns {
     count: usize,
     all: Arc<Semaphore>,
-    /// The separate queue of one user of the limit, such as a store. `None` if the limit has only
-    /// one user. See [`of_user`](Turns::of_user).
+    /// The separate queue for one user of the limit, for example for one store. `None` if the limit
+    /// has only one user. See [`of_user`](Turns::of_user).
     own: Option<Arc<Semaphore>>,
 }
 
@@ -29,8 +29,8 @@ impl Turns {
         Self { count, all: Arc::new(Semaphore::new(count)), own: None }
     }
 
-    /// Creates a handle with its own queue for one user of this limit, such as a store. The
-    /// separate queues keep a busy user from blocking the others.
+    /// Creates a handle for one user of this limit, for example for one store. Each user has its
+    /// own queue, so that a busy user cannot block the others.
     pub(crate) fn of_user(&self) -> Self {
         Self { own: Some(Arc::new(Semaphore::new(self.count))), ..self.clone() }
     }

@@ -1,9 +1,10 @@
 //! Two proposers and three acceptors choose one value. Multi-Paxos does this at every slot of its
 //! log.
 //!
-//! A message is a function call here, and a lost message is a call that is not made. Ada proposes a
-//! value and is interrupted. Bob does not know about her proposal. But her value may already be
-//! chosen. In that case, Bob must propose her value instead of his own.
+//! A message is a function call here, and a lost message is a call that is not made. There are two
+//! proposers, Ada and Bob. Ada proposes a value and is interrupted. Bob does not know about her
+//! proposal. But her value may already be chosen. In that case, Bob must propose her value instead
+//! of his own.
 //!
 //! `cargo run -p conclave-paxos --example synod`
 

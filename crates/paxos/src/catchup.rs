@@ -11,8 +11,8 @@
 //! 1. No entry in a replica's log has a higher ballot than the replica's promised ballot. So the
 //!    replica stores each fetched entry with its own promised ballot. If the peer accepted the
 //!    entry in a higher ballot, the replica first promises that ballot.
-//! 2. A replica has at most one request of its own in flight. It reads its log for at most
-//!    `SERVED_MAX` requests of peers at a time.
+//! 2. A replica has at most one request of its own in flight. At most `SERVED_MAX` requests from
+//!    peers wait for its log reads at a time.
 
 use std::collections::BTreeMap;
 
@@ -92,8 +92,8 @@ impl Paxos {
         self.outbox.send_after_meta(message);
     }
 
-    /// Passes a finished read of the log to the peer that asked for it. Returns false if no peer
-    /// asked for this read.
+    /// Sends the result of a log read to the peer that asked for the entries. Returns false if no
+    /// peer asked for this read.
     pub(crate) fn on_log_read_for_ask(
         &mut self,
         id: LogReadId,

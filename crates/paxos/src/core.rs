@@ -26,12 +26,12 @@ use crate::{
     wire::{self, Body},
 };
 
-/// Maximum number of slots by which the chosen slot in the durable record ([`crate::meta`]) may lag
-/// behind. At this limit, the next write to the log also updates the record.
+/// Maximum lag, in slots, between the last chosen slot and its copy in the durable record
+/// ([`crate::meta`]). At this limit, the next write to the log also updates the record.
 const CHOSEN_UNRECORDED_MAX: u64 = 1_024;
 
-/// The reason why a replica cannot start. The variant `Meta` and all variants below it mean that
-/// the data on the disk is damaged.
+/// The reason why a replica cannot start. `Meta` and all later variants mean that the data on the
+/// disk is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -100,9 +100,9 @@ pub(crate) struct Leader {
     pub(crate) transfers: Transfers,
     pub(crate) lease: Lease,
     pub(crate) idle_progress: IdleProgress,
-    /// The earliest time at which this leader may start a new election because a peer refused its
-    /// ballot. The delay lets the leader serve the requests that all replicas send just after an
-    /// election. As a candidate, it could answer no reads.
+    /// If a peer refuses this leader's ballot, the leader starts a new election, but not before
+    /// this time. A candidate cannot answer reads. So the leader first serves the requests that all
+    /// replicas send just after an election.
     pub(crate) anew_after: Time,
     /// Removed peers. They still receive messages for a while, so that they learn of their removal.
     pub(crate) leaving: Vec<Leaving>,
@@ -113,8 +113,8 @@ pub(crate) struct Leader {
 pub struct Paxos {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. It is saved here because the priority in `settings`
-    /// is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
+    /// The configured priority of this replica. This copy is needed because the priority in
+    /// `settings` is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
     priority: u8,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -137,8 +137,8 @@ pub struct Paxos {
     /// The time until which this replica treats its leader as alive. Before this time, it promises
     /// no ballot to other replicas.
     pub(crate) heard_until: Time,
-    /// The time until which this replica has promised its leader to elect no other replica. The
-    /// leader relies on this promise for reads under a lease.
+    /// The end of this replica's lease promise: until this time, it helps to elect no other leader.
+    /// The leader relies on this promise for reads under a lease.
     pub(crate) promised_until: Time,
     /// The time until which another candidate is probably still in phase 1. Until then, this
     /// replica waits and does not become a candidate.
@@ -161,8 +161,8 @@ pub struct Paxos {
     pub(crate) unchosen_bytes: usize,
 
     pub(crate) own: OwnProposals,
-    /// This replica's undecided proposals whose entries are no longer in its log. The map key is
-    /// the proposal's slot, which is now empty or holds another entry.
+    /// This replica's undecided proposals whose entries are no longer in its log, by slot. Each of
+    /// these slots is now empty or holds another entry.
     pub(crate) in_doubt: BTreeMap<Slot, ProposalId>,
     /// The deadline for proposals that were undecided when this replica stopped leading. At this
     /// time, the replica reports their outcome as `Unknown`.
@@ -340,8 +340,8 @@ impl Paxos {
         self.accept_entry(Entry { slot, ballot: Ballot::default(), kind, id, payload });
     }
 
-    /// Accepts an entry at a slot that is not known to be chosen. The log then stores the promised
-    /// ballot instead of the entry's previous ballot.
+    /// Accepts an entry at a slot that is not known to be chosen. The log stores the entry with
+    /// this replica's promised ballot, not with the ballot that the entry carries.
     pub(crate) fn accept_entry(&mut self, entry: Entry) {
         self.accept(Entry { ballot: Ballot::default(), ..entry }.into());
     }
@@ -493,7 +493,7 @@ impl Consensus for Paxos {
     fn status(&self) -> Status {
         // `is_active` alone is not enough: the peer must also have answered in this ballot. Each
         // membership change begins a new leadership, and a new leader initially counts every peer
-        // as active. So between two changes, a dead replica would look active, and the caller could
+        // as active. So after each change, a dead replica would look active. The caller could then
         // remove replicas that the group still needs.
         let has_answered = |peer: &Peer| peer.follows && self.is_active(peer);
         let progress = match &self.role {

@@ -1,12 +1,12 @@
 //! Delivers chosen entries to the state machine, and releases their memory.
 //!
 //! `Commit` delivers entries in slot order, as soon as they are chosen *and* durable on this
-//! replica. The number of delivered entries that are not yet applied is limited.
+//! replica. Only a limited number of delivered entries may wait to be applied.
 //!
 //! Two limits apply to the memory that entries use:
 //!
-//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader also
-//!   waits until every live follower stores them.
+//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader
+//!   releases them only after every live follower has stored them.
 //! - Above the higher limit `cache_bytes_max`, the replica releases any entry that is chosen and
 //!   durable.
 //!

@@ -17,8 +17,8 @@
 //!
 //! # Invariants
 //!
-//! 1. A search does not change what a replica has promised. Replicas do not gossip ballots, so a
-//!    replica that was cut off can return without disturbing the group. (Raft needs pre-votes for
+//! 1. A search does not change what a replica has promised. Replicas also do not gossip ballots. So
+//!    a replica that was cut off can return without disturbing the group. (Raft needs pre-votes for
 //!    this purpose. Here, the heartbeats of the search are enough.)
 //! 2. For one election timeout after a message from its leader, a replica promises no ballot to
 //!    other replicas. The exception is an election that the leader itself asked for. A rebooted
@@ -33,8 +33,8 @@
 //!    followers promise ballots only to their leader, so the leader wins. Without this rule, a late
 //!    candidate would depose the leader.
 //!    - Before the new election, enough replicas must have answered the leader since its last
-//!      election. Without this condition, two candidates that were elected one after the other
-//!      would depose each other again and again.
+//!      election. Without this condition, two successive leaders would depose each other again and
+//!      again.
 //!    - If too few replicas follow the leader, it steps down and searches again. If another leader
 //!      was elected in the meantime, the search finds too few free replicas, so it cannot depose
 //!      that leader.
@@ -50,7 +50,7 @@
 //!    as long as it can still win. Without this rule, the second candidate would immediately depose
 //!    the first candidate, and the entries that the first candidate has proposed would be lost. If
 //!    neither candidate gets enough promises, the higher ballot wins: the candidate with the lower
-//!    ballot announces that it gives up, which ends the wait.
+//!    ballot announces that it gives up, and its supporters stop waiting.
 
 use std::collections::BTreeMap;
 
@@ -84,8 +84,8 @@ struct Neighbour {
     answered: Option<Time>,
     /// Whether the other replica would promise a ballot to this replica.
     free: bool,
-    /// The time and the `Rank` of the other replica's last announcement that it reaches a quorum
-    /// but finds no leader.
+    /// The other replica's last announcement that it reaches a quorum but finds no leader: the time
+    /// of the announcement, and the replica's `Rank`.
     seeks: Option<(Time, Rank)>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Seek {
     /// The number of the last search round. In each round, the replica sends a heartbeat to all
     /// voters. The number starts at zero at every boot.
     round: u64,
-    /// The time since which this replica reaches a quorum but finds no leader.
+    /// Since when this replica has been able to reach a quorum without finding a leader.
     connected_since: Option<Time>,
     neighbours: BTreeMap<ReplicaId, Neighbour>,
     /// The highest ballot round that this replica has seen.
@@ -120,8 +120,8 @@ impl Paxos {
         self.election_due = self.now.after(drawn).max(self.promised_until);
     }
 
-    /// Whether this replica must refuse to elect another leader. True if it leads or sleeps, heard
-    /// from a leader recently, or still has to keep a lease promise.
+    /// Whether this replica must refuse to elect another leader. True if it leads, sleeps, has
+    /// heard from a leader recently, or is still bound by a lease promise.
     pub(crate) fn hears_leader(&self) -> bool {
         self.is_leader()
             || self.is_asleep()
@@ -176,7 +176,7 @@ impl Paxos {
         }
     }
 
-    /// Handles a message from the leader of the promised ballot: follows this leader.
+    /// Follows the leader of the promised ballot. Called when a message from this leader arrives.
     pub(crate) fn follow(&mut self, leader: ReplicaId) {
         self.wake();
         if self.leader != Some(leader) || !matches!(self.role, Role::Follower) {
@@ -242,8 +242,8 @@ impl Paxos {
         }
     }
 
-    /// Sends a candidate's heartbeats. While these heartbeats arrive, the replicas that promised
-    /// the candidate's ballot start no search.
+    /// Sends a candidate's heartbeats. They keep the replicas that promised its ballot from
+    /// searching for a leader.
     pub(crate) fn beat_as_candidate(&mut self) {
         for to in self.other_voters() {
             let message = self.message(to, Body::Beat(self.beat_of(wire::PREPARES, 0, true)));
@@ -258,8 +258,7 @@ impl Paxos {
         recent && (neighbour.free || !needs_free)
     }
 
-    /// Whether the replicas that answer this replica are enough to elect it and to choose its
-    /// proposals.
+    /// Whether enough replicas answer this replica, both to elect it and to choose its proposals.
     fn is_connected(&self) -> bool {
         let membership = self.members.current();
         let is_here = |replica: ReplicaId| replica == self.id || self.has_answered(replica, false);
@@ -555,8 +554,8 @@ impl Paxos {
         self.beat_if_due();
     }
 
-    /// Forgets what the other replicas answered to a search, because these answers belong to the
-    /// previous configuration.
+    /// Forgets the other replicas' answers to the search for a leader, because these answers belong
+    /// to the previous configuration.
     pub(crate) fn forget_neighbours(&mut self) {
         self.seek.neighbours.clear();
         self.seek.connected_since = None;

@@ -2,9 +2,9 @@
 //!
 //! *Requests* are accepted from any replica, because a new replica does not know the members yet.
 //! The reply depends on the ballot that this replica has promised. *Answers* are accepted only from
-//! members and from the current leader. A leader also accepts answers from all its peers. Answers
-//! from other replicas must not count for a quorum of this replica's configuration. The transport
-//! guarantees that the sender is authentic.
+//! members and from the current leader. A leader also accepts answers from all its peers. All other
+//! answers are rejected, because they must not count towards a quorum of this replica's
+//! configuration. The transport guarantees that the sender is authentic.
 //!
 //! A request is refused with a `Nack` if its ballot is too low or belongs to a configuration that
 //! has ended. This rule prevents an old configuration from choosing more entries. The `Nack` also
@@ -56,8 +56,8 @@ impl Paxos {
             },
             Body::BeatReply(reply) => {
                 if self.is_leader() {
-                    // Ignore late answers to the search that this replica ran before its election.
-                    // They do not confirm that this replica still leads.
+                    // Ignore late answers to the search for a leader that preceded this replica's
+                    // election. They do not confirm that this replica still leads.
                     if ballot == self.ballot() && !reply.search {
                         self.on_beat_reply(from, reply).map_err(bad)?;
                     }
@@ -152,7 +152,7 @@ impl Paxos {
         self.note_ballot(promised);
         if Ballot::from(nack.refused) == self.ballot() && self.ballot().replica == self.id {
             match &self.role {
-                // This leader's configuration has ended. The leader stays only to inform the other
+                // This leader's configuration has ended. It keeps its role only to inform the other
                 // replicas of the change.
                 Role::Leader(leader) if leader.is_over => {}
                 Role::Leader(_) => self.on_refused_as_leader(from),

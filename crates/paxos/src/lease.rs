@@ -5,10 +5,10 @@
 //! A *lease promise* is a follower's promise to elect no other leader for some time. In Paxos, the
 //! follower keeps it by refusing the ballots of other candidates. Paxos adds these rules:
 //!
-//! 1. A leader can ask another replica, the *target*, to take over the leadership. The target's
-//!    request for promises names the ballot of this leader. So replicas can promise the target's
-//!    ballot without a wait. But a replica that has promised a later ballot treats the target like
-//!    any other candidate, because the leader of the later ballot can hold a lease.
+//! 1. A leader can ask another replica, the *target*, to take over the leadership. The leader gives
+//!    up its lease, and the target names the leader's ballot in its `Prepare`. So replicas can
+//!    promise the target's ballot without a wait. But a replica may have promised a later ballot,
+//!    whose leader may hold a lease. Such a replica treats the target like any other candidate.
 //! 2. A replica can accept entries from a new leader even if its own lease promise to the old
 //!    leader still holds. This is safe, because the old lease has ended: the election needed some
 //!    of the replicas that granted the lease, and they waited until their promises ended.
@@ -22,8 +22,8 @@ use std::time::Duration;
 use crate::core::{Paxos, Role};
 
 impl Paxos {
-    /// Makes a lease promise to the leader: for the time `asked`, this replica promises no ballot
-    /// to other replicas. The answer to the leader waits until the promise is durable.
+    /// Makes a lease promise to the leader: for the duration `asked`, this replica promises no
+    /// ballot to other replicas. The answer to the leader waits until the promise is durable.
     pub(crate) fn promise_to_lease(&mut self, asked: Duration) {
         let longer = asked > self.meta.lease;
         // The durable record stores the duration of the promise. Store a shorter duration only

@@ -92,8 +92,8 @@
 //!    (`wounds::nothing_is_acknowledged_before_it_is_durable`).
 //! 5. **Slots are independent**: they are accepted, made durable and chosen in any order, and
 //!    delivered in slot order (*Paxos vs Raft*, section 4). An entry that replaces another entry is
-//!    durable only after its own write. *Else* one lost message delays all later slots, or the late
-//!    completion of the old entry's write makes the new entry seem durable
+//!    durable only after its own write. *Else* one lost message delays all later slots, or the new
+//!    entry seems durable when only the old entry's write has completed
 //!    (`recovery::slots_are_chosen_in_any_order_and_delivered_in_log_order`,
 //!    `wounds::an_overwritten_slot_is_durable_only_with_its_own_write`).
 //! 6. **Election by quorum connection** (*Omni-Paxos* 5). A replica without a leader first asks the
@@ -127,7 +127,7 @@
 //!     slots (`membership::an_old_configuration_is_not_revived`).
 //! 11. **Removed replicas stay until the change is settled**: a commit quorum of the new
 //!     configuration holds all earlier entries, and has recorded that this configuration is in
-//!     force. *Else* the removed replicas could have held the only copy of an entry, or the group
+//!     force. *Else* the only copy of an entry is destroyed with a removed replica, or the group
 //!     waits for replicas that no longer exist
 //!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`,
 //!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
@@ -166,10 +166,10 @@
 //!   also reports which slots are chosen.
 //! * A `Persist` without operations is a barrier: the messages in its `then` wait for the earlier
 //!   writes.
-//! * The engine treats the contents of `Boot::entries` as durable. After a crash of the process
-//!   alone, some of them can exist only in the operating system's cache. So sync the log before you
-//!   boot the replica. There can be gaps between the entries. The log must also support writes over
-//!   an existing slot and beyond a gap.
+//! * The engine treats the contents of `Boot::entries` as durable. But after a process crash, some
+//!   entries may exist only in the operating system's cache. So sync the log before you boot the
+//!   replica. There can be gaps between the entries. The log must also support writes over an
+//!   existing slot and beyond a gap.
 //! * Entries in `Commit` have the ballot `Ballot::default()`. A `SnapshotMeta` made from such an
 //!   entry has the same ballot. But `InstallSnapshot` contains the ballot that this replica's log
 //!   has at the snapshot's slot. So pass the `meta` of `InstallSnapshot` to the log unchanged.
@@ -180,10 +180,10 @@
 //!   Until it learns the group's members, it answers any candidate and any leader, and starts no
 //!   election. Its driver must be able to send messages to the leader, although the leader is not
 //!   yet in the replica's configuration.
-//! * The host can destroy a replica as soon as the configuration in a `committed` `Membership`
-//!   effect [has removed](conclave_consensus::Membership::has_removed) it. The leader informs a
-//!   removed replica for a limited time only. If the replica was unreachable for longer, it learns
-//!   of its removal at its next search for a leader.
+//! * The host can destroy a replica as soon as a `Membership` effect is marked `committed` and its
+//!   configuration [has removed](conclave_consensus::Membership::has_removed) the replica. The
+//!   leader informs a removed replica for a limited time only. If the replica was unreachable for
+//!   longer, it learns of its removal at its next search for a leader.
 //! * If a `Transfer` fails, the engine reports `Lost` with the id of the transfer. `Dropped` means
 //!   that this replica continues to lead. `Unknown` means that leadership ended, and the effect
 //!   `Role` names the leader. A successful transfer also reports `Role` and `Lost` with `Unknown`,
@@ -213,8 +213,8 @@
 //! * A value can be chosen long after it was proposed, for example after a partition has cut off
 //!   all replicas that hold it. By then the value's proposer has already received the outcome
 //!   `Unknown`.
-//! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that
-//!   cannot step its groups must stop these heartbeats.
+//! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that can
+//!   no longer call `step` for its groups must stop these heartbeats.
 
 #![forbid(unsafe_code)]
 

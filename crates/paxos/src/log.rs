@@ -24,7 +24,7 @@ struct Run {
     /// The entries carry no ballot.
     entries: Entries,
     ballot: Ballot,
-    /// The sequence number of the write that holds the entries. Zero if they were in the log at
+    /// The sequence number of the write that stores the entries. Zero if they were in the log at
     /// boot.
     written: u64,
 }
@@ -241,8 +241,8 @@ impl Log {
         entries.skip_while(move |entry| entry.slot < from).take_while(move |entry| entry.slot <= to)
     }
 
-    /// The first entries of [`accepted`](Self::accepted): at most `bytes_max` bytes, but at least
-    /// one entry if there is any. This bounds the size of a message.
+    /// The first entries of [`accepted`](Self::accepted), up to `bytes_max` bytes. The very first
+    /// entry is included even if it is larger. This bounds the size of a message.
     pub(crate) fn page(&self, from: Slot, to: Slot, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let within = |entry: &Entry| {
@@ -419,8 +419,8 @@ mod tests {
         assert_eq!((log.last(), log.get(Slot(2))), (Slot(3), None));
     }
 
-    /// A simple model of the log: for each slot the entry with its ballot, and the number of its
-    /// write.
+    /// A simple model of the log. For each slot, it holds the entry, its ballot, and the number of
+    /// its write.
     #[derive(Default)]
     struct Plain {
         base: u64,

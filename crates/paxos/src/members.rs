@@ -38,9 +38,8 @@ impl Members {
         &self.current
     }
 
-    /// The current configuration is in force in all slots after this one. If the replica has
-    /// installed a snapshot, this slot is only an upper bound: the configuration may have begun
-    /// earlier.
+    /// The slot after which the current configuration is in force. If the replica has installed a
+    /// snapshot, this slot is only an upper bound: the configuration may have begun earlier.
     pub(crate) fn at(&self) -> Slot {
         self.at
     }
@@ -67,7 +66,7 @@ impl Members {
         before.filter(|replica| !self.contains(*replica))
     }
 
-    /// Puts a configuration in force. Its entry at slot `at` is chosen.
+    /// Puts a configuration in force. Called when its entry, at slot `at`, is chosen.
     pub(crate) fn enter(&mut self, at: Slot, membership: Membership) {
         let before = std::mem::replace(&mut self.current, membership);
         self.before = Some((std::mem::replace(&mut self.at, at), before));
@@ -85,8 +84,8 @@ impl Members {
     }
 
     /// The number of the newest configuration that is known to be *settled*: it no longer needs the
-    /// previous configuration. Returns 0 if the number is unknown, because configuration 0 is
-    /// always settled.
+    /// previous configuration. If no such configuration is known, returns 0, because configuration
+    /// 0 is always settled.
     pub(crate) fn settled(&self) -> u64 {
         self.settled.unwrap_or(0)
     }

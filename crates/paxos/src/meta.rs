@@ -38,8 +38,9 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// Encodes the record. `chosen` is the last slot that this replica stores and knows to be
-    /// chosen. It saves work after a reboot: the entries up to `chosen` need not be chosen again.
-    /// The stored value can lag behind, because more slots can be chosen after the write.
+    /// chosen. Recording it saves work after a reboot: the entries up to `chosen` need not be
+    /// chosen again. The recorded slot can lag behind, because more slots can be chosen after the
+    /// write.
     pub(crate) fn encode(self, chosen: Slot) -> Bytes {
         let promise_us = u64::try_from(self.lease.as_micros()).unwrap_or(u64::MAX);
         let promised = self.promise.ballot().into();

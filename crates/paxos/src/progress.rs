@@ -57,12 +57,12 @@ pub(crate) struct Peer {
     pub(crate) poke: bool,
     /// Whether an acknowledgement that was pending at the last heartbeat is still missing.
     pub(crate) overdue: bool,
-    /// The value of `matched` at the last heartbeat. If the follower reports a lower slot, it has
-    /// rebooted since then.
+    /// The value of `matched` at the last heartbeat. If the follower reports a lower slot, the
+    /// follower has rebooted since that heartbeat.
     expected: Slot,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The first slot of the leader's log at the time when the follower was told to fetch a
+    /// The slot at which the leader's log began when the leader told the follower to fetch a
     /// snapshot. The leader keeps its log from this slot on, so that the follower can continue
     /// after the snapshot.
     pub(crate) awaits: Slot,
@@ -155,8 +155,8 @@ impl Peer {
     /// yet.
     pub(crate) fn note_received(&mut self, received: Slot) {
         match self.mode {
-            // The leader continues after the received entries. The follower must also confirm that
-            // the received entries are durable.
+            // The leader continues with the slot after `received`. The follower must still confirm
+            // that the received entries are durable.
             Mode::Probe => {
                 self.enter(Mode::Replicate);
                 self.next = received.max(self.matched).next();
@@ -235,7 +235,8 @@ impl Peer {
     /// log.
     pub(crate) fn needs(&self, first: Slot) -> Slot {
         match self.mode {
-            // If the snapshot took too long, the log can already begin after `awaits`.
+            // If the follower took too long to fetch the snapshot, the log may already have been
+            // cut beyond `awaits`.
             Mode::Snapshot => self.awaits.max(first),
             Mode::Probe | Mode::Replicate => self.matched.next(),
         }

@@ -40,8 +40,8 @@ impl Paxos {
         }
     }
 
-    /// Wakes the replica if the condition for its sleep no longer holds. Must be called before
-    /// every input except `Peer`.
+    /// Wakes the replica if it is no longer allowed to sleep. Must be called before every input
+    /// except `Peer`.
     pub(crate) fn wake_if_needed(&mut self) {
         if self.is_asleep() && self.sleep.is_over(&self.sleeper()) {
             self.wake();
@@ -144,8 +144,8 @@ impl Paxos {
         }
     }
 
-    /// Puts the leader to sleep as soon as all followers on live nodes have reported that they
-    /// sleep.
+    /// Puts the leader to sleep as soon as all followers on live nodes have reported that they are
+    /// asleep.
     pub(crate) fn sleep_if_followers_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let sleeps = |(replica, peer): (ReplicaId, &Peer)| {

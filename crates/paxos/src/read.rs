@@ -1,8 +1,8 @@
 //! Serves linearizable reads without a log entry. [`Reads`] describes the rules.
 //!
-//! Replicas answer a heartbeat only if they have promised no higher ballot. A leader serves as soon
-//! as all entries that phase 1 found are chosen. Before that, it does not know which entries were
-//! chosen under earlier leaders.
+//! Replicas answer a heartbeat only if they have promised no higher ballot. A new leader serves
+//! reads only after the entries that it found in phase 1 are all chosen. Before that, it does not
+//! know which entries were chosen under earlier leaders.
 
 use conclave_consensus::{
     Entries, Message, ReadId, ReadMode, ReplicaId, StepError,
@@ -50,8 +50,8 @@ impl Paxos {
         Ok(())
     }
 
-    /// If reads wait, sends a new round of heartbeats to confirm that this leader still leads.
-    /// Sends no heartbeats while too many earlier rounds are unanswered.
+    /// If any reads are waiting, sends a new round of heartbeats to confirm that this leader still
+    /// leads. Sends no heartbeats while too many earlier rounds are unanswered.
     pub(crate) fn begin_read_round(&mut self) {
         if self.reads().begin_round() {
             self.beat();

@@ -36,7 +36,7 @@
 //!    voter that holds every entry up to the stop. Until there is such a voter, the leader
 //!    continues to send entries to the other replicas.
 //! 7. A removed replica belongs to no quorum. The leader still sends messages to this replica, so
-//!    that it learns of its removal. After the removal is settled, the leader continues for
+//!    that it learns of its removal. After the removal is settled, the leader keeps sending for
 //!    [`LEAVING_ELECTIONS`] election timeouts.
 //! 8. New replicas get their ids from the chosen stop, so no two replicas get the same id.
 //!
@@ -141,8 +141,8 @@ impl Paxos {
         Ok(())
     }
 
-    /// The last slot before the first gap or the first invalid entry. An entry is invalid if it was
-    /// accepted in a configuration that ended at an earlier slot.
+    /// The last slot before the first gap or the first invalid entry. An entry is invalid if its
+    /// ballot belongs to a configuration that ended before the entry's slot.
     fn last_valid(&self) -> Slot {
         let (mut last, mut number) = (self.chosen, self.members.number());
         while let Some(entry) = self.log.get(last.next())
@@ -169,8 +169,8 @@ impl Paxos {
         }
     }
 
-    /// Puts a configuration in force for all slots after `at`. The entry at slot `at`, which
-    /// contains this configuration, was chosen.
+    /// Puts a configuration in force for all slots after `at`. Called when the entry with this
+    /// configuration is chosen at slot `at`.
     pub(crate) fn enter_membership(&mut self, at: Slot, membership: Membership) {
         self.members.enter(at, membership.clone());
         self.outbox.push(Effect::Membership {
@@ -262,8 +262,8 @@ impl Paxos {
         self.settle_if_held();
     }
 
-    /// Marks the current configuration as *settled* as soon as one of its commit quorums holds all
-    /// earlier entries, and tells all replicas. The previous configuration is then no longer
+    /// Marks the current configuration as *settled* and tells all replicas, as soon as one of its
+    /// commit quorums holds all earlier entries. The previous configuration is then no longer
     /// needed. If the current configuration is joint, the leader also proposes the final
     /// configuration.
     pub(crate) fn settle_if_held(&mut self) {
@@ -308,7 +308,7 @@ impl Paxos {
         }
         let Role::Leader(leader) = &self.role else { return };
         // This leader proposes nothing during a leadership transfer. Whichever replica leads after
-        // the transfer will leave the joint configuration.
+        // the transfer will propose the final configuration.
         if leader.transfers.is_under_way() || leader.stop.is_some() {
             return;
         }

@@ -19,18 +19,18 @@
 //!    there, the candidate proposes a no-op, because a gap would block the delivery of later slots.
 //! 3. The recovery ends at the first *stop*, the entry that ends a configuration. The candidate
 //!    ignores entries beyond the stop, because they come from a leader that did not know the stop.
-//!    That leader got no value chosen at the stop's slot. Entries are delivered in slot order, so
-//!    no replica has delivered the ignored entries.
-//! 4. An entry that was accepted in a ballot of an earlier configuration does not count for slots
-//!    that a later configuration governs.
+//!    That leader's own value at the stop's slot was never chosen. Entries are delivered in slot
+//!    order, so no replica has delivered the ignored entries.
+//! 4. At a slot that a later configuration governs, the candidate ignores entries with a ballot of
+//!    an earlier configuration.
 //! 5. A candidate gives up if it learns that its configuration has ended, or that it has no vote in
 //!    the configuration of its ballot.
 //! 6. A replica that has seen a ballot of a later configuration starts its elections in that
 //!    configuration, even if it does not know the members. The replica learns the missing entries
 //!    from an elect quorum of its own, older configuration. The later ballot proves that all slots
 //!    up to the first stop are chosen. So at each of these slots, the reported entry with the
-//!    highest ballot *is* the chosen entry. This rule matters if a leader dies as the only replica
-//!    that knows that the stop is chosen. Without the rule, the group could wait for this leader
+//!    highest ballot *is* the chosen entry. This rule matters if only the leader knows that the
+//!    stop is chosen, and the leader dies. Without the rule, the group could wait for this leader
 //!    forever.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,8 +163,8 @@ impl Paxos {
     /// ballot, and on whether this replica still has a live leader.
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, prepare: wire::Prepare) {
         // In a transfer, the old leader has given up its lease, so this replica need not wait
-        // before it promises. But a leader with a later ballot can hold a lease. So treat the
-        // request as a transfer only if this replica has promised no later ballot.
+        // before it promises. But if a later ballot exists, its leader may hold a lease. So treat
+        // the request as a transfer only if this replica has promised no later ballot.
         let is_handed_over =
             prepare.handed_over_in.is_some_and(|ballot| Ballot::from(ballot) >= self.ballot());
         #[cfg(feature = "mutants")]
@@ -271,9 +271,9 @@ impl Paxos {
         self.propose_waiting(waiting);
     }
 
-    /// Continues phase 1 when this candidate's ballot belongs to a configuration whose members it
-    /// does not know yet. The candidate searches the reports for the *stop*, the entry that names
-    /// the next members. Then it sends `Prepare` to these members.
+    /// Continues phase 1 when this candidate does not yet know the members of its ballot's
+    /// configuration. The candidate searches the reports for the *stop*, the entry that names the
+    /// next members. Then it sends `Prepare` to these members.
     fn recover_stop(&mut self) {
         let mut reports = match &self.role {
             Role::Candidate(candidate) => candidate.reports.clone(),

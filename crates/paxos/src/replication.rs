@@ -81,7 +81,7 @@ impl Paxos {
     }
 
     /// Sends an `Accept` message in this leader's ballot. The entries carry no ballot, because the
-    /// message contains it once for all of them.
+    /// message states the ballot once for all of them.
     fn send_accept(&mut self, to: ReplicaId, peer: &mut Peer, entries: Entries) {
         if let Some(last) = entries.last().map(|entry| entry.slot) {
             peer.sent(last, entries.size_bytes());
@@ -145,9 +145,9 @@ impl Paxos {
         self.note_settled(accept.settled);
     }
 
-    /// Accepts the entries that this replica lacks, and stops at the limit on undecided entries.
-    /// `entries` must have consecutive slots. Returns the slot of the last entry that this replica
-    /// accepted or already held.
+    /// Accepts the entries that this replica lacks, up to the limit on undecided entries. `entries`
+    /// must have consecutive slots. Returns the slot of the last entry that this replica accepted
+    /// or already held.
     fn accept_missing(&mut self, entries: Entries) -> Slot {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Slot(0) };
         let (first, last) = (first.slot, last.slot);
@@ -325,8 +325,8 @@ impl Paxos {
         if self.now < leader.beat_due {
             return;
         }
-        // Only this function sets `beat_due`. If the extra heartbeats for reads also moved it, a
-        // constant stream of reads would postpone the periodic work below forever.
+        // Only this function sets `beat_due`. If the extra heartbeats for reads also moved
+        // `beat_due`, a constant stream of reads would postpone the periodic work below forever.
         leader.beat_due = self.now.after(self.settings.timing.heartbeat);
         for (_, peer) in leader.peers.iter_mut() {
             peer.note_beat();

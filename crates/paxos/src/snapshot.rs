@@ -8,8 +8,8 @@
 //! # Accepted entries survive a snapshot
 //!
 //! A snapshot replaces chosen entries. Entries that this replica has accepted at later slots must
-//! stay. But [`LogOp::Reset`] keeps later entries only if the log's entry at the snapshot's last
-//! slot has the snapshot's ballot.
+//! stay. But [`LogOp::Reset`] keeps later entries only if two ballots match: the snapshot's ballot,
+//! and the ballot of the log entry at the snapshot's last slot.
 //!
 //! In Paxos, replicas can accept the same entry in different ballots. So the two ballots can
 //! differ. To make them equal, the replica copies the ballot from its own log into the snapshot's
@@ -65,8 +65,8 @@ impl Paxos {
         }
         self.fetch = Fetch::Idle;
         // Validate the snapshot, because it comes from another node. Its slot must be in range, and
-        // its membership must have voters. The membership may lack this replica, which can have
-        // been added after the snapshot.
+        // its membership must have voters. The membership need not contain this replica, because
+        // the replica may have been added after the snapshot.
         if meta.slot.0 > SLOT_MAX || meta.config.voters.is_empty() {
             return;
         }

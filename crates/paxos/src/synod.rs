@@ -19,7 +19,8 @@
 //! 2. **Phase 2.** As soon as an *elect quorum* has promised, the proposer's value is fixed. It is
 //!    the reported value with the highest ballot, or the proposer's own value if there was no
 //!    report ([`Reports`]). The proposer asks the acceptors to accept this value. An acceptor
-//!    accepts it unless it has promised a higher ballot since ([`Promise::accept`]).
+//!    accepts the value unless it has promised a higher ballot in the meantime
+//!    ([`Promise::accept`]).
 //! 3. Promises and acceptances are durable before the acceptor answers.
 //!
 //! # Why it is safe
@@ -32,7 +33,7 @@
 //! So in its promise of *c*, this acceptor reported a value that it had accepted in *b* or in a
 //! ballot between *b* and *c*. That value is *v*, because *c* is the lowest ballot with another
 //! value. For the same reason no acceptor reported another value with a higher ballot than *b*. So
-//! *c* proposes *v*, which contradicts the assumption.
+//! the proposer of *c* proposes *v*, which contradicts the assumption.
 //!
 //! The proof does not need majorities. It needs only that the two kinds of quorums intersect
 //! (Howard, Malkhi and Spiegelman, *Flexible Paxos*, 2016).
@@ -53,7 +54,8 @@ use conclave_consensus::{Ballot, Membership, ReplicaId};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Promise(Ballot);
 
-/// The acceptor has promised a higher ballot. The proposer must start again with a ballot above it.
+/// A refusal: the acceptor has promised a higher ballot. The proposer must start again with an even
+/// higher ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the acceptor has promised ballot {} of replica {}", .promised.round, .promised.replica)]
 pub struct Refused {
@@ -179,7 +181,8 @@ pub struct Proposer<V> {
 }
 
 impl<V: Clone> Proposer<V> {
-    /// Starts an attempt to get the value `wish` chosen by the voters of this configuration.
+    /// Starts an attempt to get the value `wish` chosen. The acceptors are the voters of
+    /// `membership`.
     #[must_use]
     pub fn new(membership: Membership, wish: V) -> Self {
         let (promised, accepted) = (BTreeSet::new(), BTreeSet::new());

@@ -46,8 +46,8 @@ impl Paxos {
         }
     }
 
-    /// Tells the target of the leadership transfer again to start an election, because the first
-    /// message can be lost.
+    /// Repeats the request that tells the transfer target to start an election, because the first
+    /// request may have been lost.
     pub(crate) fn retry_hand_over(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if let Some(target) = leader.transfers.target() {

@@ -258,8 +258,8 @@ pub(crate) struct Tell {
     /// The last slot that the sender knows to be chosen.
     #[prost(uint64, tag = "1")]
     pub(crate) chosen: u64,
-    /// Zero if the sender's log still holds the requested slot. Any other value is a slot: the
-    /// receiver must fetch a snapshot that contains this slot.
+    /// Zero if the sender's log still holds the requested slot. Otherwise the receiver must fetch a
+    /// snapshot, and this field is a slot that the snapshot must contain.
     #[prost(uint64, tag = "2")]
     pub(crate) snapshot: u64,
     /// The number of the newest settled configuration, as in [`Beat`].
@@ -269,7 +269,7 @@ pub(crate) struct Tell {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct SnapshotOffer {
-    /// The snapshot must contain this slot. After an older snapshot, the receiver would need
+    /// The snapshot must contain this slot. With an older snapshot, the receiver would still need
     /// entries that the leader's log no longer holds.
     #[prost(uint64, tag = "1")]
     pub(crate) at_least: u64,
@@ -318,8 +318,8 @@ impl From<ReadMessage> for Body {
 }
 
 impl Body {
-    /// Whether the receiver accepts the message only from replicas that it knows. This applies to
-    /// all answers, and to [`ReadAsk`]. All other messages can come from any replica.
+    /// Whether the message must come from a replica that the receiver knows. This applies to all
+    /// answers, and to [`ReadAsk`]. All other messages can come from any replica.
     pub(crate) fn is_answer(&self) -> bool {
         match self {
             Self::BeatReply(_)
@@ -412,8 +412,8 @@ pub(crate) fn decode(message: &Message) -> Result<(Ballot, Body), &'static str> 
     if ballot.round > ROUND_MAX || ballot.config > ROUND_MAX {
         return Err("ballot out of range");
     }
-    // Some messages are valid only if the ballot belongs to the sender, as the leader or a
-    // candidate.
+    // Some messages are valid only if the sender owns the ballot, that is, if it is the ballot's
+    // leader or candidate.
     let is_own = ballot.replica == message.from;
     let (is_in_range, is_its_own) = match &body {
         Body::Accept(accept) => (accept.chosen <= SLOT_MAX, is_own),
@@ -489,7 +489,7 @@ impl Accepted {
     }
 }
 
-/// Whether the entry carries a valid ballot of a replica, as every accepted entry does.
+/// Whether the entry carries a valid ballot that belongs to a replica. Every accepted entry does.
 fn was_accepted(entry: &Entry) -> bool {
     let Ballot { config, round, replica } = entry.ballot;
     round <= ROUND_MAX && config <= ROUND_MAX && replica != ReplicaId(0)

@@ -25,8 +25,8 @@ use crate::{
     wire::{self, Body},
 };
 
-/// The reason why a replica cannot start. The variant `Meta` and all variants below it mean that
-/// the disk has lost or changed data.
+/// The reason why a replica cannot start. `Meta` and all later variants mean that the disk has lost
+/// or changed data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -106,8 +106,8 @@ pub(crate) struct Leader {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. It is saved here because the priority in `settings`
-    /// is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
+    /// The configured priority of this replica. This copy is needed because the priority in
+    /// `settings` is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
     priority: u8,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -127,9 +127,9 @@ pub struct Raft {
     /// The end of the lease promise that `meta` records. The leader's heartbeats renew the promise.
     pub(crate) promised_until: Time,
     pub(crate) election_due: Time,
-    /// Whether a candidate with a shorter log has asked for this replica's vote since the last
-    /// message from a leader. If so, this replica may start an election even as a learner, because
-    /// it may be the only replica that can win.
+    /// Whether, since the last message from a leader, a candidate with a shorter log has asked for
+    /// this replica's vote. If so, this replica may be the only one that can win. So it is allowed
+    /// to start an election even as a learner.
     pub(crate) called: bool,
     pub(crate) sleep: Sleep,
 
@@ -441,9 +441,9 @@ impl Consensus for Raft {
         self.add_assigned(id, replica, node)
     }
 
-    /// Terms never decrease along a log. So after a leader's first entry is committed, no later
-    /// slot can contain an entry of an earlier term. Every proposal of an earlier term is then
-    /// either chosen or lost.
+    /// Terms never decrease along a log. So once the first entry of a leader's term is committed,
+    /// no later slot can contain an entry of an earlier term. Every proposal of an earlier term is
+    /// then either chosen or lost.
     fn loss_rule(&self) -> Option<LossRule> {
         match &self.role {
             Role::Leader(leader) => Some(LossRule::At(leader.began_at)),

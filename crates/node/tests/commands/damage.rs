@@ -1,5 +1,5 @@
-//! Tests damaged snapshots. Everything that reads a snapshot must notice any damage and name the
-//! file.
+//! Tests damaged snapshots. Every reader of a snapshot must notice any damage, and must name the
+//! file in its error.
 
 use std::fs;
 use std::io::Write as _;
@@ -75,7 +75,7 @@ fn a_snapshot_with_a_damaged_or_missing_page_is_refused_by_name() {
             Err(why) => refused(&file, why),
         }
         refused(&file, restore(&config, &file, options).unwrap_err().to_string());
-        // `save` must notice the same damage, because members write their back-ups with it.
+        // Members write their back-ups with `save`, so `save` must also notice the damage.
         let saved = snapshot_file::save(&copy, |out| {
             out.write_all(damaged).unwrap();
             Ok::<_, SnapshotFileError>(())

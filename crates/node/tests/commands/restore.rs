@@ -1,4 +1,4 @@
-//! Tests that a cluster returns after all its members are lost. The steps are those of the section
+//! Tests the restore of a cluster that has lost all its members. The steps are those of the section
 //! "Restore a whole cluster" in `docs/operations.md`.
 
 use std::fs;
@@ -16,8 +16,7 @@ use serde_json::json;
 use crate::cluster::{Cluster, LIMIT, conclave};
 use crate::store::shown;
 
-/// The newest file that any member has written. Its name ends with the id of the member and the
-/// time.
+/// The newest file that any member has written. Each file name ends with a member id and a time.
 fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {
     const MEMBER_LEN: usize = 17;
     let files = fs::read_dir(directory).ok()?.map(|entry| entry.unwrap().path());

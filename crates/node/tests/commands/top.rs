@@ -1,4 +1,5 @@
-//! Tests `conclave top`, and the questions that the members ask each other for the console.
+//! Tests `conclave top`, and the requests with which members collect each other's state for the
+//! console.
 
 use serde_json::Value;
 
@@ -8,8 +9,8 @@ use crate::cluster::{Cluster, LIMIT, conclave};
 async fn all_members_report_their_state_until_one_stops() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let line = format!("top --endpoints {}", cluster.endpoint(0));
-    // The members open their connections only for the first question, so the first attempts can
-    // fail.
+    // The members connect to each other only when the first request arrives, so the first attempts
+    // can fail.
     let is_well = async { while conclave(&line).await.code != 0 {} };
     tokio::time::timeout(LIMIT, is_well).await.unwrap();
     let shown = conclave(&line).await.output;

@@ -339,14 +339,14 @@ impl Backend for Fake {
     }
 }
 
-/// A running server for clients ([`Front`]) on a free port, and its backend.
+/// A running client-facing server ([`Front`]) on a free port, and its backend.
 pub(crate) struct Running {
     pub(crate) front: Front,
     pub(crate) fake: Arc<Fake>,
 }
 
-/// Starts a server for clients with the shortest possible request timeout: five seconds plus two
-/// election timeouts of 50 ms.
+/// Starts the client-facing server with the shortest possible request timeout: five seconds plus
+/// two election timeouts of 50 ms.
 pub(crate) fn start(change: impl FnOnce(&mut Config)) -> Running {
     serve(change, |listeners, config, fake| Front::serve(listeners, config, fake))
 }

@@ -85,7 +85,7 @@ impl Cluster {
         timeout(PATIENCE, written).await.expect("there is a quorum");
     }
 
-    /// Returns the value that the changed key has on this member.
+    /// Returns this member's value for the key `changed`.
     async fn value(&self, member: usize) -> Bytes {
         let key = "changed".into();
         let range = RangeRequest { key, serializable: true, ..RangeRequest::default() };
@@ -112,8 +112,8 @@ impl Cluster {
         self.nodes[member] = Some(Node::start(self.config(member)).await.unwrap());
     }
 
-    /// Runs a member until its disk contains `values[0]` and `alarms` alarms. Then stops the
-    /// member, and replaces the value on its disk with `values[1]`.
+    /// Runs a member until its disk contains the value `values[0]` and the given number of
+    /// `alarms`. Then stops the member, and replaces the value on its disk with `values[1]`.
     async fn stop_and_change(&mut self, member: usize, values: [&str; 2], alarms: usize) {
         loop {
             // After some more writes, the member saves its state to disk.
@@ -131,7 +131,7 @@ impl Cluster {
 }
 
 /// Replaces the value `from` with `to` in the state of a stopped member. Returns false if the state
-/// does not yet contain `from` and `alarms` alarms.
+/// does not yet contain both `from` and the given number of `alarms`.
 fn change_value(config: &Config, [from, to]: [&str; 2], alarms: usize) -> bool {
     let engine = LsmEngine::open(config.data_dir.join("state"), &LsmOptions::default()).unwrap();
     let store = engine.store(DATA, 0).unwrap();
@@ -206,9 +206,9 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
 }
 
-/// `--rejoin` lets a member with wrong data replace that data. The operator must set the flag after
-/// the member has stopped, as a deliberate decision, because the majority may be the wrong side. So
-/// a flag that was already set must not replace the data.
+/// `--rejoin` lets a member replace its wrong data. But the majority may be the side that is wrong.
+/// So the operator must decide, by setting the flag after the member has stopped. If the flag was
+/// set earlier, the member must keep its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     let mut cluster = Cluster::start(3).await;

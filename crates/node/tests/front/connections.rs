@@ -56,8 +56,8 @@ async fn a_shutdown_waits_for_requests_in_progress() {
     let mut kv = running.kv();
     let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     kv.range(get.clone()).await.unwrap();
-    // The server retries the read after this error. So the read is still in progress when the
-    // shutdown begins.
+    // The server retries a read that fails with `NoLeader`. So the read is still in progress when
+    // the shutdown begins.
     running.fake.fail(Fault::Barrier(conclave_node::backend::BarrierError::NoLeader));
     let in_progress = tokio::spawn(async move { kv.range(get).await });
     while running.fake.has_faults() {

@@ -131,8 +131,9 @@ async fn a_session_continues_when_its_revision_arrives_even_without_a_barrier() 
     running.front.shutdown().await;
 }
 
-/// A transaction that is only prepared here can already be committed and visible in another store.
-/// A linearizable read must not miss it, so the read waits. Weaker consistency levels do not wait.
+/// A transaction that is still prepared in this store may already be committed and visible in
+/// another store. A linearizable read must not miss it, so the read waits. Weaker consistency
+/// levels do not wait.
 #[tokio::test]
 async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     for way in WAYS {
@@ -249,8 +250,8 @@ async fn a_transaction_that_only_reads_is_not_replicated_and_ignores_its_id() {
         assert_eq!(answer.header.unwrap().revision, revision);
         assert_eq!(running.fake.proposed.lock().unwrap().len(), proposed);
     }
-    // Clients send a malformed id with an empty transaction to find out whether the server supports
-    // ids. So the server must refuse this request.
+    // To find out whether the server supports request ids, clients send an empty transaction with a
+    // malformed id. The server shows its support by refusing this request.
     let probe = told(kv.txn(named("?", TxnRequest::default())).await);
     assert!(probe.starts_with("InvalidArgument: conclave-request-id: "), "{probe}");
     running.front.shutdown().await;

@@ -15,7 +15,7 @@ use conclave_node::{Config, Node};
 use futures::{StreamExt, TryStreamExt};
 use tonic::transport::{Channel, Endpoint};
 
-/// Maximum delay of a lease's end on a busy machine.
+/// Maximum time by which a lease may end late on a busy machine.
 const SLACK: Duration = Duration::from_secs(3);
 
 async fn start(data_dir: &Path) -> Node {
@@ -99,8 +99,8 @@ async fn many_leases_that_end_together_delay_no_request() {
     let requests = futures::stream::iter(1..=LEASES).map(|id| {
         let (mut leases, mut kv) = (leases.clone(), kv.clone());
         async move {
-            // All leases must expire at the same time, once all of them have been granted. So later
-            // grants get a shorter TTL.
+            // The leases must all expire at the same time, after the last grant. So later grants
+            // get a shorter TTL.
             let ttl = 8 - i64::try_from(began.elapsed().as_secs()).unwrap_or(6).min(6);
             leases.lease_grant(LeaseGrantRequest { id, ttl }).await?;
             kv.put(leased(format!("{id:06}"), id)).await

@@ -203,8 +203,8 @@ async fn a_lock_without_a_lease_gets_a_session_of_one_minute() {
     assert_eq!(keys(&running)[0].as_bytes(), &owned.key[..]);
     running.fake.pass(1);
     // The two calls named no lease, so the server created a lease for each of them. As in etcd, the
-    // server never renews these leases, even while a call waits. Both began at the same time, so
-    // both have expired.
+    // server never renews these leases, even while a call waits. Both leases began at the same
+    // time, so both have expired.
     expect!["Unknown: mutex: session is expired"].assert_eq(&told(waiting.await.unwrap()));
     assert!(keys(&running).is_empty());
     running.front.shutdown().await;

@@ -1,4 +1,4 @@
-//! Tests the server for clients, `conclave_node::front`. The tests use a real listener, a real
+//! Tests the client-facing server, `conclave_node::front`. The tests use a real listener, a real
 //! HTTP/2 client and the real store. The backend has no consensus and fails on demand.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]

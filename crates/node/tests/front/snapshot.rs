@@ -81,8 +81,8 @@ async fn a_client_that_disconnects_frees_its_place() {
     for number in 0..100 {
         put(&running, number).await;
     }
-    // The server's limit for concurrent snapshots is below five. So this loop ends only if the
-    // server frees a place whenever a client disconnects.
+    // The server allows fewer than five concurrent snapshots. So this loop ends only if the server
+    // stops counting a snapshot when its client disconnects.
     for _ in 0..5 {
         let mut client = MaintenanceClient::new(running.channel());
         let mut stream = client.snapshot(SnapshotRequest {}).await.unwrap().into_inner();

@@ -1,5 +1,5 @@
 //! Sends unusual requests that this server must accept, because etcd's server accepts them. HTTP/2
-//! libraries refuse some of these requests.
+//! libraries would refuse some of these requests.
 
 use conclave_api::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
@@ -135,8 +135,8 @@ async fn a_client_may_cancel_thousands_of_requests_at_once() {
 }
 
 /// After a reconnect, a client can send renewals for all its leases before it reads any answer.
-/// HTTP/2 flow control limits the unread answers. At this limit, the server stops reading requests.
-/// It must resume as soon as the client reads the answers.
+/// HTTP/2 flow control limits the number of unread answers. At this limit, the server stops reading
+/// requests. It must resume as soon as the client reads the answers.
 #[tokio::test]
 async fn tens_of_thousands_of_buffered_renewals_are_answered() {
     const RENEWALS: usize = 50_000;

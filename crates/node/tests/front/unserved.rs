@@ -23,7 +23,7 @@ async fn unsupported_methods_return_unimplemented() {
     running.front.shutdown().await;
 }
 
-/// These calls are only for members, because they apply commands without checking a user's
+/// Only members may make these calls, because the calls apply commands without checking a user's
 /// permissions.
 #[tokio::test]
 async fn clients_cannot_make_the_calls_of_members() {

@@ -291,8 +291,8 @@ async fn a_shutdown_ends_streams_at_once() {
     tokio::time::timeout(Duration::from_secs(2), stop).await.unwrap().unwrap();
 }
 
-/// Number of writes, of one kilobyte each. The events of so many writes overflow the queue of a
-/// client that reads nothing.
+/// Number of writes of one kilobyte each. Their events are enough to overflow the queue of a client
+/// that reads nothing.
 const WRITES: i64 = 3000;
 
 async fn write_much(running: &Running) {

@@ -35,8 +35,7 @@ const PAXOS: Engine = Engine {
     sleeps: true,
 };
 
-/// Returns the ballot that a promise or an acknowledgement names, and `None` for every other
-/// message.
+/// Returns the ballot in a promise or an acknowledgement. Returns `None` for every other message.
 fn promised(message: &Message) -> Option<Ballot> {
     let line = describe(message);
     let mut words = line.split(' ').skip(1);

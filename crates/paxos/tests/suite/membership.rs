@@ -90,10 +90,10 @@ fn a_silent_replica_is_not_active_after_a_change_of_the_membership() {
     assert_eq!(active(&cluster), [2, learner.0]);
 }
 
-/// The leader removes itself, and no other replica knows that this change is chosen. Another old
-/// voter dies, so the new voters cannot elect a leader without the removed leader. The removed
-/// leader must keep running until the new voters hold all earlier entries, that is, until its
-/// removal is *settled*.
+/// The leader removes itself, and no other replica knows that this change is chosen. Then another
+/// old voter dies. Now the new voters can elect a leader only with the help of the removed leader.
+/// So the removed leader must keep running until its removal is *settled*, that is, until the new
+/// voters hold all earlier entries.
 #[test]
 fn a_removed_replica_is_needed_until_its_removal_is_settled() {
     for ends_early in [true, false] {

@@ -1,6 +1,6 @@
 //! Tests elections during partial partitions, and elections with several candidates. The partitions
-//! are from the Omni-Paxos paper (section 2). An algorithm can elect a leader in all of them only
-//! if it checks which replicas can reach a quorum.
+//! are from the Omni-Paxos paper (section 2). To elect a leader in each of these partitions, an
+//! algorithm must check which replicas can reach a quorum.
 
 use conclave_consensus::{
     Input, Message, Outcome,
@@ -164,7 +164,7 @@ fn bring(cluster: &mut Cluster, from: u64, to: u64) {
     cluster.sync(replica(to));
 }
 
-/// The prepare messages of the second candidate reach replicas that have already promised the first
+/// The second candidate's `Prepare` messages arrive after the replicas have promised the first
 /// candidate's ballot. The first candidate becomes the leader, and its proposals are chosen.
 #[test]
 fn the_candidate_promised_first_stays_leader() {
@@ -265,8 +265,8 @@ fn refused_leader() -> Cluster {
     cluster
 }
 
-/// The other replicas do not know yet that their leader tries to be re-elected, so they still send
-/// their proposals to it.
+/// The leader is running for re-election. The other replicas do not know this yet, so they still
+/// send it their proposals.
 #[test]
 fn a_reelected_leader_proposes_what_it_received_meanwhile() {
     let mut cluster = refused_leader();

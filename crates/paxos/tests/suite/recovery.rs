@@ -16,7 +16,8 @@ fn led_by_one(voters: u64) -> Cluster {
     cluster
 }
 
-/// Removes the first message whose description contains `what` from the network, and returns it.
+/// Finds the first message whose description contains `what`. Removes it from the network, and
+/// returns it.
 fn take(cluster: &mut Cluster, what: &str) -> Message {
     let place = cluster.network.iter().position(|message| describe(message).contains(what));
     cluster.network.remove(place.unwrap_or_else(|| panic!("no {what}"))).unwrap()
@@ -112,8 +113,8 @@ fn a_chosen_value_in_a_gap_is_not_replaced_by_a_no_op() {
     assert_eq!(cluster.nodes[&replica(3)].delivered, Slot(2));
 }
 
-/// A replica reports its accepted entries in pages. If the candidate requested the next page for
-/// each copy of a page, the copies would multiply.
+/// A replica reports its accepted entries in pages, and a page can arrive twice. If each duplicate
+/// made the candidate request the next page, the duplicates would multiply.
 #[test]
 fn a_repeated_report_causes_no_new_request() {
     let config = Settings { message_bytes_max: 1, ..Settings::default() };

@@ -1,4 +1,4 @@
-//! Tests commands with several addresses, of which only one works.
+//! Tests commands that are given several addresses. Only one of the addresses works.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -28,8 +28,8 @@ async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
     for command in [
         format!("import --follow --until-idle 1s --from {from_all} --endpoints {to_all}"),
         format!("status --endpoints {to_all}"),
-        // This request changes the cluster. So the client retries it only if it is certain that no
-        // server has applied it.
+        // This request changes the cluster. So the client retries it only when no server can have
+        // applied it.
         format!("store domain stores.test --endpoints {to_all}"),
     ] {
         let shown = conclave(&command).await;

@@ -1,4 +1,4 @@
-//! Tests imports that follow a source while the source's clients work.
+//! Tests `import --follow` while clients keep writing to the source.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,7 +13,7 @@ use super::HOUR;
 use super::running::{Running, assert_equal, client, keys};
 use crate::cluster::{Cluster, LIMIT};
 
-/// The key with the position of an import.
+/// The key in which an import records its position.
 const RECORD: &str = "conclave-import/position";
 
 /// Repeatedly puts two keys in one transaction, and changes leases and other keys, until `is_done`
@@ -39,8 +39,8 @@ async fn work(client: Client, is_done: Arc<AtomicBool>) {
     }
 }
 
-/// Creates more keys than one transaction can change, half of them with a lease. Then deletes one
-/// half with a single request, and the other half by ending the lease.
+/// Creates more keys than one transaction can change, and attaches half of them to a lease. Then
+/// deletes the unleased keys with a single request, and the leased keys by ending the lease.
 pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.grant(lease, HOUR).await.unwrap();
     for at in 0..150 {
@@ -142,7 +142,7 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     let mut running = Running::start(&from, &to, "--follow");
     running.until_at(&source).await;
     running.kill();
-    // Simulate an import that was killed between recording its next transaction and sending it. The
+    // Simulate an import that recorded its next transaction, but was killed before sending it. The
     // deletion below simulates the end of a lease at the target.
     let record = target.get(RECORD).await.unwrap().unwrap();
     let mut json: Value = serde_json::from_slice(&record.value).unwrap();
@@ -241,8 +241,8 @@ async fn compactions_of_the_source_lose_nothing() {
 
     // After this compaction, the source no longer has the history that the next import needs.
     running.kill();
-    // Put the key first, because it may no longer exist. Deleting a missing key would change
-    // nothing.
+    // The key may no longer exist, and deleting a missing key changes nothing. So put the key
+    // first.
     source.put("key/1", "newer").await.unwrap();
     source.delete("key/1").await.unwrap();
     let revision = source.put("key/2", "newer").await.unwrap();

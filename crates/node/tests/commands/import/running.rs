@@ -58,7 +58,7 @@ impl Running {
         Self { child, lines, errors: Some(errors) }
     }
 
-    /// Waits for a progress line that `is_it` accepts.
+    /// Waits for a progress line for which `is_it` returns true.
     pub(super) async fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let found = timeout(LIMIT, async {

@@ -1,5 +1,5 @@
-//! Checks that the first user or role raises the cluster's feature level. After that, no member can
-//! return to the first released version.
+//! Checks that adding the first user or role raises the cluster's feature level. After that, no
+//! member can downgrade to the first release.
 
 use conclave_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest,

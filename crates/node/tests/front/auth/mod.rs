@@ -22,8 +22,8 @@ use tonic::{Request, Status};
 
 use crate::backend::{Running, start};
 
-/// All users except root. If a user has a permission, it comes from one role and covers the keys
-/// from `k` to `l`.
+/// All users except root. A user's permission, if any, comes from one role and covers the keys from
+/// `k` to `l`.
 const USERS: [(&str, Option<Type>); 4] = [
     ("without-role", None),
     ("reader", Some(Type::Read)),
@@ -87,7 +87,7 @@ impl Running {
     }
 }
 
-/// Starts a server for clients that hashes passwords at the lowest cost.
+/// Starts the client-facing server with the lowest cost for password hashing.
 fn start_with(change: impl FnOnce(&mut Config)) -> Running {
     start(|config| {
         config.bcrypt_cost = 4;
@@ -95,14 +95,14 @@ fn start_with(change: impl FnOnce(&mut Config)) -> Running {
     })
 }
 
-/// Starts a server for clients with authentication and all [`USERS`].
+/// Starts the client-facing server, adds all [`USERS`], and enables authentication.
 pub(crate) async fn start_guarded() -> Running {
     let running = start_with_users().await;
     running.enable().await;
     running
 }
 
-/// Starts a server for clients with all [`USERS`], but still without authentication.
+/// Starts the client-facing server and adds all [`USERS`], but does not enable authentication.
 async fn start_with_users() -> Running {
     let running = start_with(|_| {});
     for (name, allowed) in USERS {

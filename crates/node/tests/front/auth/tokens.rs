@@ -120,8 +120,8 @@ async fn a_key_that_everybody_can_read_gives_a_warning() {
     assert!(!logs::has(&["closed.key"]));
 }
 
-/// Each change of a user makes commands with the previous auth revision fail. The server must
-/// repeat these commands, so that other users notice nothing.
+/// After each change to a user, commands that carry the previous auth revision fail. The server
+/// must retry these commands, so that other users notice nothing.
 #[tokio::test]
 async fn writes_succeed_while_users_change() {
     let running = start_guarded().await;

@@ -16,7 +16,7 @@ async fn call(running: &Running, method: &str, request: &Value) -> (u16, Value) 
     call_as(running, "", method, request).await
 }
 
-/// Calls a method of the console with additional headers. Each header ends with a line end.
+/// Calls a method of the console with additional headers. Each header must end with `\r\n`.
 async fn call_as(running: &Running, headers: &str, method: &str, request: &Value) -> (u16, Value) {
     let mut http = Http::connect(running.front.client_addr()).await;
     http.request("POST", &format!("/v3/console/{method}"), headers, &request.to_string()).await;

@@ -1,4 +1,4 @@
-//! Tests the files of the console, and which websites can use the node's API through a browser.
+//! Tests the console's files. Also tests which websites may use the node's API through a browser.
 
 use conclave_node::config::url::Url;
 use serde_json::json;

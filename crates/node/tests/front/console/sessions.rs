@@ -67,7 +67,7 @@ async fn locks_and_elections_show_their_owners_and_who_waits() {
     running.grant(0x20).await;
     let campaign = CampaignRequest { name, lease: 0x20, value: "host-1".into() };
     election.campaign(campaign).await.unwrap();
-    // This key belongs to a lease, but to no queue.
+    // This key belongs to a lease, but is not in the queue of any lock or election.
     let put = PutRequest { key: "jobs/b/x".into(), lease: 0x11, ..PutRequest::default() };
     running.kv().put(put).await.unwrap();
 
@@ -136,7 +136,7 @@ async fn a_lease_shows_the_client_of_its_last_grant_or_renewal() {
     eventually(async || client().await["address"] != granted["address"]).await;
     assert_eq!(client().await["first_seen_ms"], granted["first_seen_ms"]);
 
-    // A call that locks without a lease grants one.
+    // If a `Lock` call names no lease, the server grants a lease for it.
     running.leases().lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
     let lock = LockRequest { name: "jobs".into(), lease: 0 };
     LockClient::new(running.channel()).lock(lock).await.unwrap();

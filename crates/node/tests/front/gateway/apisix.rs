@@ -1,5 +1,5 @@
-//! Sends the requests of APISIX, which keeps its routes in etcd as JSON values. The tests check the
-//! fields of each answer that APISIX and its client `lua-resty-etcd` use.
+//! Sends the same requests as APISIX, which keeps its routes in etcd as JSON values. In each
+//! answer, the tests check the fields that APISIX and its client `lua-resty-etcd` use.
 
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -154,7 +154,7 @@ async fn apisix_registers_its_instances_with_leases() {
     running.front.shutdown().await;
 }
 
-/// APISIX parses a chunk when it ends with a line end. So each chunk must be one complete answer.
+/// APISIX parses each chunk that ends with a newline. So each chunk must be one complete answer.
 #[tokio::test]
 async fn apisix_watches_its_routes_and_notices_a_compaction() {
     let running = start(|_| {});

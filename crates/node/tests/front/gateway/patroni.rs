@@ -1,5 +1,5 @@
 //! Sends the same requests as Patroni, a tool that uses etcd to store which PostgreSQL server is
-//! the leader. The tests check the fields of each answer that Patroni uses.
+//! the leader. In each answer, the tests check the fields that Patroni uses.
 
 use serde_json::{Value, json};
 

@@ -22,7 +22,8 @@ use crate::backend::{Running, lines, told};
 use crate::http;
 use crate::tls::{Office, channel};
 
-/// Starts a server that accepts plain text, and TLS from clients with a certificate.
+/// Starts a server that accepts both plain-text connections and TLS connections with a client
+/// certificate.
 pub(super) fn start(office: &Office) -> (Running, std::sync::Arc<Cluster>) {
     Cluster::start(|config| {
         office.equip(config);

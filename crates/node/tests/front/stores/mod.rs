@@ -58,7 +58,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Starts a server for clients with the store `default` and the stores `t1` and `t2`.
+    /// Starts the client-facing server with the stores `default`, `t1` and `t2`.
     pub(crate) fn start(change: impl FnOnce(&mut Config)) -> (Running, Arc<Self>) {
         let cluster = Arc::new(Self::default());
         *cluster.domain.lock().unwrap() = Some(DOMAIN.into());

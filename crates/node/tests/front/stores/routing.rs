@@ -65,8 +65,8 @@ async fn a_request_uses_the_store_of_its_metadata_or_of_its_host() {
     running.front.shutdown().await;
 }
 
-/// A member that has just started does not know the domain of the stores yet, so the request must
-/// wait.
+/// A member that has just started does not yet know the DNS domain of the stores. So it cannot tell
+/// whether a host name selects a store, and the request must wait.
 #[tokio::test]
 async fn a_host_that_may_name_a_store_waits_until_the_domain_is_known() {
     let own = Url::new("db.example", 2379);

@@ -82,8 +82,8 @@ impl Replicas for Cluster {
     }
 }
 
-/// Starts a server for clients. Its store `default` can take part in transactions, like the other
-/// stores.
+/// Starts the client-facing server. Its store `default` can take part in transactions, like the
+/// other stores.
 fn start() -> (Running, Arc<Cluster>) {
     let (running, cluster) = Cluster::start(|config| config.bcrypt_cost = 4);
     let default = Arc::clone(&running.fake);
