@@ -91,8 +91,8 @@ pub enum Action {
         /// The first key after the range.
         to: Key,
     },
-    /// Executes `then` if `key` was created at the revision `created`. Otherwise reads the key. A
-    /// `created` of 0 means that the key must not exist.
+    /// Executes `then` if `key` was created at the revision `created`. Otherwise reads the key. If
+    /// `created` is 0, the condition is that the key does not exist.
     Guarded {
         /// The key.
         key: Key,
@@ -123,12 +123,12 @@ pub enum Action {
     Remaining,
 }
 
-/// A request of a client. This type extends [`Action`], which cannot get new variants, with further
-/// kinds of requests.
+/// A request of a client: an [`Action`], or a newer kind of request. This type exists because
+/// `Action` cannot get new variants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Request {
-    /// A request of the first released version.
+    /// A kind of request that already existed in the first release.
     Action(Action),
     /// Reads the keys `from..to` as they were at a revision.
     ReadAt {
@@ -175,7 +175,7 @@ pub enum Level {
         /// The revision.
         revision: i64,
     },
-    /// The answer contains every write that was acknowledged `age` or more before the read began.
+    /// The answer contains every write that was acknowledged at least `age` before the read began.
     Bounded {
         /// The maximum age of the state in the answer.
         age: Duration,
@@ -230,7 +230,7 @@ pub enum Alarm {
 /// The guarded operation of [`Action::Guarded`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// Writes the key from the guard's condition, and attaches the key to a lease.
+    /// Writes the key that the condition checks, and attaches this key to a lease.
     Hold {
         /// The value.
         value: Value,
@@ -280,8 +280,9 @@ pub struct Answer {
     /// Whether the operation was executed. False if the store refused the operation, or if the
     /// condition of a swap or of a guarded operation did not hold.
     pub done: bool,
-    /// The keys that the operation returned, in ascending order: the result of a read, the deleted
-    /// keys, or the key that a swap or a guarded operation read.
+    /// The keys that the operation returned, in ascending order. A read returns the keys that it
+    /// found, and a deletion returns the deleted keys. A swap or a guarded operation returns the
+    /// key that it read.
     pub seen: Vec<Seen>,
 }
 

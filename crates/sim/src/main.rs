@@ -242,8 +242,8 @@ fn run_all(arguments: &Arguments) -> Total {
     total
 }
 
-/// Whether the first violation ends the program. This is true only if the plan has a *mutant*, a
-/// known bug that is switched on.
+/// Whether the program stops at the first violation. It does so only if the plan has a mutant (a
+/// deliberate bug).
 fn stops_at_the_first(plan: &Plan) -> bool {
     #[cfg(feature = "mutants")]
     return plan.mutant.is_some();

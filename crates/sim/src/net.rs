@@ -126,8 +126,8 @@ impl Network {
         self.options.wire
     }
 
-    /// Probability, in parts per million, that the decoder is tested with an extra copy of a packet
-    /// in which one bit is flipped.
+    /// Probability, in parts per million, that the decoder is tested with a damaged copy of a
+    /// packet. The copy has one flipped bit.
     #[must_use]
     pub fn garbled_ppm(&self) -> u64 {
         self.options.garbled_ppm

@@ -34,8 +34,8 @@ pub struct NetworkOptions {
     pub delay_max: SimTime,
     /// Whether packets pass through the transport's encoder and decoder.
     pub wire: bool,
-    /// Probability that the decoder is tested with an extra copy of a packet in which one bit is
-    /// flipped. The damaged copy does not replace the original packet.
+    /// Probability that the decoder is tested with a damaged copy of a packet. The copy has one
+    /// flipped bit, and does not replace the original packet.
     pub garbled_ppm: u64,
 }
 
@@ -82,8 +82,8 @@ pub struct FaultOptions {
     pub full_every: SimTime,
     /// Maximum time that a disk stays full.
     pub full_max: SimTime,
-    /// Mean interval between bit flips on the disk of a suspect. The [suspects](Options::suspects)
-    /// are the only nodes whose disks lose or damage data.
+    /// Mean interval between bit flips on the disk of a *suspect*. The
+    /// [suspects](Options::suspects) are the minority of nodes whose disks may lose or damage data.
     pub rot_every: SimTime,
     /// Mean interval between *lies* on the disk of a [suspect](Options::suspects). A lying disk
     /// confirms a write, but loses the data or writes it to the wrong place.
@@ -123,14 +123,15 @@ pub struct NodeOptions {
     pub checkpoint_entries: u64,
     /// The number of bytes after which a checkpoint is due.
     pub checkpoint_bytes: usize,
-    /// Maximum size of the checkpointed values that the key-value state machine keeps in memory.
+    /// Maximum total size of the values that the key-value state machine keeps in memory although a
+    /// checkpoint already contains them.
     pub value_cache_bytes: usize,
     /// The number of entries that stay in the log although a checkpoint already contains them. Slow
     /// followers can still fetch these entries.
     pub trailing: u64,
-    /// Maximum number of already checkpointed entries that the log keeps for a live follower.
-    /// Without these entries, a follower that has just installed a snapshot would need another
-    /// snapshot.
+    /// Maximum number of entries that the log keeps for a live follower although a checkpoint
+    /// already contains them. Without these entries, a follower that has just installed a snapshot
+    /// would need another snapshot.
     pub trailing_for_live: u64,
     /// The size of a log segment.
     pub segment_bytes: u64,
@@ -159,8 +160,8 @@ pub struct LoadOptions {
     pub patience: SimTime,
     /// The number of keys in use at a time.
     pub keys: u32,
-    /// Time for which the clients use the same keys before they switch to new ones. The switch
-    /// keeps the history of each key short enough to check.
+    /// How long the clients use the same keys before they switch to new ones. The switch keeps the
+    /// history of each key short enough to check.
     pub keys_for: SimTime,
     /// The frequency of each kind of operation, relative to the other kinds. The order is: put,
     /// delete, swap, put of several keys, compaction, read.
@@ -171,9 +172,10 @@ pub struct LoadOptions {
     pub level_reads: u64,
     /// How often clients raise or end alarms, on the same scale as `weights`.
     pub alarms: u64,
-    /// The duration of the repeated pauses in which no client sends requests. 0 means no pauses.
+    /// The duration of a *lull*, a recurring pause in which no client sends requests. 0 means no
+    /// lulls.
     pub lull: SimTime,
-    /// The time between two pauses in which no client sends requests.
+    /// The time between two lulls (see `lull`).
     pub lull_after: SimTime,
 }
 
@@ -200,7 +202,7 @@ impl LoadOptions {
 pub struct SleepOptions {
     /// The interval between two heartbeats of a node.
     pub alive_every: Duration,
-    /// Time without a heartbeat from a node after which the other nodes consider the node failed.
+    /// A node counts as failed if no heartbeat has arrived from it for this long.
     pub alive_for: Duration,
 }
 
@@ -216,12 +218,12 @@ pub struct WatchOptions {
     pub slow_ppm: u64,
     /// Maximum time that a slow client takes to read a response.
     pub slow_max: SimTime,
-    /// Mean time of one step of the thread that reads changes for watches.
+    /// Mean duration of one step of the watch thread, which reads the changes for the watches.
     pub step: SimTime,
     /// Interval between periodic progress responses of a member. The streams are divided into
     /// groups, and the groups take turns: each interval serves one group.
     pub progress_every: SimTime,
-    /// The sizes of the queues, responses, fragments and pages with which a member serves watches.
+    /// The sizes of the queues, responses, fragments and pages that a member uses to serve watches.
     pub hub: conclave_kv::watch::Options,
 }
 
@@ -235,7 +237,7 @@ pub struct SessionOptions {
     /// Maximum time to live of a lease, in seconds. The minimum is one.
     pub ttl_seconds_max: u64,
     /// Probability, per million, that a session pauses after it has joined the queue of a lock or
-    /// has become the lock's owner. The pause is usually longer than the lease lasts.
+    /// has become the lock's owner. The pause usually outlasts the session's lease.
     pub stand_ppm: u64,
     /// Time that a session waits for an answer before it repeats its request.
     pub patience: SimTime,
@@ -341,8 +343,8 @@ impl Options {
         self.nodes > self.members
     }
 
-    /// The number of nodes whose disks can lose or damage data. The other nodes still form a
-    /// quorum.
+    /// The number of *suspects*, the nodes whose disks may lose or damage data. The remaining nodes
+    /// are enough for a quorum.
     #[must_use]
     pub fn suspects(&self) -> u64 {
         (self.voters - 1) / 2
@@ -390,8 +392,8 @@ impl Options {
         options
     }
 
-    /// Adds clients with sessions, and keeps at most two clients without sessions. `locks` sets the
-    /// number of locks:
+    /// Adds clients with sessions, and reduces the number of other clients to at most two. `locks`
+    /// sets the number of locks:
     ///
     /// * `None`: the seed decides the number.
     /// * `Some(n)`: the run has `n` locks, and its disks and links are made fast.
@@ -469,8 +471,8 @@ impl Options {
             self.sleep = Some(SleepOptions { alive_every, alive_for });
             self.load.lull_after = rng.between(SECOND, 5 * SECOND);
             self.load.lull = rng.between(SECOND, 4 * SECOND);
-            // Make the clients faster between the pauses, so that the number of operations in a run
-            // stays the same.
+            // Make the clients faster between the pauses, so that the pauses do not reduce the
+            // number of operations in a run.
             self.load.think =
                 self.load.think * self.load.lull_after / (self.load.lull_after + self.load.lull);
         }
@@ -702,8 +704,8 @@ impl NodeOptions {
         }
     }
 
-    /// Selects how many bytes of snapshots a node serves per second. Some runs have no limit, and
-    /// others have a limit that is so low that nodes often wait.
+    /// Selects how many bytes of snapshots a node serves per second. Some runs have no limit. In
+    /// the others, the limit is so low that nodes often wait.
     fn draw_limits(&mut self, rng: &mut Rng) {
         self.serve_bytes_per_second = *rng.pick(&[None, Some(1 << 20), Some(4 << 20)]);
     }

@@ -30,7 +30,7 @@ pub const NODES: u64 = 5;
 pub const PATIENCE_ELECTIONS: u32 = 20;
 
 /// How long the measurement continues after the first acknowledged write, in election timeouts.
-/// During this time, it counts further leader changes.
+/// Further leader changes in this time are counted.
 const REST_ELECTIONS: u32 = 20;
 
 /// Number of writes that each node receives per election timeout.
@@ -107,7 +107,8 @@ pub struct Recovery {
 /// Cuts the links or stops the nodes of `case`, and waits until writes succeed again.
 ///
 /// # Errors
-/// If a checker reports a violation, or if the intended leader was not elected before this fault.
+/// Fails if a checker reports a violation, or if the intended leader was not elected before the
+/// fault.
 pub fn recover(
     engine: Engine,
     case: Case,
@@ -178,8 +179,8 @@ pub fn latencies_ms(
     Ok(latencies)
 }
 
-/// Starts a cluster, and waits until `leader` leads and every node accepts writes. Returns the
-/// cluster and its election timeout.
+/// Starts a cluster, and waits until the node `leader` is elected and every node accepts writes.
+/// Returns the cluster and its election timeout.
 fn led_by(
     engine: Engine,
     quorums: Option<Quorums>,

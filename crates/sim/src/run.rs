@@ -3,10 +3,10 @@
 //! 1. *Safety*: the load and the faults run. Some checkers already work during this phase.
 //! 2. *Repair*: the faults end.
 //! 3. *Room*: this phase runs only if the store has a quota or clients have raised alarms. An
-//!    operator empties the store and ends the clients' alarms. An alarm that the quota raised must
-//!    then end within a time limit.
+//!    operator empties the store and ends the clients' alarms. If the quota has caused an alarm,
+//!    that alarm must then end within a time limit.
 //! 4. *Liveness*: a write through every node is acknowledged within [`LIVENESS_ELECTIONS`] election
-//!    timeouts. For a node that lacks entries, this time starts when the node has caught up.
+//!    timeouts. If a node lacks entries, its time starts when it has caught up.
 //! 5. *Drills*: one fault happens while a majority is healthy, and the healthy nodes must continue.
 //!    If leaders use leases for reads, further drills cut the leader off.
 //! 6. *Durability*: all nodes lose power at the same time. Afterwards each node must hold exactly
@@ -45,8 +45,8 @@ use crate::{
 /// Maximum time from the end of all faults to the next successful write, in election timeouts.
 pub const LIVENESS_ELECTIONS: u32 = 5;
 
-/// Time to wait after the faults have ended. Effects of the faults, such as a stalled sync or a
-/// delayed packet, can continue for this time.
+/// Time to wait after the faults have ended. Their effects, such as a stalled sync or a delayed
+/// packet, may last this long.
 const AFTER_FAULTS: SimTime = 8 * SECOND;
 
 /// Maximum real time to check one key for linearizability. The limit is high, so that a valid
@@ -76,7 +76,8 @@ impl Load {
     }
 }
 
-/// The cluster with sessions has faults for only [`Plan::duration`] divided by this number.
+/// In the cluster with sessions, the phase with faults lasts [`Plan::duration`] divided by this
+/// number.
 const SESSIONS_PART: SimTime = 4;
 
 /// The parameters of a run.
@@ -100,8 +101,8 @@ pub struct Plan {
     /// majority is healthy) and the power cut of all nodes.
     ///
     /// `cargo xtask mutants` uses calm runs to check that a mutant is detected only under faults.
-    /// Calm runs switch off the `DurableLog` checker, because it can detect a mutant even without
-    /// faults.
+    /// The `DurableLog` checker can detect a mutant even without faults, so calm runs switch it
+    /// off.
     pub calm: bool,
     /// The maximum clock drift, in parts per million, that leaders assume when they use leases. The
     /// simulated clocks drift by up to 10 %, even if this value is lower.

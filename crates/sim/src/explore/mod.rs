@@ -19,13 +19,13 @@
 //! In every state:
 //!
 //! * A ballot (in Raft, a term) has at most one leader.
-//! * Logs with the same ballot at a slot hold the same entry there. In Raft, these logs also hold
-//!   the same entries at all earlier slots.
+//! * If two logs have the same ballot at a slot, they hold the same entry there. In Raft, these
+//!   logs also hold the same entries at all earlier slots.
 //! * A leader holds everything that was chosen before its ballot.
 //! * Only one entry is ever chosen at a slot.
 //! * A chosen entry is durable on a quorum, even after crashes. In Multi-Paxos, the quorum belongs
-//!   to the membership that applies to the entry's slot. In Raft, it can also belong to a later
-//!   membership.
+//!   to the membership that applies to the entry's slot. In Raft, the quorum may instead belong to
+//!   a later membership.
 //! * A replica applies only entries that are durable on its own disk.
 //! * A proposal that was reported as dropped is not chosen.
 //!
@@ -46,10 +46,11 @@
 //!
 //! # How time is eliminated
 //!
-//! Replicas never compare their clocks, so each replica has a separate clock. Two actions advance a
-//! clock: the core's next deadline arrives, or an election timeout passes without any event. A
-//! state contains only the aspects of time that affect decisions: whether a promise not to vote is
-//! still valid, and whether a message arrived within the last election timeout. The heartbeat
+//! Replicas never compare their clocks, so each replica has a separate clock. A clock advances in
+//! two ways: it moves to the core's next deadline, or an election timeout passes without any event.
+//!
+//! A state contains only the aspects of time that affect decisions: whether a promise not to vote
+//! is still valid, and whether a message arrived within the last election timeout. The heartbeat
 //! interval is very short: all heartbeats of an exploration fit into one election timeout.
 //!
 //! # Caveats
@@ -110,7 +111,8 @@ pub struct Bounds {
     /// starts with empty disks.
     pub opening: &'static [Move],
     /// Maximum term. In Multi-Paxos, the limit applies to the round of a ballot, and each replica
-    /// can lead at most once per round. Rounds that a membership change starts do not count.
+    /// can lead at most once per round. A membership change also starts a new round, but such a
+    /// round does not count.
     pub terms: u64,
     /// Maximum number of times that a replica searches for a leader between two boots. Only
     /// Multi-Paxos counts these searches.
@@ -123,7 +125,7 @@ pub struct Bounds {
     /// Maximum number of pending writes of a replica.
     pub writes: usize,
     /// Maximum number of crashes. A crashed replica boots immediately. Its oldest `n` pending
-    /// writes survive the crash, and the explorer tries every `n`.
+    /// writes survive the crash, and the explorer tries every value of `n`.
     pub crashes: u8,
     /// Maximum number of duplicated messages. A duplicated message stays in flight after it has
     /// arrived, so it can arrive again.
@@ -162,8 +164,8 @@ pub enum Bug {
     /// A write is reported as durable, and the dependent messages are sent, before the write has
     /// reached the disk.
     AcknowledgesEarly,
-    /// After a crash, the core boots with an outdated record of its term and vote. It gets the
-    /// oldest record that it accepts together with its log.
+    /// After a crash, the core boots with an outdated record of its term and vote. The explorer
+    /// picks the oldest record with which the core can boot from its current log.
     StaleRecord,
     /// After a crash, the core ignores the membership changes in the log.
     ForgetsChanges,
@@ -197,8 +199,8 @@ pub struct Report {
     pub leaders: usize,
     /// The highest number of chosen entries in any state.
     pub chosen: usize,
-    /// A description of every membership that was in force on any replica: the voters, the outgoing
-    /// voters of a joint membership, and the learners.
+    /// A description of every membership that was in force on any replica. Each description lists
+    /// the voters, the learners and, in a joint membership, the outgoing voters.
     pub memberships: Vec<String>,
     /// The first violation, and a shortest path to it.
     pub violation: Option<Counterexample>,

@@ -19,8 +19,8 @@ use crate::{check::MirrorEntry, engine::Engine};
 /// The election timeout is much longer than all heartbeat intervals of an exploration together.
 pub(super) const TIMING: Timing =
     Timing { heartbeat: Duration::from_millis(1), election: Duration::from_secs(3600) };
-/// The error text that a core uses to refuse an answer from a replica outside its membership. Such
-/// a refusal is correct behaviour.
+/// The error text with which a core refuses an answer from a replica outside the membership. Such a
+/// refusal is correct behaviour.
 const FROM_NON_MEMBER: &str = "an answer from a non-member";
 
 /// An action on a replica.
@@ -38,8 +38,7 @@ pub(super) enum Action {
     Persist,
     /// The replica crashes and boots. Its oldest `kept` pending writes survive.
     Crash { kept: u8 },
-    /// The replica is the leader, and gets a request for a membership change. `number` is the
-    /// number of this request.
+    /// The leader gets a request for a membership change. `number` identifies the request.
     Change { number: u8, change: Change },
 }
 
@@ -209,8 +208,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// A node without a replica. `voters` is the number of the group's initial voters, which run on
-    /// other nodes.
+    /// A node without a replica. `voters` is the number of the group's initial voters. These voters
+    /// run on other nodes.
     pub(super) fn vacant(engine: Engine, voters: u64) -> Self {
         let (id, disk) = (ReplicaId(0), Disk::default());
         Self { id, engine, voters, core: None, now: Time(0), disk, writes: VecDeque::new() }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{check::Violation, engine::Engine};
 
-/// The number of proposals, crashes, repeated messages and membership changes on the way to a
+/// The numbers of proposals, crashes, repeated messages and membership changes that have led to a
 /// state. [`Bounds`] limits these numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Spent {
@@ -287,8 +287,8 @@ impl Search {
             Effect::Done { next, sent, dropped } => (*next, sent, dropped),
         };
         let view = self.table.view(after);
-        // In Multi-Paxos, each new configuration also starts a new round. Leave out these rounds,
-        // because the bound does not include them.
+        // In Multi-Paxos, each new configuration also starts a new round. Subtract these rounds,
+        // because they do not count towards `Bounds::terms`.
         let term = view.ballot.round.saturating_sub(view.ballot.config);
         if term > self.bounds.terms
             || view.writes > self.bounds.writes

@@ -38,11 +38,13 @@ pub(super) enum Task {
     /// is deleted.
     Seal(Asker),
     /// A request for an empty membership change in a store. The answer shows whether the previous
-    /// change is complete. The node repeats the request until the given time.
+    /// change is complete. While it is incomplete, the node repeats the request, at most until the
+    /// given time.
     Probe(Arc<Store>, SimTime),
     /// A change of a store's membership.
     Changed(Arc<Store>),
-    /// The first read barrier on the catalog after a boot. It brings the node's catalog up to date.
+    /// The first read barrier on the catalog after a boot. After this barrier, the node's copy of
+    /// the catalog is up to date.
     Confirm,
     /// A step of a client's request.
     Across(AcrossTask),
@@ -76,7 +78,7 @@ pub(super) enum Wish {
     Delete(GroupId),
     /// Restores the deleted store whose replicas form this group.
     Restore(GroupId),
-    /// Starts or ends the drain of this node. While a node drains, its replicas move to other
+    /// Starts or ends the drain of the given node. While a node drains, its replicas move to other
     /// nodes.
     Drain(u64, bool),
     /// Changes the number of replicas of the store with this group id.
@@ -111,7 +113,7 @@ pub(super) enum NodeEvent {
     /// action.
     Look(GroupId),
     /// The node carries out an action for a group, such as starting or destroying its replica. The
-    /// catalog's *steward* chose the action. The steward decides which replicas a node runs.
+    /// action comes from the catalog's *steward*, which decides which replicas a node runs.
     Act(GroupId, Action),
     /// The node does its duties for the stores that it leads.
     Lead,
@@ -201,7 +203,7 @@ pub(super) struct Context {
     pub(super) values: u64,
     /// Whether clients run transactions over several stores.
     pub(super) has_transactions: bool,
-    /// The numbers of replicas that operators choose for stores. 0 is the default number.
+    /// The replica counts that operators choose from for a store. 0 means the default count.
     pub(super) replica_counts: &'static [u32],
 }
 

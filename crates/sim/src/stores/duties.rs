@@ -174,17 +174,19 @@ impl Node {
         self.propose(context, Proposed { group: CATALOG, payload, until, task })
     }
 
-    /// Updates this node's view of the cluster's members. The node learns only a random number of
-    /// the changes that it has missed.
+    /// Updates this node's view of the cluster's members. The node may still lag afterwards: it
+    /// advances to a random version between its current one and the newest.
     pub(super) fn learn(&mut self, context: &mut Context) {
         let newest = context.members.newest();
         self.known = self.rng.between(self.known as u64, newest as u64) as usize;
         context.later(self.machine, self.lives, 3 * SECOND, NodeEvent::Learn);
     }
 
-    /// Does one duty of the catalog's leader. The next duty follows when the change of the catalog
-    /// is complete. In each *round*, the leader compares the whole catalog with the cluster. If
-    /// `is_new` is true, a new round begins.
+    /// Does one duty of the catalog's leader. If the duty changes the catalog, the next duty
+    /// follows when this change is complete.
+    ///
+    /// If `is_new` is true, a new *round* begins. In each round, the leader compares the whole
+    /// catalog with the cluster.
     pub(super) fn keep_catalog(
         &mut self,
         context: &mut Context,
@@ -232,7 +234,8 @@ impl Node {
         }
     }
 
-    /// Takes the next step to give the catalog's group the same members as the cluster.
+    /// Takes the next step to make the members of the catalog's group match the members of the
+    /// cluster.
     fn keep_members(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(status) = self.status(CATALOG).filter(|status| !status.config.is_joint()) else {
             return Ok(());

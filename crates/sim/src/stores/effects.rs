@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// Continues the task that has waited for a proposal. If the proposal certainly had no effect,
-    /// proposes the command again, like `propose` in `node::stores::catalog`.
+    /// this function proposes the command again, as `propose` in `node::stores::catalog` does.
     pub(super) fn done(
         &mut self,
         context: &mut Context,

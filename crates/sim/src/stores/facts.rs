@@ -21,8 +21,8 @@ pub(super) struct GroupFacts {
     pub(super) machines: StateMachineSafety,
     pub(super) elections: ElectionSafety,
     pub(super) history: History,
-    /// The newest membership that any replica has applied, or the first membership if there is no
-    /// newer one.
+    /// The newest membership that any replica has applied. Initially, this is the group's first
+    /// membership.
     pub(super) membership: Membership,
     /// The newest *settled* membership of a Paxos group. A membership is settled when the change
     /// that created it is complete.
@@ -104,9 +104,9 @@ impl Facts {
             .filter(|membership| !membership.nodes.is_empty())
     }
 
-    /// The memberships whose quorums a group can still need. The result always contains the newest
-    /// membership. While the last change is incomplete, it also contains the previous one. `None`
-    /// until one of the group's initial replicas has started.
+    /// The memberships whose quorums a group may still need: the newest membership and, while the
+    /// last change is incomplete, the previous one. `None` until one of the group's initial
+    /// replicas has started.
     pub(super) fn needed(&self, group: GroupId) -> Option<impl Iterator<Item = &Membership>> {
         let newest = self.membership(group)?;
         let settled = self.groups.get(&group).map(|of| &of.settled);

@@ -150,8 +150,8 @@ impl World {
     /// * All its members still have their disks.
     ///
     /// Until a membership change is complete, the previous membership must also meet the
-    /// conditions, because the leader may be the only node that knows that the change was chosen.
-    /// If that leader loses its disk, the new voters need the old voters to elect a leader.
+    /// conditions. The reason is that perhaps only the leader knows that the change was chosen. If
+    /// that leader loses its disk, the new voters cannot elect a leader without the old voters.
     fn lose_disk(&mut self, machine: u64) {
         let has_disk =
             |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);

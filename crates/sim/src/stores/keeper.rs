@@ -14,7 +14,7 @@ use crate::clock::{SECOND, SimTime};
 
 /// Time between the deletion of a store and the removal of its data.
 pub(super) const RETENTION: SimTime = 2 * SECOND;
-/// Time without an answer from a node after which its replicas are rebuilt on other nodes.
+/// How long a node can fail to answer before its replicas are rebuilt on other nodes.
 const REPAIR_AFTER: Duration = Duration::from_secs(6);
 /// Maximum number of replicas that a node receives at the same time.
 const RECEIVING_MAX: usize = 8;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 
-/// Maximum number of machines. A machine that has lost its disk returns as a new member with the id
-/// `old id + MACHINES_MAX`.
+/// Maximum number of machines. A machine that has lost its disk returns as a new member. Its new id
+/// is `old_id + MACHINES_MAX`.
 const MACHINES_MAX: u64 = 16;
 
 /// The machine on which a member runs.

@@ -3,9 +3,9 @@
 //!
 //! Each node runs the real `Host` of its groups, both consensus engines, the write-ahead log, the
 //! catalog, and the state machines of the stores. The catalog's *steward* decides which replicas a
-//! node starts and destroys. Operators create, delete and restore stores, and *drain* nodes, which
-//! moves all replicas away from them. Nodes crash, lose their disks and return with empty ones, and
-//! can be down for so long that their catalog is very old.
+//! node starts and destroys. Operators create, delete and restore stores, and *drain* nodes. A
+//! drain moves all replicas away from a node. Nodes crash, lose their disks and return with empty
+//! ones. A node can be down for so long that its catalog is very old.
 //!
 //! # Invariants
 //!
@@ -13,11 +13,11 @@
 //! 2. No two stores share a group, and no two data directories share a replica id: see
 //!    [`StoreIds`](crate::check::StoreIds).
 //! 3. No deleted store accepts a write: see [`DeletedStores`](crate::check::DeletedStores).
-//! 4. No acknowledged write is lost, not even by a move: each slot of a group has one entry, and
-//!    each acknowledged write is in one slot.
+//! 4. No acknowledged write is lost, not even when replicas move: each slot of a group has one
+//!    entry, and each acknowledged write is in one slot.
 //! 5. The data of a deleted store stays for the promised time.
-//! 6. After the faults, each store has all its replicas and serves, and nothing is left of removed
-//!    stores.
+//! 6. After the faults, each store has all its replicas and serves requests, and nothing is left of
+//!    removed stores.
 //! 7. Transactions over several stores and requests to single stores are strictly serializable
 //!    together: some order explains all answers, and this order agrees with real time. After the
 //!    faults, no transaction keeps its locks. These checks need [`Run::teams`].
@@ -68,9 +68,9 @@ pub struct Run {
     pub engine: Engine,
     /// The duration of the phase with faults.
     pub duration: SimTime,
-    /// Whether to run without faults. In a calm run, operators only create stores. A calm run must
-    /// pass even with a mutant (a deliberate bug), because the mutants need faults to cause a
-    /// violation.
+    /// Whether to run without faults. In a calm run, operators create stores and do nothing else. A
+    /// calm run must pass even with a mutant (a deliberate bug), because the mutants need faults to
+    /// cause a violation.
     pub calm: bool,
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
@@ -91,7 +91,7 @@ pub struct Run {
 pub struct Counters {
     /// Number of created stores.
     pub stores: u64,
-    /// Number of started moves of replicas.
+    /// Number of replica moves that were started.
     pub moves: u64,
     /// Number of stores whose data was removed.
     pub purges: u64,
@@ -126,8 +126,8 @@ pub struct Counters {
     /// Number of transaction parts that lost their coordinator and got the outcome from the
     /// *anchor* instead. The anchor is the store that decides whether the transaction commits.
     pub resolved: u64,
-    /// Number of outcomes that the leader of the deciding store (the *anchor*) sent in place of a
-    /// lost coordinator.
+    /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
+    /// of the deciding store (the *anchor*).
     pub delivered: u64,
     /// The longest time for which keys stayed locked after the crash of all coordinators. The time
     /// starts when all stores have a leader again.

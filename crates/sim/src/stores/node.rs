@@ -108,11 +108,12 @@ pub(super) struct Running {
     pub(super) reader: Reader,
     /// Whether this replica leads and can serve requests.
     pub(super) serving: bool,
-    /// The ballot in which this replica leads, and since when it leads.
+    /// The ballot in which this replica leads, and the time at which it became the leader.
     pub(super) leads: Option<(Ballot, Time)>,
     /// The version of the last *seal*, a log entry that tells the store whether it is deleted.
     pub(super) seal: u64,
-    /// Whether the other replicas no longer need this replica. See `replica::shell::apply`.
+    /// Whether this replica is released: the other replicas no longer need it. See
+    /// `replica::shell::apply`.
     pub(super) is_released: bool,
     /// Whether the replica has ended because its group has removed it.
     pub(super) has_ended: bool,

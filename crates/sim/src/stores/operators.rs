@@ -41,8 +41,8 @@ const KEYS: u64 = 50;
 pub(super) struct Request {
     wish: Wish,
     until: SimTime,
-    /// The store's catalog entry after the operator deleted or restored the store. The node must
-    /// still tell the store about the change.
+    /// The store's catalog entry after the operator deleted or restored the store. The node has yet
+    /// to tell the store about the change.
     store: Option<Store>,
 }
 
@@ -176,8 +176,8 @@ impl Node {
             Wish::Create(name) => {
                 let replica_count = self.choose_replicas(context);
                 // By default, a new store needs `REPLICAS_DEFAULT` usable nodes. Two nodes are too
-                // few: if one of two initial replicas is lost before the store starts, the store
-                // can never start.
+                // few: a store with two initial replicas can never start if it loses one of them
+                // before its start.
                 let places = catalog.place(name, replicas(replica_count)).unwrap_or_default();
                 let engine = match self.rng.bits() & 1 {
                     0 => conclave_catalog::Engine::Raft,
@@ -243,9 +243,9 @@ impl Node {
         }
     }
 
-    /// Tells a store that an operator has deleted or restored it: writes a *seal* to the store's
-    /// log, or asks another node with a replica to write it. Repeats this until the seal is
-    /// written.
+    /// Tells a store that an operator has deleted or restored it. To do so, this node writes a
+    /// *seal* command to the store's log, or asks a node with a replica to write it. The node
+    /// retries until the seal is written.
     pub(super) fn try_seal(&mut self, context: &mut Context, id: u64) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         let Some(request) = life.requests.get(&id) else { return Ok(()) };

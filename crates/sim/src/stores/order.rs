@@ -100,8 +100,8 @@ impl World {
         if let Some(node) = self.nodes.iter().find(|node| !listed(&place(node))) {
             return Some(format!("the catalog does not list node {:x}", node.member.node));
         }
-        // All nodes run, so the catalog's leader will soon notice that this node answers again.
-        // After that, replicas move back to the node.
+        // All nodes are running now, so the catalog's leader will soon notice that the lost node
+        // answers again. After that, replicas move back to the node.
         if let Some(node) = catalog.nodes().iter().find(|node| node.lost) {
             return Some(format!("node {:x} still counts as lost", node.id));
         }

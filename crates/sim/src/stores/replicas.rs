@@ -293,8 +293,8 @@ impl Node {
         self.remove_state(group)
     }
 
-    /// Removes the state of a destroyed replica, if any is left, and the replica's record in the
-    /// node's log.
+    /// Removes what is left of a destroyed replica: its state, if any, and its record in the node's
+    /// log.
     fn forget(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
         context.trace.note(context.now, self.machine, "forget", group.0, 0);
         self.remove_state(group)?;

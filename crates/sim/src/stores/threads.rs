@@ -1,7 +1,7 @@
 //! Simulates the log, apply, checkpoint and catch-up threads of a node, for all its groups.
 //!
-//! An event replaces each thread, and processes all queued work of the thread at once. The modules
-//! of [`world`](crate::world) simulate these threads for a single group, with more faults.
+//! Each thread is simulated by an event that processes all queued work of the thread at once. The
+//! modules of [`world`](crate::world) simulate these threads for a single group, with more faults.
 
 use std::collections::BTreeMap;
 

@@ -50,10 +50,10 @@ pub(super) struct World {
     pub(super) clients: Option<Clients>,
     /// The watches of all keys, while clients run transactions.
     pub(super) watches: Option<Watches>,
-    /// The number of teams of these clients.
+    /// The number of teams into which `clients` are divided.
     teams: u32,
-    /// Whether operators only create stores. In such a run, no checker can detect a mutant (a
-    /// deliberate bug).
+    /// Whether this is a calm run, in which operators create stores and do nothing else. A calm run
+    /// must pass even with a mutant (a deliberate bug).
     is_calm: bool,
     /// The current second, and the number of its events so far.
     second: (SimTime, u64),
@@ -80,8 +80,8 @@ impl World {
         // select the list of replica counts, so that every combination of engine and list occurs.
         let list = if run.teams > 0 { REPLICA_COUNTS.len() - 1 } else { run.seed as usize / 2 };
         let replica_counts = REPLICA_COUNTS[list % REPLICA_COUNTS.len()];
-        // Use more nodes than the largest store has replicas. Without a free node, the replicas of
-        // that store could never move.
+        // The cluster needs more nodes than the replica count of the largest store. Without a free
+        // node, the replicas of that store could never move.
         let largest = replica_counts.iter().max().copied().unwrap_or_default();
         options.nodes = options.nodes.max(u64::from(largest) + 1);
         let members = Members::found(options.nodes);
@@ -214,7 +214,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts the clients of transactions as soon as all stores exist.
+    /// Starts the clients that run transactions, as soon as all stores exist.
     fn open_for_clients(&mut self) {
         let context = &mut self.context;
         if !context.has_transactions || self.clients.is_some() {

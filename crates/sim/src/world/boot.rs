@@ -26,8 +26,8 @@ use crate::{
 };
 
 const CLUSTER: u64 = 0xc0c1_a5e5;
-/// Number of keys from which a store keeps only one copy of each value. A smaller store keeps two
-/// copies. Most runs grow past this number, so they test both cases.
+/// A store with at least this many keys keeps only one copy of each new key's value. A smaller
+/// store keeps two copies. Most runs grow past this number, so they test both cases.
 const STORED_ONCE_FROM_KEYS: u64 = 8;
 
 /// The reason why a process cannot start.

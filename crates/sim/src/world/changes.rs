@@ -1,8 +1,8 @@
 //! Simulates an operator who changes the membership. The operator does three things:
 //!
 //! * It sends change requests to the leader.
-//! * It starts a replica as soon as a configuration in any log names it, even if the configuration
-//!   is not committed.
+//! * It starts a replica as soon as the replica appears in a configuration in any log, even if the
+//!   configuration is not committed.
 //! * It wipes the node of a removed replica, but only after a configuration without the replica is
 //!   chosen.
 //!
@@ -35,7 +35,7 @@ const LEARNERS_MAX: usize = 2;
 /// Maximum number of attempts to find an acceptable change.
 const THOUGHTS: u32 = 12;
 /// Maximum time for which a serving leader may stay in a joint configuration, in election timeouts.
-/// A failed leadership transfer takes one timeout. The rest is a safety margin.
+/// The limit allows one timeout for a failed leadership transfer. The rest is a safety margin.
 const JOINT_ELECTIONS: u32 = 4;
 /// Maximum time between the end of the faults and the moment when every member is healthy.
 const REPAIR_MAX: SimTime = 60 * SECOND;
@@ -47,9 +47,9 @@ pub(crate) struct KnownMembers {
     newest: Membership,
     /// All replicas that were ever started.
     adopted: BTreeSet<ReplicaId>,
-    /// The replicas that a chosen configuration removed, with their nodes. The simulator wipes
-    /// these nodes only after a core reports the configuration as committed. Until then, a
-    /// Multi-Paxos group can still need the replicas.
+    /// The replicas that a chosen configuration has removed, each with its node. The simulator
+    /// wipes these nodes only after a core reports the configuration as committed. Until then, a
+    /// Multi-Paxos group may still need the replicas.
     leaving: BTreeMap<ReplicaId, NodeId>,
 }
 
@@ -103,7 +103,7 @@ impl Context {
         self.checks.durable.chosen(slot, entry, governs)
     }
 
-    /// Schedules the wipe of all replicas that a committed configuration has removed.
+    /// Schedules a wipe for each replica that a committed configuration has removed.
     pub(super) fn committed_membership(&mut self, membership: &Membership) {
         let leaving = std::mem::take(&mut self.membership.leaving);
         let (gone, stay): (Vec<_>, _) =
@@ -148,8 +148,8 @@ impl Node {
         }
     }
 
-    /// Passes an operation on this node's log to the membership checkers. If the operation is a
-    /// leader's end of a joint configuration, a fault sometimes follows: the leaving nodes lose
+    /// Passes an operation on this node's log to the membership checkers. If this node leads and
+    /// the operation ends a joint configuration, a fault sometimes follows: the leaving nodes lose
     /// their links and their power.
     pub(super) fn note_members(&self, context: &mut Context, op: &LogOp) -> Result<(), Violation> {
         let leads = self.life.as_ref().filter(|life| life.leads).map(|life| life.ballot);
@@ -340,8 +340,8 @@ impl World {
         node.replica == Some(replica) && node.broken
     }
 
-    /// Whether the changes are valid and leave a majority of voters with reliable disks. A reliable
-    /// disk never loses or damages data.
+    /// Whether the changes are valid, and a majority of the resulting voters has reliable disks. A
+    /// reliable disk never loses or damages data.
     fn are_acceptable(
         &self,
         membership: &Membership,

@@ -29,7 +29,7 @@ const ALARMS: usize = 7;
 /// The index of the request kind "read with a random consistency level".
 const LEVEL_READS: usize = 8;
 
-/// Age above which the answer to a `Stale` read is counted as outdated.
+/// The age limit for the statistics of `Stale` reads. An older answer counts as outdated.
 const STALE_AGE: Duration = Duration::from_millis(100);
 
 /// The client id of operations that the simulator itself sends to test the cluster.
@@ -102,9 +102,9 @@ impl Clients {
         self.ask(context, PROBE, node, action.into(), patience)
     }
 
-    /// Sends a read to a node, with the client id `PROBE`. The read covers the keys that
-    /// [`probe`](Self::probe) writes, so that the checkers can judge both the revision and the
-    /// values of the answer.
+    /// Sends a read to a node, with the client id `PROBE`. It reads the keys written by
+    /// [`probe`](Self::probe), so that the checkers can judge both the revision and the values of
+    /// the answer.
     pub(crate) fn look(&mut self, context: &mut Context, node: u64, patience: SimTime) -> Op {
         let first = PROBE_KEYS + 1;
         let to = first + context.options.nodes as Key;
@@ -209,9 +209,9 @@ impl Clients {
         action.into()
     }
 
-    /// Returns a request that can end an alarm. The request deletes old keys, compacts the history,
-    /// or ends an alarm that a client has raised. It deletes only keys below `first`, because
-    /// clients still use the others.
+    /// Returns a request that may help to end an alarm. The request deletes old keys, compacts the
+    /// history, or ends an alarm that a client has raised. It deletes only keys below `first`,
+    /// because clients still use the others.
     fn unblock(&mut self, first: Key, has_alarms: bool) -> Request {
         match self.rng.below(4) {
             0 | 1 if has_alarms => self.change_alarm(true),

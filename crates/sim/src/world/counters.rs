@@ -49,7 +49,7 @@ counters! {
     pauses,
     /// Number of clock jumps.
     jumps,
-    /// Number of puts that an alarm refused.
+    /// Number of puts that were refused because of an alarm.
     alarmed,
     /// Number of attempts to transfer leadership.
     transfers,
@@ -69,8 +69,8 @@ counters! {
     waits,
     /// Number of installed snapshots.
     snapshots,
-    /// Number of snapshot transfers that resumed from the already received data after the source
-    /// failed or changed.
+    /// Number of snapshot transfers that continued where they had stopped, after the source failed
+    /// or changed.
     resumed,
     /// Number of snapshot transfers that restarted from the beginning, because no source could
     /// resume them.
@@ -92,11 +92,11 @@ counters! {
     stands,
     /// Number of session reads whose answer was too old for a linearizable read.
     session_reads_behind,
-    /// Number of `Bounded` reads that missed a write although their client had already seen it.
+    /// Number of `Bounded` reads that missed a write which their client had already seen.
     bounded_reads_behind,
-    /// Number of `Stale` reads whose answer was too old for a read with a maximum age.
+    /// Number of `Stale` reads whose answer was too old for a `Bounded` read.
     stale_reads_behind,
-    /// Number of writes without a fencing token that took effect too late: the writer had lost the
+    /// Number of writes that had no fencing token and took effect too late: the writer had lost the
     /// lock, and a later owner had already written.
     stale_effects,
 }

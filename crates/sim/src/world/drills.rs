@@ -32,7 +32,7 @@ pub(crate) enum Drill {
     /// election.
     Reboots,
     /// Leadership is transferred to a follower whose messages are lost. The follower starts an
-    /// election in a new term, and must rejoin the group when its messages arrive again.
+    /// election in a new term. It must rejoin the group once its messages get through again.
     LostElection,
     /// An old leader restarts with an entry that it had already truncated. The group has three
     /// nodes:
@@ -48,7 +48,7 @@ pub(crate) enum Drill {
 /// attempt takes up to two election timeouts: the nodes need one timeout to detect the failure, and
 /// then time for an election.
 const ATTEMPTS: u32 = 4;
-/// Length of a time step. Every packet takes longer than this to arrive.
+/// Length of a time step. It is shorter than the delay of any packet.
 const STEP: SimTime = 50_000;
 /// Number of times that the follower reboots in [`Drill::Reboots`].
 const REBOOTS: u32 = 6;
@@ -174,7 +174,7 @@ impl World {
         self.run_until(self.context.now + self.elections(2))?;
         if self.node(old).broken || self.node(third).broken {
             // The old leader or the third node has found damage on its disk during the restart, and
-            // has stopped. So only one of these two nodes runs, and one node is no quorum.
+            // has stopped. The drill cannot continue, because a quorum needs both of these nodes.
             return Ok(());
         }
         self.must_write(&[old, third], self.elections(2), ATTEMPTS, "after a leader was cut off")
@@ -240,13 +240,13 @@ impl World {
         self.must_write(others, patience, ATTEMPTS, &format!("while the leader {why}"))
     }
 
-    /// Checks that every healthy node completes a write at the first attempt. A node may fail for
-    /// one of these reasons:
+    /// Checks that every healthy node completes a write at the first attempt. A node is allowed to
+    /// fail for one of these reasons:
     ///
     /// * The node lacked entries.
     /// * The node installed a snapshot after the write began. A snapshot does not show the outcome
     ///   of a write, so the node may be unable to answer.
-    /// * A majority of the nodes lacked entries.
+    /// * Too few voters were up to date to form a majority.
     ///
     /// Returns the nodes that failed for one of these reasons.
     pub(crate) fn must_write_or_lack(

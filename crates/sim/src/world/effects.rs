@@ -187,8 +187,9 @@ impl Node {
                     let configs = rules.from(self.id, status.committed);
                     check_leader_votes(node, status.replica, configs, had_vote)?;
                 } else {
-                    // In Multi-Paxos, a leader must be a voter only in the configuration of its own
-                    // ballot. It may propose a next configuration in which it is not a voter.
+                    // In Multi-Paxos, the leader has to be a voter in the configuration of its own
+                    // ballot, but not in later ones. It may propose a configuration in which it is
+                    // not a voter.
                     let membership = rules.numbered(self.id, ballot.config, Slot(u64::MAX));
                     check_leader_votes(node, status.replica, membership.into_iter(), false)?;
                 }

@@ -130,7 +130,7 @@ impl World {
     }
 
     /// If leaders use leases, sometimes cuts all links to the leader before a leadership transfer.
-    /// The old leader then never hears of its successor. It must stop answering reads anyway when
+    /// The old leader then never hears of its successor. Even so, it must stop answering reads when
     /// its lease ends.
     fn cut_off_leader_under_lease(&mut self, target: u64) {
         if self.context.options.lease_drift_ppm.is_none() || self.faults.bits() & 1 == 0 {
@@ -148,9 +148,9 @@ impl World {
         let segment_bytes = self.context.options.node.segment_bytes;
         let suspect = self.faults.between(1, self.context.options.suspects());
         // Damage only the disks of running nodes. The log cannot detect damage in its last frame,
-        // so the simulator damages only older frames. That rule is not enough for a node that
-        // stopped during its boot: the boot may have rewritten an old frame, which is now the last
-        // frame.
+        // so the simulator damages only older frames. But if a node stopped during its boot, the
+        // boot may have rewritten an old frame. That old frame is now the last one, so its damage
+        // would go undetected.
         let at_rest = matches!(fault, Fault::Rot | Fault::Lie | Fault::DiskLoss);
         if at_rest && !self.node(suspect).is_up() {
             return;

@@ -1,5 +1,5 @@
 //! Wraps a node's core, so that a leader answers reads under its lease. The wrapper also counts how
-//! often the core goes to sleep as leader.
+//! often the core goes to sleep while it leads.
 
 use std::sync::{
     Arc,

@@ -1,5 +1,5 @@
-//! Runs drills for leases. In a drill, a leader that is cut off answers reads until its lease ends,
-//! and the other nodes elect a new leader as early as the rules allow.
+//! Runs drills for leases. A drill cuts the leader off. The leader answers reads until its lease
+//! ends, and the other nodes elect a new leader as early as the rules allow.
 //!
 //! The clocks have the maximum drift: the leader's clock is slow, and all other clocks are fast. So
 //! the lease ends as late as possible, and the next leader is elected as early as possible
@@ -9,8 +9,8 @@
 use super::World;
 use crate::{check::Violation, clock::SECOND, history::Ending};
 
-/// Number of drill rounds. Each round cuts off the current leader. Every second round also reboots
-/// the followers that were still connected to the leader.
+/// Number of drill rounds. Each round cuts off the current leader. In every second round, one
+/// follower is cut off first, and the other followers reboot.
 const ROUNDS: u32 = 6;
 /// The number of reads that the leader receives per election timeout.
 const LOOKS: u64 = 50;

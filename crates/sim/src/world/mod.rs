@@ -84,7 +84,7 @@ pub(crate) struct Context {
     side_rng: Rng,
     /// The last time at which a leader started or stopped managing the leases.
     took_over: SimTime,
-    /// The last time at which a node applied entries that a checkpoint had delayed.
+    /// The last time at which a node applied entries that were delayed by a slow checkpoint.
     caught_up: SimTime,
     pub(crate) net: Network,
     wire: Wire,

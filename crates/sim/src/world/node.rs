@@ -79,7 +79,7 @@ pub(crate) struct Node {
     /// log to 1. The simulator adds `former_lives` to that counter, so that each boot has a unique
     /// epoch.
     pub(super) former_lives: u64,
-    /// Number of times that the node's core went to sleep as leader.
+    /// Number of times that the node's core went to sleep while it was the leader.
     pub(super) naps: Arc<AtomicU64>,
 }
 
@@ -108,15 +108,15 @@ pub(super) struct Life {
     pub(super) log_room: Room,
     /// Whether the log thread has scheduled another check of the disk's free space.
     pub(super) looks_again: bool,
-    /// The last report to the node's `Host` on whether the disks have enough free space.
+    /// Whether the disks have enough free space, as last reported to the node's `Host`.
     pub(super) room: Room,
     pub(super) applies: VecDeque<ApplyWork>,
     pub(super) apply_busy: bool,
     /// The work that the apply thread continues when its current delay ends.
     pub(super) delayed: Option<ApplyWork>,
-    /// The newest applied slot, if the node's `Host` does not know it yet. The report is not
-    /// urgent, because nothing in the host waits for the slot. So the host gets it with its next
-    /// input.
+    /// The newest applied slot, if it has not been reported to the node's `Host` yet. The report is
+    /// not urgent, because nothing in the host waits for the slot. So the host gets the report
+    /// together with its next input.
     pub(super) untold: Option<Slot>,
     /// Effects for the catch-up thread.
     pub(super) catchups: VecDeque<HostEffect>,
@@ -132,12 +132,12 @@ pub(super) struct Life {
     pub(super) begun_anew: u64,
     /// Clients that wait until their proposal is applied.
     pub(super) waits: BTreeMap<ProposalId, Op>,
-    /// Clients that wait until their read is confirmed, each with the time at which the node
-    /// requested the barrier.
+    /// Clients that wait until their read is confirmed. Each entry includes the time at which the
+    /// node requested the read barrier.
     pub(super) barrier_of: BTreeMap<ReadId, (Time, Op)>,
     /// Reads that wait until the node's state is recent enough.
     pub(super) ready: Vec<(Awaited, Op)>,
-    /// Knows the maximum age of the node's state.
+    /// Tracks an upper bound for the age of the node's state.
     pub(super) freshness: Freshness,
     /// Membership changes that were requested from this node and have no outcome yet.
     pub(super) changes: BTreeSet<ProposalId>,
@@ -323,8 +323,8 @@ impl Node {
     /// `asked`. There are two valid reasons:
     ///
     /// * The node has installed a snapshot since `asked`.
-    /// * The node has not applied `chosen` yet. This is the last slot that any node had applied at
-    ///   the time `asked`.
+    /// * The node has not applied the slot `chosen` yet. `chosen` is the last slot that any node
+    ///   had applied at the time `asked`.
     pub(super) fn lacked(&self, asked: SimTime, chosen: Slot) -> bool {
         self.installed_at >= asked
             || self.life.as_ref().is_some_and(|life| life.applier.applied() < chosen)

@@ -21,8 +21,8 @@ const OPENING: i64 = 50;
 pub(super) struct Transfer {
     /// The accounts with their expected and their new balances.
     moves: [(usize, Option<i64>, i64); 2],
-    /// The positions of the current balances in the responses. A response contains balances only if
-    /// the expected balances were wrong.
+    /// Where the responses contain the current balances. The responses contain balances only if the
+    /// expected balances were wrong.
     places: Vec<ResultIndex>,
 }
 

@@ -32,8 +32,8 @@ use crate::{
 /// certainly had no effect.
 const REPEAT_MAX: SimTime = 500 * MS;
 
-/// Maximum number of times that a read finds its keys locked and tries again. After that, the read
-/// waits for the locks in a queue, like a command.
+/// Maximum number of times that a read tries again because its keys are locked. After that, the
+/// read waits for the locks in a queue, like a command.
 const REFUSALS_MAX: u32 = 4;
 
 /// A request for a store.
@@ -63,8 +63,8 @@ pub(in crate::stores) enum AcrossTask {
     Reply(Asker),
     /// Reads keys.
     Read(Box<Read>),
-    /// Continues a read that found its keys locked. The node sent a command that waits for the
-    /// locks, and now reads the keys at that command's revision.
+    /// Continues a read whose keys were locked. The node has sent a command that waited for the
+    /// locks. Now the node reads the keys at the revision of that command.
     Counted(Box<Read>),
     /// Renews a lease. The request arrived at this time.
     Renew(GroupId, i64, Time, Asker),
@@ -104,7 +104,7 @@ impl Node {
             Purpose::Command(_) | Purpose::Read(_) | Purpose::Renewal(_) | Purpose::Decide(_) => {
                 4 * SECOND
             }
-            // A real node asks the other replicas after this time (`Route::ask`).
+            // After this time, a real node asks the other replicas for the outcome (`Route::ask`).
             Purpose::Resolve(..) => election / 2,
             _ => 2 * election,
         };
@@ -114,8 +114,8 @@ impl Node {
         let mut replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         if runs_here {
             self.serve_call(context, group, &call, asker)?;
-            // The local replica cannot answer while it fetches a snapshot. So, like `Route::ask`,
-            // also ask another replica for the outcome of a transaction.
+            // The local replica cannot answer while it fetches a snapshot. So if the call asks for
+            // the outcome of a transaction, send it to another replica too, as `Route::ask` does.
             replicas.retain(|replica| NodeId(replica.node) != self.id());
             if !asks_others || replicas.is_empty() {
                 return Ok(());

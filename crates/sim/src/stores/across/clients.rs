@@ -59,7 +59,7 @@ pub(in crate::stores) struct Clients {
     machines: u64,
     requests: u64,
     underway: BTreeMap<u64, Underway>,
-    /// Client `n` belongs to the team with the index `n` modulo the number of teams.
+    /// The teams. Client `n` belongs to `teams[n % teams.len()]`.
     teams: Vec<Team>,
     pub(in crate::stores) is_stopped: bool,
 }
@@ -208,8 +208,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Starts a final read of all accounts for each team that has not completed one. The clients
-    /// must be idle. Returns false if all teams have completed their read.
+    /// Makes each team read all accounts one last time, unless the team has already completed this
+    /// read. The clients must be idle. Returns false if all teams have completed their read.
     pub(in crate::stores) fn audit(&mut self, context: &mut Context) -> bool {
         let left = (0..).zip(&self.teams).filter(|(_, team)| !team.is_audited);
         let audits: Vec<(u32, Wanted)> =

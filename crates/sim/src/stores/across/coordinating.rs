@@ -1,5 +1,5 @@
-//! Coordinates the transactions of a node's clients. Mirrors `node::across` and the parts of
-//! `conclave-commit` that carry out the effects of a coordinator.
+//! Coordinates the transactions of a node's clients. This module mirrors `node::across`, and the
+//! code in `conclave-commit` that carries out a coordinator's effects.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -43,12 +43,13 @@ use crate::{
 const PROMPT_ATTEMPTS: u32 = 3;
 /// Maximum time between a client's request and the start of the last attempt of its transaction.
 const LAST_START: SimTime = 1_000 * MS;
-/// Pause before a node retries a transaction whose coordinator had no *epoch*. The epoch is the
-/// permission to record decisions, and no transaction can begin without it.
+/// Pause before a node retries a transaction whose coordinator had no *epoch*. The epoch is a
+/// number that permits the coordinator to record decisions. No transaction can begin without it.
 const EPOCH_PAUSE: SimTime = 20 * MS;
 
-/// Why a node calls a store. A node never has two calls for the same purpose at the same time. The
-/// *anchor* is the store that decides whether a transaction commits.
+/// Why a node calls a store. A node never has two calls for the same purpose at the same time.
+///
+/// The *anchor* of a transaction is the store that decides whether the transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::stores) enum Purpose {
     /// The command of a client for a single store.
@@ -68,8 +69,8 @@ pub(in crate::stores) enum Purpose {
     /// Asks the *anchor* to delete its records of finished transactions. The anchor is the store
     /// that decided them. The number makes each call unique.
     Forget(u64),
-    /// The leader of the store asks the coordinator of a transaction whether the transaction still
-    /// runs.
+    /// The leader of a store asks a transaction's coordinator whether the transaction is still
+    /// running.
     Question(TxnId, GroupId),
     /// The store needs the outcome of a transaction whose coordinator is lost.
     Resolve(TxnId, GroupId),
@@ -345,9 +346,9 @@ impl Node {
                         Request::Finish { outcome, .. } => {
                             (across::finish(txn, &outcome), Purpose::Finish(txn, store))
                         }
-                        // Ignore this request, because it cannot occur here. The coordinator sends
-                        // it only for a transaction with one participant, and here the deciding
-                        // store is always a second participant.
+                        // This request cannot occur here. The coordinator sends it only if a
+                        // transaction has a single participant. Here, every transaction has at
+                        // least two: the deciding store and another store.
                         Request::CommitOnePhase { .. } => continue,
                     };
                     self.call(context, store, Call::Apply(command), purpose)?;
@@ -452,7 +453,8 @@ impl Node {
         Ok(())
     }
 
-    /// Answers the client of a committed transaction after all stores have carried out their parts.
+    /// Answers the client once all stores have carried out their parts of the committed
+    /// transaction.
     fn end_if_finished(&mut self, context: &mut Context, number: u64) {
         let Some(life) = &mut self.life else { return };
         let Across { running, numbers, .. } = &mut life.across;

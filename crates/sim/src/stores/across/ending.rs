@@ -22,9 +22,9 @@ const RESTORE_MAX: SimTime = 60 * SECOND;
 /// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
 /// when all stores have a leader again.
 const LOCKED_MAX: SimTime = 3 * SECOND;
-/// Maximum time until all transactions have ended. The limit leaves time for recovery. If a commit
-/// is unfinished after five seconds, the leader of the deciding store (the *anchor*) sends the
-/// outcome to the other stores. That can take several attempts.
+/// Maximum time until all transactions have ended. The limit leaves time to recover a commit that
+/// is unfinished after five seconds. The leader of the deciding store (the *anchor*) then sends the
+/// outcome to the other stores, which can take several attempts.
 const END_MAX: SimTime = 60 * SECOND;
 
 impl World {
@@ -110,8 +110,8 @@ impl World {
         self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
     }
 
-    /// Finds a prepared part of any transaction on the stores' leaders, and describes it. Returns
-    /// `None` if no leader has a prepared part.
+    /// Describes a transaction part that is in the prepared state on the leader of a store. Returns
+    /// `None` if no leader has such a part.
     fn prepared(&self) -> Option<String> {
         let led = self.groups().filter(|(_, running)| running.serving);
         let mut stores = led.filter_map(|(group, running)| Some((group, running.store()?)));

@@ -1,6 +1,8 @@
 //! Ends expired leases in the stores that a node leads. [`Keeper`] and [`Lessor`] make the
-//! decisions, as on a real node. This module replaces the async task that drives them on a real
-//! node. A *duty* is the next action that the keeper requests, for example a proposal.
+//! decisions, as on a real node. On a real node, an async task drives these two types. This module
+//! replaces that task.
+//!
+//! A *duty* is the next action that the keeper requests, for example a proposal.
 
 use std::{
     sync::{Mutex, PoisonError},

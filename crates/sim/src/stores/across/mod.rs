@@ -1,9 +1,9 @@
 //! Simulates transactions over several stores, together with requests to single stores.
 //!
-//! Each node coordinates the transactions of its clients, and finishes the transactions of lost
-//! coordinators for the stores that it leads. The state machines of the stores and of the
-//! coordinators are those of a real node. The modules replace the asynchronous tasks of
-//! `node::across`:
+//! Each node coordinates the transactions of its clients. In the stores that it leads, a node also
+//! finishes the transactions of lost coordinators. The stores and the coordinators use the same
+//! state machines as a real node. These modules replace the asynchronous tasks of `node::across`:
+//!
 //! - [`calls`] brings requests to a node with a replica of their store, and answers them there.
 //! - [`coordinating`] runs one [`Coordinator`](conclave_twopc::Coordinator) for each *anchor*. The
 //!   anchor of a transaction is the store that decides whether the transaction commits.

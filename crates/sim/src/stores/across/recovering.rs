@@ -20,9 +20,9 @@ use crate::{
     },
 };
 
-/// Time after which an unfinished commit is overdue. The leader of the *anchor* then sends the
-/// outcome to the stores, instead of the coordinator. The anchor is the store that decides whether
-/// a transaction commits.
+/// Time after which an unfinished commit is overdue. The leader of the *anchor* then takes over
+/// from the coordinator, and sends the outcome to the stores. The anchor is the store that decides
+/// whether a transaction commits.
 const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 /// Maximum number of unfinished commits that a node reads from a store at a time.
 const COMMITS_MAX: usize = 1_000;
@@ -31,7 +31,7 @@ const COMMITS_MAX: usize = 1_000;
 const UNDECIDED: &[u8] = b"undecided";
 const DECIDED: &[u8] = b"decided";
 
-/// A transaction in one of its stores.
+/// A store, and a transaction in which this store takes part.
 type Work = (GroupId, TxnId);
 
 /// The time at which a node first saw each unfinished transaction, on the node's own clock.
@@ -164,8 +164,8 @@ impl Node {
         self.call(context, GroupId(txn.epoch.log().into()), call, Purpose::Resolve(txn, store))
     }
 
-    /// Sends the outcome of a commit to one of the stores that still need it. `at` is the index in
-    /// the list of these stores. After the last store, asks the deciding store (the *anchor*) to
+    /// Sends the outcome of a commit to one store. `at` is the index of this store among the stores
+    /// that still need the outcome. After the last store, asks the deciding store (the *anchor*) to
     /// delete its record of the commit.
     pub(super) fn deliver(
         &mut self,
@@ -175,9 +175,9 @@ impl Node {
         at: usize,
     ) -> Result<(), Violation> {
         let Some(listener) = commit.listeners.get(at) else {
-            // Send the lowest possible *floor*, because only the epoch's own coordinator may raise
-            // it. The floor is that coordinator's promise never to ask for a decision about an
-            // older transaction.
+            // The *floor* is a coordinator's promise never to ask for a decision about an older
+            // transaction. Only the coordinator that owns the epoch may raise the floor. So send
+            // the lowest possible value.
             let floor = TxnId { epoch: commit.txn.epoch, sequence: 0 };
             return self.forget_transactions(context, anchor, across::forget(&[commit.txn], floor));
         };

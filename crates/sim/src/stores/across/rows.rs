@@ -1,6 +1,6 @@
-//! Reads and writes *rows*. A row is a small set of keys in two stores. The workload uses requests
-//! to single stores, transactions, and keys that disappear when a lease ends. [`Row`] checks that
-//! some order explains the answers.
+//! Reads and writes *rows*. A row is a small set of keys in two stores. The workload uses
+//! transactions, single-store requests, and keys that disappear when a lease ends. [`Row`] checks
+//! that some order of the operations explains the answers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -294,8 +294,8 @@ impl Active {
         let leased = wrote.find(|(cell, _)| *cell == LEASED).copied();
         self.row.add(called, responses.map(|_| returned), access);
         if let Some(leased) = leased {
-            // When the lease ends, the cell is deleted, unless an operation has written the cell
-            // again.
+            // When the lease ends, the cell is deleted, unless a later operation has overwritten
+            // the cell.
             let expiry = Access { found: vec![leased], wrote: vec![(LEASED, None)] };
             self.row.add(called, None, expiry);
         }

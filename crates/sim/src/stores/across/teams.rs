@@ -113,7 +113,7 @@ impl Team {
         Ok(())
     }
 
-    /// Checks the whole history. `ended` are the ends of all leases.
+    /// Checks the whole history. `ended` contains the time at which each lease ended.
     pub(super) fn check(
         &mut self,
         ended: impl Iterator<Item = (i64, SimTime)>,

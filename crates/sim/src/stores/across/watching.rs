@@ -1,5 +1,6 @@
 //! Watches all keys of each store while clients run transactions. The watches use the same `Hub` as
-//! a real node. A watch moves to another node if its node crashes or no longer has a replica.
+//! a real node. A watch moves to another node if its current node crashes or no longer has a
+//! replica.
 
 use conclave_api::{
     etcdserverpb::{WatchCreateRequest, WatchResponse},
@@ -28,11 +29,11 @@ use crate::{
 const WATCHES: usize = 2;
 /// Mean time between two steps of a watch.
 const STEP_EVERY: SimTime = 40 * MS;
-/// Probability, in parts per million, that a step of a watch is a move to another node.
+/// Probability, in parts per million, that a watch moves to another node when it takes a step.
 const MOVE_PPM: u64 = 20_000;
 /// The revision of the first change of a store.
 const FIRST: i64 = 2;
-/// Maximum time after the end of all transactions until each watch has received all changes.
+/// Maximum time that a watch may take to receive all changes after the last transaction has ended.
 const END_MAX: SimTime = 60 * SECOND;
 
 /// All watches.
@@ -55,8 +56,8 @@ struct Watch {
 #[derive(Debug)]
 struct Connection {
     machine: u64,
-    /// Identifies one start of the replica: the number of the node's process, and the number of the
-    /// start within that process.
+    /// Identifies one start of the replica:
+    /// `(number of the node's process, number of the start within that process)`.
     start: (u64, u64),
     hub: Hub,
     stream: StreamId,
