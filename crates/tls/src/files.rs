@@ -1,4 +1,5 @@
-//! Reads the files of the settings: certificates, private keys and certificate revocation lists.
+//! Reads the files that the settings name: certificates, private keys and certificate revocation
+//! lists.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -107,7 +108,7 @@ impl Contents {
     /// The certificates in the file of trusted authorities. `None` if the settings name no file.
     ///
     /// # Errors
-    /// The file holds no certificate.
+    /// Fails if the file holds no certificate.
     pub(crate) fn authorities(&self) -> Result<Option<Vec<CertificateDer<'static>>>, TlsError> {
         self.authorities.as_ref().map(|file| certificates(AUTHORITIES, file)).transpose()
     }
@@ -122,7 +123,7 @@ impl Contents {
     /// The revoked certificates.
     ///
     /// # Errors
-    /// The list is malformed.
+    /// Fails if the revocation list is malformed.
     pub(crate) fn revoked(&self) -> Result<Revoked, TlsError> {
         let Some(file) = &self.revoked else { return Ok(Revoked::default()) };
         let malformed = |why: String| unusable(REVOKED, file, why);
@@ -146,7 +147,7 @@ impl Contents {
     /// Checks that the certificate of this server or client is valid now.
     ///
     /// # Errors
-    /// The certificate has expired or is not valid yet.
+    /// Fails if the certificate has expired or is not valid yet.
     pub(crate) fn check_dates(&self) -> Result<(), TlsError> {
         let Some(file) = &self.certificate else { return Ok(()) };
         let why = parsed(file).iter().find_map(Certificate::why_not_now);

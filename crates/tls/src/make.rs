@@ -60,7 +60,7 @@ impl Made {
     /// The certificate in DER form.
     ///
     /// # Errors
-    /// The text holds no certificate.
+    /// Fails if the PEM text holds no certificate.
     pub fn der(&self) -> Result<Vec<u8>, TlsError> {
         let found = CertificateDer::from_pem_slice(self.certificate.as_bytes());
         Ok(found.map_err(|_| rcgen::Error::CouldNotParseCertificate)?.to_vec())
@@ -69,7 +69,7 @@ impl Made {
     /// Parses the certificate.
     ///
     /// # Errors
-    /// The text holds no certificate.
+    /// Fails if the PEM text holds no certificate.
     pub fn parse(&self) -> Result<Certificate, TlsError> {
         let found = Certificate::parse(&self.der()?);
         Ok(found.map_err(|_| rcgen::Error::CouldNotParseCertificate)?)
@@ -85,7 +85,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 /// Makes a self-signed certificate.
 ///
 /// # Errors
-/// A host is not a valid name in a certificate.
+/// Fails if one of the subject's hosts is not a valid name for a certificate.
 pub fn self_signed(subject: &Subject) -> Result<Made, TlsError> {
     let key = new_key()?;
     let certificate = subject.params()?.self_signed(&key)?;
@@ -99,16 +99,16 @@ impl Authority {
     /// Makes a certificate authority.
     ///
     /// # Errors
-    /// The operating system gives no random numbers.
+    /// Fails if the operating system gives no random numbers.
     pub fn new(name: &str) -> Result<Self, TlsError> {
         Self::of(name, new_key()?)
     }
 
-    /// The authority with this name and this private key in PEM form. Certificates that were issued
-    /// earlier with this name and key stay valid.
+    /// Restores an authority from its name and its private key in PEM form. Certificates that the
+    /// authority issued earlier stay valid.
     ///
     /// # Errors
-    /// The text holds no private key.
+    /// Fails if `key` holds no private key.
     pub fn with_key(name: &str, key: &str) -> Result<Self, TlsError> {
         Self::of(name, KeyPair::from_pem(key)?)
     }
@@ -136,7 +136,7 @@ impl Authority {
     /// Makes a certificate for clients and servers.
     ///
     /// # Errors
-    /// A host is not a valid name in a certificate.
+    /// Fails if one of the subject's hosts is not a valid name for a certificate.
     pub fn issue(&self, subject: &Subject) -> Result<Made, TlsError> {
         let key = new_key()?;
         let certificate = subject.params()?.signed_by(&key, &self.0)?;
@@ -146,7 +146,7 @@ impl Authority {
     /// Makes a revocation list of these certificates, in PEM form.
     ///
     /// # Errors
-    /// One of the values is not a certificate.
+    /// Fails if an element of `revoked` is not a certificate.
     pub fn revoke(&self, revoked: &[&Made]) -> Result<String, TlsError> {
         let now = OffsetDateTime::now_utc();
         let entry = |made: &&Made| {

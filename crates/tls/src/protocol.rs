@@ -74,7 +74,8 @@ impl Protocol {
     /// suites are left out.
     ///
     /// # Errors
-    /// A name is unknown, settings contradict each other, or all suites are weak.
+    /// Fails if a name is unknown, if the settings contradict each other, or if all suites are
+    /// weak.
     pub fn parse(suites: &[&str], min: &str, max: &str) -> Result<Self, TlsError> {
         let (oldest, newest) = (version(min)?.unwrap_or(2), version(max)?.unwrap_or(3));
         if oldest > newest {
@@ -121,9 +122,9 @@ impl Protocol {
     )]
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = ring::default_provider();
-        // Leave out P-384, because a server with `rustls` prefers this curve, even if the client
-        // has already sent a key for X25519. With P-384, a handshake would need another round trip
-        // and several times the CPU time.
+        // Leave out the curve P-384. A `rustls` server would prefer it, even if the client has
+        // already sent a key for X25519. The handshake would then need another round trip and
+        // several times the CPU time.
         provider.kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
         if let Some(suites) = &self.suites {
             provider

@@ -58,7 +58,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// Reads the files for the first time.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be used.
     pub(crate) fn start(
         read: impl Fn() -> Result<Contents, TlsError> + Send + Sync + 'static,
         build: impl Fn(&Contents) -> Result<T, TlsError> + Send + Sync + 'static,

@@ -28,7 +28,7 @@ impl Server {
     /// client can choose from, with the preferred protocol first.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be used.
     pub fn new(settings: ServerSettings, protocols: &[&str]) -> Result<Self, TlsError> {
         let protocols: Vec<Vec<u8>> =
             protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
@@ -41,8 +41,8 @@ impl Server {
     /// Secures an accepted connection, within [`HANDSHAKE_LIMIT`].
     ///
     /// # Errors
-    /// The client closed the connection, speaks plain text, has a certificate that is not accepted,
-    /// or was too slow.
+    /// Fails if the client closes the connection, sends plain text, or is too slow. Also fails if
+    /// the client's certificate is not accepted.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,

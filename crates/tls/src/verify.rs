@@ -61,8 +61,8 @@ impl Checks {
             }
             Some(listed) => {
                 let is_authority = |bytes: &&CertificateDer<'_>| {
-                    // Also pass malformed certificates to `rustls`, which refuses them with an
-                    // error that explains what is wrong.
+                    // A malformed certificate also counts as an authority here, so that `rustls`
+                    // sees it. `rustls` refuses it with an error that explains what is wrong.
                     Certificate::parse(bytes)
                         .map_or(true, |found| found.may_sign() && found.why_not_now().is_none())
                 };

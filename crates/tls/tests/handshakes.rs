@@ -220,8 +220,8 @@ async fn only_an_authority_that_is_valid_now_can_sign() {
     let (no_authority, by_no_authority) = issued_by(|params| params.is_ca = rcgen::IsCa::NoCa);
     let (expired, by_expired) =
         issued_by(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
-    // The server must refuse certificates that were signed by `no_authority` or by `expired`. A
-    // good authority in the same file must not change this.
+    // The server must refuse certificates that were signed by `no_authority` or by `expired`, even
+    // if the same file also contains a good authority.
     for good in ["", &office.authority.certificate()] {
         for (bad, signed) in [(&no_authority, &by_no_authority), (&expired, &by_expired)] {
             fs::write(&listed, format!("{good}{}", bad.certificate)).unwrap();
@@ -229,8 +229,8 @@ async fn only_an_authority_that_is_valid_now_can_sign() {
             assert_eq!(why, "the other side's certificate is not signed by a trusted authority");
         }
     }
-    // The server accepts a certificate without an authority if its file of trusted certificates
-    // contains exactly this certificate.
+    // A certificate needs no trusted issuer if it is itself in the server's file of trusted
+    // certificates.
     fs::write(&listed, &no_authority.certificate).unwrap();
     assert!(meet(server, office.client(&no_authority)).await.is_ok());
 }

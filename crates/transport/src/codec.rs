@@ -5,15 +5,15 @@
 //! ```
 //! Numbers are little-endian. `crc` is the CRC-32 (IEEE) of all following bytes of the frame.
 //! `length` is the number of bytes after the 16-byte header. `head` is a protobuf message that
-//! depends on the kind. The head of a consensus message is the only exception: it has the group's
-//! id in eight bytes, followed by the output of [`Message::encode_frame`]. `payloads` contains the
-//! payloads of all entries or proposals without gaps, or the body of the packet.
+//! depends on the kind. Only the head of a consensus message differs: it is the group's id in eight
+//! bytes, followed by the output of [`Message::encode_frame`]. `payloads` is either the packet's
+//! body, or the concatenated payloads of its entries or proposals.
 //!
 //! A frame of an unknown kind is skipped and counted, because a newer peer can know more kinds. Any
 //! other invalid frame ends the connection, because the bytes after it cannot be trusted.
 //!
-//! The encoder copies only payloads of at most [`INLINE_BYTES_MAX`] bytes. The [`Encoder`] is a
-//! [`Buf`] of many chunks for a vectored write.
+//! The encoder copies a payload only if it has at most [`INLINE_BYTES_MAX`] bytes. Longer payloads
+//! stay separate chunks: the [`Encoder`] is a [`Buf`] of many chunks for a vectored write.
 //!
 //! The decoder copies the payloads of a frame if they total at most [`INLINE_BYTES_MAX`] bytes.
 //! Without the copy, a few bytes would keep a whole receive buffer alive and prevent its reuse. If
@@ -38,11 +38,12 @@ pub const HEADER_BYTES: usize = 16;
 /// Maximum length of a frame's head in bytes. The head contains the packet's fields without the
 /// payloads. The limit also bounds the memory that the decoder allocates.
 ///
-/// A consensus message of up to 4 MiB always fits. Each entry adds at least 64 bytes to the
-/// message's size, but at most 64 bytes to the head.
+/// The head of a consensus message of up to 4 MiB always fits. The reason: an entry counts as at
+/// least 64 bytes of the message's size, and takes at most 64 bytes of the head.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
-/// Minimum size of an entry, a proposal or an id in the length check of a frame. The encoded form
-/// can be shorter, but the decoded form takes about this much memory.
+/// Minimum number of bytes that an *element* counts as when a frame's length is checked. An element
+/// is an entry, a proposal or an id. Its encoding can be shorter, but a decoded element takes about
+/// this much memory.
 ///
 /// A consensus engine must also count at least this many bytes per entry when it limits its message
 /// size. With a lower count, a message could have too many entries for one frame.
@@ -69,7 +70,7 @@ const SNAPSHOT_PIECE: u8 = 8;
     "a packet of {length} bytes with a head of {head_len} bytes exceeds the limits of a frame ({max} and {HEAD_BYTES_MAX})"
 )]
 pub struct TooLong {
-    /// The length of the frame after its header. Each element counts as at least
+    /// The length of the frame after its header. Each entry, proposal or id counts as at least
     /// [`ELEMENT_BYTES_MIN`] bytes.
     pub length: usize,
     /// The length of the head.
@@ -90,7 +91,7 @@ pub enum FrameError {
         /// The maximum length.
         max: usize,
     },
-    /// A header that no encoder writes.
+    /// The header is malformed: no encoder writes such a header.
     #[error("the header of the frame is malformed")]
     Header,
     /// A head with too many elements (proposals or ids).
@@ -473,8 +474,8 @@ impl Decoder {
         Ok(Header { crc, length, head_len, kind })
     }
 
-    /// Decodes a frame. Short payloads are copied. Long payloads become slices of `shared`, so
-    /// `shared` must contain `frame` if the payloads are long.
+    /// Decodes a frame. Short payloads are copied. Long payloads become slices of `shared`, so in
+    /// that case `frame` must be a part of `shared`.
     fn frame(
         &mut self,
         header: &Header,

@@ -1,7 +1,8 @@
 //! Limits the number of *elements* in a frame's head before the head is decoded. An element is a
-//! forwarded proposal or the id of a refused proposal. An element can take only two bytes in the
-//! head, but takes dozens of bytes in memory. The decoder of consensus messages limits the number
-//! of entries itself.
+//! forwarded proposal or the id of a refused proposal. An element can be as short as two bytes in
+//! the head, but takes dozens of bytes in memory.
+//!
+//! Entries are not counted here, because the decoder of consensus messages has its own limit.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 

@@ -19,9 +19,11 @@
 //! A *beat* is a periodic packet ([`Class::Beat`](conclave_consensus::Class::Beat) or
 //! [`Packet::Alive`]). A newer beat replaces the queued beat with the same sender, receiver and
 //! group. Any other new packet is dropped if the queue is full. For control packets, such as votes
-//! and acknowledgements, the limits of the queue are a quarter higher. So data is dropped first. If
-//! a node cannot connect to a peer, it drops all packets in the queue for this peer, because they
-//! are stale.
+//! and acknowledgements, the limits of the queue are 25 % higher. So data packets are dropped
+//! first.
+//!
+//! If a node cannot connect to a peer, it drops all packets in the queue for this peer, because
+//! they are stale.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

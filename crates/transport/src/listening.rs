@@ -1,4 +1,4 @@
-//! Opens listening sockets. As in Go, a socket for all addresses serves both IPv4 and IPv6.
+//! Opens listening sockets. As in Go, a socket on `0.0.0.0` or `[::]` serves both IPv4 and IPv6.
 
 #[cfg(unix)]
 use std::{fs, path::Path};
@@ -88,7 +88,7 @@ fn any_ipv6(port: u16) -> SocketAddr {
     (Ipv6Addr::UNSPECIFIED, port).into()
 }
 
-/// Whether this error from listening means that the system has no IPv6. Every error counts, except
+/// Whether this error from `listen` means that the system has no IPv6. True for every error except
 /// "address in use" and "permission denied".
 fn lacks_ipv6(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied)
@@ -100,8 +100,8 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
         // Accept IPv4 on this socket too. On some systems, the default is IPv6 only.
         SockRef::from(&socket).set_only_v6(false)?;
     }
-    // With this option, a restarted node on Unix can listen before its old connections are closed.
-    // Go sets this option too.
+    // On Unix, this option lets a restarted node listen while its old connections are still
+    // closing. Go sets this option too.
     socket.set_reuseaddr(true)?;
     #[cfg(unix)]
     socket.set_reuseport(reuse_port)?;

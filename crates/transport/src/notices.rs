@@ -1,5 +1,6 @@
 //! Limits the rate of log messages, so that a faulty peer cannot fill the log. Each kind of message
-//! appears at most once per interval. Each logged message says how many were omitted before it.
+//! appears at most once per interval. Each logged message says how many messages were omitted
+//! before it.
 
 use std::{
     collections::BTreeMap,

@@ -78,8 +78,8 @@ pub enum Packet {
         group: GroupId,
         /// The id of the transfer.
         fetch: u64,
-        /// Describes all pieces before this piece. So `after.pieces` is also the index of this
-        /// piece.
+        /// Describes all earlier pieces. `after.pieces` is their number, and therefore the index of
+        /// this piece.
         after: SnapshotPrefix,
         /// The piece, in the encoding of the state machine. An empty body means that the sender
         /// cannot serve the transfer now. If `last` is also true, the sender can never serve the
@@ -90,8 +90,9 @@ pub enum Packet {
     },
 }
 
-/// Identifies the first pieces of a snapshot by their count and a digest. Equal prefixes mean equal
-/// bytes. So a node can resume a transfer with a different sender.
+/// Identifies the first pieces of a snapshot by their count and a digest. If two snapshots have
+/// equal prefixes, they start with the same bytes. So a node can resume a transfer with a different
+/// sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotPrefix {
     /// The last slot that the snapshot includes, or zero if no snapshot is known.

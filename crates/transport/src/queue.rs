@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{Packet, packet::Beat, stats::LaneCounters};
 
-/// Limits of one send queue. Each peer has one queue per `Lane`. There are two exceptions:
+/// Limits of one send queue. Each peer has one queue per `Lane`. The limits have two exceptions:
 ///
 /// - An empty queue accepts one packet that is longer than `bytes_max`.
 /// - Control packets, such as votes, may exceed the limits by 25 %.

@@ -146,7 +146,8 @@ pub struct TransportStats {
     pub inbound_foreign: u64,
     /// Number of connections that arrived when
     /// [`TcpOptions::inbound_max`](crate::TcpOptions::inbound_max) connections were already open.
-    /// Each was either closed, or replaced a connection that was still in its handshake.
+    /// Each new connection either took the place of one that was still in its handshake, or was
+    /// closed.
     pub inbound_turned_away: u64,
     /// Number of skipped frames whose kind this version does not know.
     pub unknown_frames: u64,

@@ -5,8 +5,9 @@
 //! format](conclave_consensus::Message::encode_frame).
 //!
 //! Payloads are not part of these messages. They follow the head, and the head contains their
-//! lengths. So neither the sender nor the receiver copies long payloads. Ids that are hashes use
-//! `fixed64`, because large numbers take up to ten bytes as varints.
+//! lengths. So neither the sender nor the receiver copies long payloads.
+//!
+//! Ids that are hashes use `fixed64`, because large numbers take up to ten bytes as varints.
 
 /// The head of a frame of kind 2, which is a node's heartbeat.
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -40,7 +40,7 @@ struct World {
     banks: Vec<Bank>,
     packets: VecDeque<Packet>,
     answer: Option<Answer>,
-    /// If true, the coordinator stops during the next commit: after the log has recorded the
+    /// If true, the coordinator crashes during the next commit: after the log has recorded the
     /// commit, but before the coordinator gets the answer.
     fatal: bool,
 }

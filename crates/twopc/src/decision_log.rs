@@ -24,8 +24,8 @@ use crate::{BoxFuture, Epoch, Outcome, ParticipantId, Refusal, TxnId};
 ///    carried it out.
 /// 4. An unknown transaction is aborted (*presumed abort*), and stays aborted.
 pub trait DecisionLog: Send + Sync {
-    /// Assigns an epoch that was never used, and ends the earlier epochs of the same `owner`. So a
-    /// late request that a coordinator sent before its restart cannot commit anything.
+    /// Assigns a new epoch, and ends the earlier epochs of the same `owner`. So after a coordinator
+    /// restarts, its requests from before the restart cannot commit anything.
     ///
     /// # Errors
     /// See [`LogError`].
@@ -47,9 +47,10 @@ pub trait DecisionLog: Send + Sync {
     fn decide(&self, proposal: Proposal) -> BoxFuture<'_, Result<Decision, LogError>>;
 
     /// Returns the outcome of a transaction to a blocked participant. If there is no decision yet,
-    /// records an abort. There is one exception: a call of [`decide`](Self::decide) is already
-    /// waiting for locks. In that case, `resolve` should wait for that call and return its
-    /// decision.
+    /// records an abort.
+    ///
+    /// There is one exception: if a call of [`decide`](Self::decide) is already waiting for locks,
+    /// `resolve` should wait for that call and return its decision.
     ///
     /// # Errors
     /// See [`LogError`].
@@ -94,9 +95,8 @@ pub struct Proposal {
     /// The participants that must carry out a commit before the log can remove it. Read-only
     /// participants are not included.
     ///
-    /// If the list is empty, no participant needs the commit. The log can skip the record in that
-    /// case, unless the log itself takes part in the transaction. It must still report an abort
-    /// that it has already recorded.
+    /// If the list is empty and the log has no part of its own, the log need not record the commit.
+    /// But if it has already recorded an abort, it must report that abort.
     pub listeners: Vec<Listener>,
     /// The decision, or the data from which the log itself makes the decision.
     pub verdict: Verdict,
@@ -170,7 +170,7 @@ pub struct Unfinished {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum LogRefusal {
     /// The epoch has ended, and the log has no decision for the transaction. This does not prove an
-    /// abort: the log also removes a commit after all participants have carried it out.
+    /// abort, because the log removes a commit once all participants have carried it out.
     #[error("the decision log has ended the epoch of this coordinator")]
     EpochEnded,
     /// The maximum number of epochs or unfinished decisions is reached.

@@ -1,9 +1,9 @@
-//! The state of a decision log, in memory and without I/O. The first decision is final, ended
-//! epochs commit nothing, and the log removes all state that is no longer needed.
+//! The state of a decision log, in memory and without I/O. The first decision is final, an ended
+//! epoch commits nothing, and the log removes all state that is no longer needed.
 //!
 //! A log on disk keeps one `Decisions` in memory. For each request, the log takes a lock, applies
 //! the request, and appends the [`Recorded::record`], if there is one. Before the log returns the
-//! answer, it syncs *all* appended records. This also applies to an answer without a record,
+//! answer, it syncs *all* appended records. The log syncs even for an answer without a record,
 //! because the answer can depend on the record of another request.
 //!
 //! If an append or a sync fails, the state in memory is newer than the log on disk. In that case,
@@ -94,9 +94,9 @@ pub struct DecisionsConfig {
     pub log: u32,
     /// Maximum number of epochs that are live or still have stored commits. Default 1,024.
     ///
-    /// At this limit, a new coordinator gets no epoch, but a restarting coordinator still gets one.
-    /// The extra epochs are bounded by `decisions_max`, because each of them has at least one
-    /// stored commit.
+    /// At this limit, a new coordinator gets no epoch. A restarting coordinator still gets one, so
+    /// the limit can be exceeded. Each extra epoch has at least one stored commit, so
+    /// `decisions_max` bounds their number.
     pub epochs_max: usize,
     /// Maximum number of stored decisions. Default 1,000,000.
     pub decisions_max: usize,
@@ -220,8 +220,8 @@ impl Decisions {
         Ok(self.record(DecisionRecord::Decided { txn, decision, listeners, floor }, answer))
     }
 
-    /// Whether the log has no room for another decision. If the log has its own part in a
-    /// transaction, it must check this before it carries out the part.
+    /// Whether the log has no room for another decision. A log that has its own part in a
+    /// transaction must call this method before it carries out the part.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.decisions >= self.config.decisions_max
@@ -231,8 +231,9 @@ impl Decisions {
     /// abort.
     ///
     /// # Errors
-    /// [`LogRefusal::Full`]. [`LogRefusal::EpochEnded`] if another log assigned the epoch, because
-    /// only that log knows the outcome.
+    /// - [`LogRefusal::Full`] if there is no room for the abort.
+    /// - [`LogRefusal::EpochEnded`] if another log assigned the epoch. Only that log knows the
+    ///   outcome.
     pub fn resolve(&mut self, txn: TxnId) -> Result<Recorded<Decision>, LogRefusal> {
         let floor = TxnId { epoch: txn.epoch, sequence: 0 };
         match self.decide(txn, ABORTED, Vec::new(), floor) {

@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-/// A number that the decision log assigns to a coordinator when it starts, or when its previous
-/// epoch has ended. The log assigns epochs in ascending order, and never assigns the same epoch
-/// twice. After an epoch has ended, the log records no new commits for it.
+/// A number that the decision log assigns to a coordinator. A coordinator gets an epoch when it
+/// starts, and a new one when that epoch has ended. The log assigns epochs in ascending order, and
+/// never assigns the same epoch twice. After an epoch has ended, the log records no new commits for
+/// it.
 ///
 /// The upper 32 bits are the [number of the log](crate::DecisionsConfig::log) that assigned the
-/// epoch. So two logs never assign the same epoch, and a participant knows from a transaction's id
-/// which log has the outcome. If there is only one log, its number is usually 0.
+/// epoch. So two logs never assign the same epoch, and a transaction's id tells a participant which
+/// log has the outcome. If there is only one log, its number is usually 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(pub u64);

@@ -8,16 +8,16 @@
 //! carry out either outcome. After all participants have promised, one durable record decides the
 //! outcome. Then the participants learn the outcome.
 //!
-//! Between its promise and the outcome a participant is *in doubt*. A participant in doubt can
+//! Between its promise and the outcome, a participant is *in doubt*. A participant in doubt can
 //! neither commit nor abort, and its locks block other transactions. Two-phase commit can therefore
 //! block: if only the coordinator knows the decision, and the coordinator crashes, no participant
 //! can learn the outcome.
 //!
 //! In this crate, a [`DecisionLog`] holds the decision. A blocked participant asks this log for the
-//! outcome. If the log finds no decision, it records an abort. If the log is replicated, a
-//! participant is in doubt only until it gets an answer. The protocol of Gray and Lamport's
-//! *Consensus on Transaction Commit* is similar, but it replicates the vote of each participant.
-//! This crate replicates only the decision.
+//! outcome. If the log finds no decision, it records an abort. A replicated log survives the loss
+//! of the coordinator, so a participant is in doubt only until this log answers. The protocol of
+//! Gray and Lamport's *Consensus on Transaction Commit* is similar, but it replicates the vote of
+//! each participant. This crate replicates only the decision.
 //!
 //! Further sources:
 //!
@@ -37,7 +37,8 @@
 //! * *Vote*: a participant's promise to carry out either outcome, with optional data. *Refusal*:
 //!   the answer of a participant that does not take part in the transaction.
 //! * *Rule*: turns the votes into an outcome. The caller provides the rule, for example "commit if
-//!   all are prepared" or "then-branch or else-branch". The protocol itself knows only `Abort`.
+//!   all are prepared" or "then-branch or else-branch". The protocol itself interprets only the
+//!   outcome `Abort`.
 //! * *Epoch*: a number that the log assigns to one coordinator, usually when the coordinator
 //!   starts. The epoch contains the number of the log, and is part of the ids of this coordinator's
 //!   transactions.
@@ -67,8 +68,8 @@
 //!
 //! 1. **A vote is durable before it is sent.** The same is true for every other answer that has a
 //!    record. The [`Persist`](resource::Effect::Persist) effect contains both the record and the
-//!    answer, and the host sends the answer after the write. *Else* a participant that crashes
-//!    forgets a transaction that the other participants commit.
+//!    answer, and the host sends the answer after the write. *Else* a participant can crash and
+//!    forget the transaction, while the other participants commit it.
 //!    `resource::nothing_is_promised_before_it_is_durable`.
 //! 2. **Only the outcome ends a promise**, never a timeout or a guess (the "heuristic decisions" of
 //!    other systems). *Else* one participant commits a transaction that another participant has
@@ -78,9 +79,9 @@
 //!    For example, if a read-only participant released its locks when it votes, another transaction
 //!    could overwrite the data before the other participants have taken their locks.
 //!    `resource::a_reader_holds_its_locks_until_the_end`.
-//! 4. **A participant never takes part in a transaction twice.** It remembers the newest finished
-//!    transactions of each epoch exactly, and refuses all older ones. *Else* a late or repeated
-//!    request to prepare is carried out again, or leaves locks behind.
+//! 4. **A participant never takes part in a transaction twice.** For each epoch, it remembers the
+//!    ids of the newest finished transactions, and refuses all older ones. *Else* a late or
+//!    repeated request to prepare is carried out again, or leaves locks behind.
 //!    `resource::a_participant_never_takes_part_twice`,
 //!    `resource::an_abort_before_the_request_to_prepare_leaves_no_lock`,
 //!    `resource::memory_is_bounded_and_older_transactions_are_refused`.
@@ -95,7 +96,7 @@
 //!    blocked participant gets an abort, and a later commit contradicts it.
 //!    `decisions::the_first_decision_stands`,
 //!    `coordinator::the_logs_decision_overrides_the_proposed_one`.
-//! 7. **Abort is presumed** (R\*): it needs no record, and an unknown transaction counts as
+//! 7. **Abort is presumed** (R\*): an abort needs no record, and an unknown transaction counts as
 //!    aborted. *Else* every refusal costs a write and acknowledgements.
 //!    `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
 //! 8. **After the coordinator has asked the log, only the log decides.** The coordinator repeats
@@ -171,8 +172,8 @@
 //! # Caveats
 //!
 //! * After a coordinator restarts, the host must drop all answers to requests that were sent before
-//!   the restart. With an old [epoch](coordinator::Input::Epoch), the coordinator would use the
-//!   same transaction ids twice.
+//!   the restart. Such an answer could contain an old [epoch](coordinator::Input::Epoch), and the
+//!   coordinator would then use the same transaction ids twice.
 //! * If a participant asks the log for an outcome while the coordinator still collects votes, the
 //!   log aborts the transaction. So [`resolve_after`](ResourceManagerConfig::resolve_after) should
 //!   be well above the coordinators' [`vote_timeout`](CoordinatorConfig::vote_timeout). A lower

@@ -28,16 +28,16 @@
 //! # Why there is no deadlock
 //!
 //! Each participant has its own [`LockTable`]. Within a table, a waiting transaction holds no
-//! locks, and all queues order the transactions in the same way. The coordinator sends an attempt
-//! that may wait to one participant after the other, in ascending order ([`Patience::InTurn`]). So
-//! while the attempt waits at one participant, it holds locks only at participants with lower ids.
-//! An attempt that never waits cannot cause a deadlock.
+//! locks, and all queues order the transactions in the same way. If an attempt may wait, the
+//! coordinator asks the participants one after the other, in ascending order
+//! ([`Patience::InTurn`]). So while the attempt waits at one participant, it holds locks only at
+//! participants with lower ids. An attempt that never waits cannot cause a deadlock.
 //!
 //! # Why there is no starvation
 //!
-//! No conflicting transaction can overtake a waiting transaction. Later transactions stay behind
-//! the waiting transaction in the queue, and attempts that never wait are refused. So a transaction
-//! waits only for earlier transactions, and each earlier transaction ends at some point.
+//! No conflicting transaction can overtake a waiting transaction. A later attempt either queues
+//! behind it or is refused. So a transaction waits only for earlier transactions, and each earlier
+//! transaction ends at some point.
 //!
 //! # Implementation
 //!
@@ -132,8 +132,9 @@ struct LockRequest {
     exclusive: bool,
 }
 
-/// A range of keys, with a queue of the transactions that hold or wait for its locks, in order of
-/// arrival. The first `ready` transactions in the queue are not blocked in this cell.
+/// A range of keys, with a queue of transactions in order of arrival. Each of them holds or waits
+/// for a lock on this range. The first `ready` transactions in the queue are not blocked in this
+/// cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Cell {
     queue: VecDeque<LockRequest>,
@@ -213,8 +214,8 @@ impl Cell {
         }
     }
 
-    /// Marks transactions as ready if no earlier transaction still blocks them. Appends to
-    /// `granted` the transactions that now hold all of their locks.
+    /// Marks each transaction as ready once no earlier transaction blocks it in this cell. Appends
+    /// to `granted` the transactions that now hold all of their locks.
     fn advance(&mut self, owners: &mut BTreeMap<Ticket, Owner>, granted: &mut Vec<TxnId>) {
         while let Some(next) = self.queue.get(self.ready) {
             if self.ready > 0 && (next.exclusive || self.queue[0].exclusive) {

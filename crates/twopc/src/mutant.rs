@@ -57,8 +57,8 @@ mutants! {
     TakesPartTwice = "takes-part-twice",
     /// A read-only participant releases its locks when it votes.
     ReleasedAtVote = "released-at-vote",
-    /// A read-only transaction commits without asking the decision log. But the log may have
-    /// recorded an abort for a blocked participant.
+    /// A read-only transaction commits without asking the decision log. So it misses an abort that
+    /// the log has recorded for a blocked participant.
     ReadsCommitUnasked = "reads-commit-unasked",
     /// The only participant of a transaction forgets its refusal after a crash.
     RefusalForgotten = "refusal-forgotten",

@@ -10,7 +10,7 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 ///
 /// The coordinator can repeat a call while an earlier call for the same transaction is still
 /// running. Calls can also arrive late or in another order. So an implementation must use the
-/// transaction's id to recognize repeated and late calls.
+/// transaction's id to recognise repeated and late calls.
 /// [`ResourceManager`](crate::ResourceManager) does all of this for a store that has a log and
 /// locks. An adapter for a foreign database must follow the contract itself:
 ///
@@ -22,8 +22,8 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 ///    in [`in_doubt`](Self::in_doubt), so that the application asks the log.
 /// 3. A participant never takes part in a transaction twice. If the transaction was committed here,
 ///    the participant refuses `prepare` and `commit_one_phase` with [`Refusal::Late`], or repeats
-///    its first answer to `commit_one_phase`. So the participant must write the transaction's id
-///    and the changes in the same durable step.
+///    its first answer to `commit_one_phase`. To recognise the transaction after a crash, the
+///    participant must write the transaction's id and the changes in the same durable step.
 /// 4. `finish` succeeds and changes nothing if the transaction is already finished. The same holds
 ///    for an abort of a transaction that was never prepared. An abort can even arrive after the
 ///    commit: the log removes finished commits, and answers a late `resolve` with an abort.

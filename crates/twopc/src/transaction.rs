@@ -89,9 +89,9 @@ pub enum Refusal {
     /// The maximum number of prepared or waiting transactions is reached.
     #[error("the participant has too many transactions")]
     Full,
-    /// The participant has already finished this transaction, or the transaction is too old to
-    /// tell. In both cases the participant refuses, because it must never take part in a
-    /// transaction twice.
+    /// The participant has already finished this transaction, or the transaction is so old that the
+    /// participant no longer knows. In both cases the participant refuses, because it must never
+    /// take part in a transaction twice.
     #[error("the participant no longer takes part in this transaction")]
     Late,
     /// The participant has forgotten the transaction's epoch, because it has seen too many newer
@@ -128,8 +128,8 @@ fn text_of(reason: &[u8]) -> &str {
 /// ```
 pub trait Rule: Send + Sync {
     /// The outcome of a transaction with these [terms](Transaction::terms). `votes` are in the
-    /// order of [`Transaction::parts`], and the vote of the coordinator's own part is last. The
-    /// rule is evaluated only when every participant is prepared.
+    /// order of [`Transaction::parts`]. If the decision log takes part, its vote is last. The rule
+    /// is evaluated only when every participant is prepared.
     fn outcome(&self, terms: &Bytes, votes: &[Bytes]) -> Outcome;
 }
 
@@ -156,7 +156,8 @@ impl fmt::Debug for Judge {
     }
 }
 
-/// The simplest rule: always commit. A rule decides only after every participant has prepared.
+/// The simplest rule: always commit. It needs no check, because a rule runs only after every
+/// participant has prepared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllPrepared;
 

@@ -1,5 +1,8 @@
-//! Tests the decoders of data from the disk: memberships, the records of a replica and of the
-//! node's `Host`, log segments and their frames.
+//! Tests the decoders of data from the disk:
+//!
+//! - memberships;
+//! - the records of a replica and of the node's `Host`;
+//! - log segments and their frames.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -13,7 +16,7 @@ use conclave_storage::{HOST_GROUP, LogError, LogStore, MemoryLog, Preparation, W
 
 use super::Source;
 
-/// If the decoder accepts the bytes, the encoding of the result must be the same bytes.
+/// If the decoder accepts the bytes, encoding the result must give the same bytes again.
 pub(super) fn membership(data: &[u8]) {
     if let Ok(config) = Membership::decode(data) {
         assert_eq!(config.encode(), data);

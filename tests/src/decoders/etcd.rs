@@ -1,4 +1,5 @@
-//! Tests the decoders of etcd's files: the database, which is also a snapshot, and the log.
+//! Tests the decoders of etcd's files: the database and the log. A snapshot of etcd is a database
+//! file too.
 
 use std::{
     io::{self, Cursor, Write},
@@ -32,7 +33,7 @@ fn exported(reader: &Reader) -> Vec<u8> {
 }
 
 /// Reads all entries, and imports the database into a store. If that succeeds, the store must be
-/// usable, and its own snapshot must have the same data.
+/// usable, and a snapshot of the store must contain the same data.
 pub(super) fn database(data: &[u8]) {
     let Ok(mut database) = Database::open(Cursor::new(data)) else { return };
     for bucket in database.buckets().unwrap_or_default() {

@@ -12,8 +12,11 @@ const TYPES: [&str; 5] = [
     "v3electionpb.ProclaimRequest",
 ];
 
-/// Splits a body that arrives in parts of `part_bytes` bytes into JSON objects. Returns the
-/// objects, whether invalid data follows them, and the bytes of an incomplete last object.
+/// Splits a body into JSON objects. The body arrives in parts of `part_bytes` bytes. Returns:
+///
+/// - the objects;
+/// - whether invalid data follows them;
+/// - the bytes of an incomplete last object.
 fn split(data: &[u8], part_bytes: usize) -> (Vec<Vec<u8>>, bool, Vec<u8>) {
     let (mut objects, mut found) = (Objects::default(), Vec::new());
     for part in data.chunks(part_bytes) {

@@ -146,8 +146,8 @@ fn listener() -> SocketAddr {
     transport.addresses()[0]
 }
 
-/// Connects to a node and sends the bytes, either unchanged or as a handshake message. The node
-/// must then close the connection.
+/// Connects to a node and sends the bytes, either unchanged or wrapped in a handshake message. The
+/// node must then close the connection.
 pub(super) fn handshake(data: &[u8]) {
     let mut source = Source::new(data);
     let said =
@@ -198,9 +198,9 @@ fn boot(seed: u64) -> Raft {
     Raft::new(boot, Settings::default()).expect("a first boot")
 }
 
-/// Feeds the same inputs to two Raft engines: messages from the bytes, clock changes, proposals and
-/// completed writes. The engines must behave the same, and must not panic or return
-/// `StepError::Broken`. A refused message must change nothing.
+/// Feeds the same inputs to two Raft engines. The inputs come from the bytes: messages, clock
+/// changes, proposals and completed writes. The engines must behave the same, and must not panic or
+/// return `StepError::Broken`. A refused message must change nothing.
 pub(super) fn raft(data: &[u8]) {
     let (mut core, mut twin) = (boot(1), boot(1));
     let mut source = Source::new(data);
@@ -257,8 +257,8 @@ pub(super) fn raft(data: &[u8]) {
 
 fn message(source: &mut Source<'_>, action: u8) -> Message {
     let from = ReplicaId(source.number());
-    // A protobuf field never begins with a byte below 8, so such a byte can select `Head::Numbers`.
-    // The first byte is the kind of the head, and each further byte is one number.
+    // A first byte from 1 to 7 selects `Head::Numbers`, because no protobuf field begins with such
+    // a byte. That byte is the kind of the head, and each further byte is one number.
     let head = match source.piece() {
         [kind @ 1..8, numbers @ ..] => Head::Numbers(
             *kind,

@@ -12,7 +12,7 @@ use conclave_node::{
 use conclave_tls::{Authority, Certificate, Subject};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
-/// Opens a directory in the same way as a node that starts. Returns whether this succeeds.
+/// Opens a directory as a node does at startup. Returns whether this succeeds.
 fn open(path: &Path) -> bool {
     let config = Config::default();
     let stored = match datadir::stored_bootstrap(path, &config) {
@@ -61,8 +61,8 @@ fn judge(parsed: Result<Invocation, config::ConfigError>) {
     }
 }
 
-/// Splits the bytes into lines. A line that begins with a dash, or that follows such a line, is an
-/// argument. Other lines are environment variables in the form `NAME=value`.
+/// Splits the bytes into lines. A line of the form `NAME=value` is an environment variable, unless
+/// it begins with a dash. All other lines are arguments.
 pub(super) fn flags(data: &[u8]) {
     let (mut arguments, mut environment) = (Vec::new(), Vec::new());
     for line in lines(data) {

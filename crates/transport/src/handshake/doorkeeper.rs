@@ -8,8 +8,8 @@ use conclave_consensus::NodeId;
 use super::VERSION_MIN;
 use crate::{ClusterId, Stream};
 
-/// Decides which nodes can connect. The transport itself checks their cluster and their protocol
-/// version.
+/// Decides which nodes can connect. A doorkeeper need not check a node's cluster or protocol
+/// version, because the transport does that.
 pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     /// Whether `node` still has the same data directory as before. `incarnation` is the id of the
     /// node's current data directory, or zero if the node sent no id. If no id is stored for the
@@ -38,8 +38,8 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     }
 
     /// Lets this node raise its [lowest accepted version](Self::version_min). The argument is the
-    /// lowest version that the other node accepts. The transport calls this for every connection
-    /// between nodes, before it delivers a packet of the other node. Like
+    /// lowest version that the other node accepts. The transport calls this method for every
+    /// connection between nodes, before it delivers any packet from the other node. Like
     /// [`recognises`](Self::recognises), this method may block on disk I/O. By default, it does
     /// nothing.
     ///

@@ -87,7 +87,7 @@ pub(crate) async fn enquire(
     Ok(About { node, cluster, incarnation: answer.incarnation, about })
 }
 
-/// Sends the second and last message of the reply to an enquiry, and closes the connection.
+/// Sends the last of the two messages that answer an enquiry, and closes the connection.
 pub(crate) async fn tell(stream: &mut dyn Stream, about: bytes::Bytes) -> io::Result<()> {
     write_word(stream, &AboutWord { about }).await?;
     // Ignore an error, because the other node may have closed the connection first.

@@ -4,9 +4,9 @@
 //! ```text
 //! word = magic:[u8; 8] crc:u32 length:u32 message:[u8; length]
 //! ```
-//! A *word* is one message of the handshake. The dialing node sends a word with a `Hello`. The
-//! other node replies with a word that contains an `Answer`. The answer accepts the connection, or
-//! gives the reason for a refusal.
+//! A *word* is one message of the handshake. The dialing node sends a `Hello` word, and the other
+//! node replies with an `Answer` word. The answer accepts the connection, or gives the reason for a
+//! refusal.
 //!
 //! An *enquiry* is a connection that only asks about the other node's cluster. With an enquiry, a
 //! new node needs only one address to find its cluster. The steps are:
@@ -26,8 +26,8 @@
 //! receiver was offline for a long time and does not know a new leader yet.
 //!
 //! The layout of a word never changes. The messages are protobuf and can gain fields. Both nodes
-//! check the cluster and the node id, because an address can pass to another machine. The nodes use
-//! the highest protocol version that both support.
+//! check the cluster and the node id, because another machine may have taken over an address. The
+//! nodes use the highest protocol version that both support.
 
 mod doorkeeper;
 mod enquiry;
@@ -139,9 +139,10 @@ pub(crate) async fn introduce(
     let here = NodeId(answer.node);
     let refusal = Refusal::in_answer(&answer, &hello);
     if matches!(refusal, None | Some(Refusal::Other(_))) {
-        // Check the other node's cluster and versions in two cases. If it has accepted the
-        // connection, this node must still agree. If it has refused with an unknown code, the check
-        // may reveal the reason.
+        // Check the other node's cluster and versions in two cases:
+        //
+        // - It has accepted the connection. This node must accept it too.
+        // - It has refused with an unknown code. The check may reveal the reason.
         check(own, answer.cluster, (answer.version_min, answer.version_max))?;
     }
     if let Some(refusal) = refusal {

@@ -45,8 +45,7 @@ pub enum Refusal {
     /// The dialing node was removed from the cluster.
     #[error("node {:x} was removed from the cluster", _0.0)]
     Removed(NodeId),
-    /// The node uses another data directory than before, so its earlier promises, such as votes,
-    /// are lost.
+    /// The node's data directory was replaced, so its earlier promises, such as votes, are lost.
     #[error(
         "node {:x} has another data directory than before: its earlier data, including its votes, is lost or was replaced",
         _0.0
@@ -61,7 +60,7 @@ impl Refusal {
     /// Returns two values for this refusal:
     ///
     /// - Its code in an [`Answer`]. Codes never change, and 0 means "accepted".
-    /// - Its kind in the log. Log messages of the same kind share a rate limit.
+    /// - Its kind, for logging. Log messages of the same kind share a rate limit.
     fn code_and_kind(self) -> (u32, &'static str) {
         match self {
             Self::Version { .. } => (1, "version"),

@@ -28,12 +28,13 @@ const READ_BYTES: usize = 64 << 10;
 /// Minimum free space in the read buffer before each read. If there is less free space, the buffer
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
-/// Limit for one growth step of the read buffer while a long frame arrives. A buffer that already
-/// holds more bytes may double instead. So a peer cannot make this node allocate much memory
-/// without sending much data.
+/// Limit for one growth step of the read buffer while a long frame arrives. If the buffer already
+/// holds more bytes than this, it may double instead. So a peer must send much data before this
+/// node allocates much memory.
 const GROW_BYTES: usize = 1 << 20;
 
-/// Maximum time that a new connection waits for the replaced connection to close.
+/// Maximum time that a new connection waits for the permit of an older connection, which was told
+/// to close.
 const CLOSE_LIMIT: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example if the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -1,10 +1,11 @@
 //! The transport between processes, over TCP or Unix sockets.
 //!
-//! Each peer has two lanes, which are separate streams of packets. Each lane has a queue and a task
-//! that dials, writes, and dials again after a failure ([`outgoing`]). Each accepted connection has
-//! a task that reads and delivers packets ([`incoming`]). `send` puts packets into the queue, and
-//! wakes the lane's task only if the task sleeps. So under load, many packets share one wake, one
-//! write and one read.
+//! Each peer has two lanes, which are separate streams of packets. Each lane has a queue and a
+//! task. The task dials the peer, writes packets, and redials after a failure ([`outgoing`]). Each
+//! accepted connection has a task that reads and delivers packets ([`incoming`]).
+//!
+//! `send` puts packets into the queue, and wakes the lane's task only if the task sleeps. So under
+//! load, many packets share one wake-up, one write and one read.
 
 mod incoming;
 mod outgoing;
@@ -48,9 +49,9 @@ use removed::Removed;
 use sockets::Listener;
 use unidentified::Unidentified;
 
-/// Maximum number of peers that are known only by the addresses that they advertise when they
-/// connect. Beyond this limit, this node still receives packets from further peers, but cannot
-/// answer them.
+/// Maximum number of peers without configured addresses. This node knows such a peer only from the
+/// addresses that the peer advertises. Beyond this limit, this node still receives packets from
+/// further peers, but cannot answer them.
 const INTRODUCED_MAX: usize = 64;
 
 /// Settings of a [`TcpTransport`].
@@ -78,15 +79,15 @@ pub struct TcpOptions {
     /// addresses to every node that it dials. The dialed node uses them if it knows no other
     /// address that works. At most 512 bytes in total; the rest is omitted. Default: none.
     pub advertised: Vec<String>,
-    /// Maximum time to open a stream. This includes the resolution of the name and, with
-    /// encryption, the handshake of the encryption. Default 1 s.
+    /// Maximum time to open a stream. This includes the name resolution and any encryption
+    /// handshake, such as TLS. Default 1 s.
     pub dial_timeout: Duration,
     /// Maximum time for the transport's own handshake, which begins when the stream is open.
     /// Default 2 s.
     ///
-    /// Before that, the [`acceptor`](Self::acceptor) opens an accepted stream, for example with a
-    /// TLS handshake. Its timeout is `handshake_timeout` or [`dial_timeout`](Self::dial_timeout),
-    /// whichever is longer.
+    /// On an accepted connection, the [`acceptor`](Self::acceptor) first opens the stream, for
+    /// example with a TLS handshake. The timeout for that step is `handshake_timeout` or
+    /// [`dial_timeout`](Self::dial_timeout), whichever is longer.
     pub handshake_timeout: Duration,
     /// Maximum time of a write before the connection is closed. Default 5 s.
     pub write_timeout: Duration,
@@ -98,7 +99,7 @@ pub struct TcpOptions {
     pub backoff_max: Duration,
     /// The lowest and the highest protocol version to use.
     pub versions: (u32, u32),
-    /// The id of this node's data directory. With this id, other nodes detect that this node has
+    /// The id of this node's data directory. If the id changes, other nodes know that this node has
     /// lost its earlier data, including its votes. Zero means that no id is sent.
     pub incarnation: u64,
     /// Decides which nodes can connect, and answers enquiries.
@@ -253,8 +254,8 @@ impl Shared {
         }
     }
 
-    /// Handles the end of a connection from a node. Removes the node from the peers if it has no
-    /// configured addresses and no other connection to this node.
+    /// Handles the end of a connection from `node`. Removes `node` from the peers, unless it has
+    /// configured addresses or another incoming connection.
     fn forget_introduced(&self, node: NodeId) {
         let mut peers = self.peers.write();
         if peers.get(&node).is_some_and(|peer| peer.is_introduced())

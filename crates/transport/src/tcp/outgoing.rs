@@ -40,8 +40,8 @@ pub(super) struct Peer {
     /// The addresses to dial. When the peer is removed, this value becomes `None`, and the peer's
     /// tasks end.
     addresses: watch::Sender<Option<Addresses>>,
-    /// The configured addresses. If no addresses are configured, this field has the addresses that
-    /// the node advertises.
+    /// The configured addresses. If no addresses are configured, this field holds the addresses
+    /// that the peer advertises.
     named: Mutex<Addresses>,
     /// Whether the node has only advertised addresses, and no configured addresses.
     introduced: AtomicBool,
@@ -106,9 +106,9 @@ impl Peer {
         });
     }
 
-    /// Handles the addresses that the peer advertises. If a lane to the peer is disconnected, adds
-    /// them to the addresses to dial, after the configured ones. This finds a peer that has moved,
-    /// even before the configuration changes.
+    /// Handles the addresses that the peer advertises. While a lane to the peer is disconnected,
+    /// this node also dials these addresses, after the configured ones. So it finds a peer that has
+    /// moved, even before the configuration changes.
     pub(super) fn is_also_at(&self, said: &[String]) {
         if self.links.iter().all(|link| link.condition.lock().connected_since.is_some()) {
             return;
@@ -219,8 +219,8 @@ impl Link {
         info!(peer = %format_args!("{:x}", node.0), %lane, address, "connected to peer");
     }
 
-    /// Stores the failure and logs a warning. A repeat of the same failure is not logged as a
-    /// warning, until the lane has connected again.
+    /// Stores the failure and logs a warning. The same failure causes no further warning until the
+    /// lane has connected again.
     fn failed(&self, node: NodeId, lane: Lane, address: &str, why: String) {
         self.counters.failures.add(1);
         let mut condition = self.condition.lock();
@@ -236,8 +236,8 @@ impl Link {
     }
 }
 
-/// Keeps one lane (stream of packets) to a peer connected and writes its packets, until the peer is
-/// removed.
+/// Runs one lane (stream of packets) to a peer: keeps it connected and writes its packets. Ends
+/// when the peer is removed.
 pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     let (link, options) = (peer.link(lane), &shared.options);
     let mut addresses = peer.addresses.subscribe();
@@ -430,8 +430,8 @@ impl Backoff {
     }
 
     fn next(&mut self) -> Duration {
-        // The jitter only keeps nodes from all redialing at the same moment after a failure. A
-        // simple xorshift generator is good enough for that.
+        // The jitter has one purpose: nodes should not all redial at the same moment after a
+        // failure. A simple xorshift generator is good enough for that.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

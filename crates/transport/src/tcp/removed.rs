@@ -8,7 +8,7 @@ use conclave_consensus::NodeId;
 /// removed. At the limit, the oldest removal is forgotten.
 const REMOVED_MAX: usize = 1024;
 
-/// The nodes that were removed last, in the order of their removal.
+/// The most recently removed nodes, in the order of their removal.
 #[derive(Debug, Default)]
 pub(super) struct Removed(VecDeque<NodeId>);
 

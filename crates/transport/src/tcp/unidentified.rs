@@ -1,7 +1,7 @@
 //! Tracks accepted connections that have not yet identified themselves as peers.
 //!
-//! Clients that are not peers could take all permitted connections and send nothing. To prevent
-//! this, a new connection at the limit replaces the oldest unidentified connection. So a peer can
+//! Other clients could use up the connection limit and then send nothing. To prevent this, the
+//! oldest unidentified connection is closed when a new one arrives at the limit. So a peer can
 //! always connect immediately.
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -231,8 +231,8 @@ fn lengths_are_bounded_before_anything_is_allocated() {
     assert_eq!(decoded(&reserved), Err(FrameError::Header));
 }
 
-/// An element (a proposal or an id) can take only two bytes in a head, but takes dozens of bytes in
-/// memory. So the decoder checks the number of elements before it allocates memory.
+/// An element (a proposal or an id) can be as short as two bytes in a head, but takes dozens of
+/// bytes in memory. So the decoder checks the number of elements before it allocates memory.
 #[test]
 fn elements_are_bounded_before_anything_is_allocated() {
     const FRAME_BYTES_MAX: usize = 32 << 20;

@@ -98,7 +98,7 @@ fn a_node_that_left_gets_no_packets_until_it_joins_again() {
     mesh.node(ONE).0.send(TWO, &mut vec![request(1)]);
     let inbox = Inbox::new();
     wait_for("the packet is lost", || {
-        // The statistics show only joined nodes, so node 2 must join again first.
+        // The statistics show only nodes that are in the network, so node 2 must rejoin first.
         let _transport = mesh.network.join(TWO, Arc::clone(&inbox) as _);
         let stats = mesh.stats(ONE).peers[0].consensus.clone();
         stats.dropped_stale + stats.received_packets + inbox.len() as u64 > 0

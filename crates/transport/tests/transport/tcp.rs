@@ -401,7 +401,7 @@ fn both_nodes_report_the_reason_for_a_refusal() {
     }
 }
 
-/// If a node with a higher minimum protocol version connects, this doorkeeper adopts that minimum.
+/// A doorkeeper that raises its minimum protocol version to the minimum of each node that connects.
 #[derive(Debug)]
 struct VersionMin(AtomicU32);
 

@@ -37,8 +37,8 @@ impl Coordinator {
                 path: path.clone(),
                 votes: running.votes().chain(own).collect(),
             },
-            // The log took part in this transaction, because its answer contains its own vote. In
-            // that case, the log chose the abort from the votes. So report the votes as the cause.
+            // The log's answer contains its own vote, so the log took part in this transaction.
+            // Such a log computes the outcome from the votes, so report them as the cause.
             (Outcome::Abort, Some(own)) => {
                 Answer::Aborted(Cause::Votes(running.votes().chain([own]).collect()))
             }
@@ -51,8 +51,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Called if the log refused to decide, or did not answer. Reports an abort only if no earlier
-    /// request to the log can have recorded a commit, now or later.
+    /// Called if the log refused to decide, or did not answer. Reports an abort only if it is
+    /// certain that no earlier request has recorded a commit or will record one.
     pub(super) fn undecided(
         &mut self,
         now: Duration,
@@ -63,8 +63,8 @@ impl Coordinator {
         let Phase::Deciding { outcome, uncertain, .. } = &mut running.phase else {
             return Err(StepError::Past(txn));
         };
-        // No answer to the last request will come any more. So schedule the retry after the normal
-        // pause, without the extra wait of `decide_resend_after`.
+        // The last request is over: no further answer will come. So schedule the retry after the
+        // normal pause, without the extra wait of `decide_resend_after`.
         let due = running.due.min(now + self.config.pause(running.attempts));
         self.due.remove(&(running.due, txn));
         self.due.insert((due, txn));
@@ -81,8 +81,8 @@ impl Coordinator {
         if !*uncertain {
             self.abort(now, txn, Cause::Log(why));
         } else if ended {
-            // The log may have recorded a commit, which another coordinator has since completed and
-            // removed from the log. So the outcome stays unknown.
+            // The log may have recorded a commit. Another coordinator may then have completed the
+            // commit and removed it from the log. So the outcome stays unknown.
             self.answer(txn, Answer::Unknown);
             self.remove(txn);
         } else if *outcome != Some(Outcome::Abort) {

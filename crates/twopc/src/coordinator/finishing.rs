@@ -31,7 +31,7 @@ impl Running {
 }
 
 impl Coordinator {
-    /// Sends the outcome to every participant that can hold locks.
+    /// Sends the outcome to every participant that might hold locks.
     pub(super) fn finish(&mut self, now: Duration, txn: TxnId, outcome: Outcome, recorded: bool) {
         let recorded = recorded && outcome != Outcome::Abort;
         self.enter_phase(now, txn, Phase::Finishing { outcome, recorded });
@@ -84,8 +84,8 @@ impl Coordinator {
         self.effects.push(Effect::Forget { txns, floor });
     }
 
-    /// Called when the last allowed attempt got no answer. Drops the transaction and returns true.
-    /// In the phases `Voting` and `Deciding`, keeps the transaction and returns false.
+    /// Called when the last allowed attempt got no answer. Returns whether it has dropped the
+    /// transaction. A transaction in the phase `Voting` or `Deciding` is never dropped.
     pub(super) fn give_up(&mut self, txn: TxnId) -> bool {
         match self.running.get(&txn).map(|running| &running.phase) {
             Some(Phase::Alone) => self.answer(txn, Answer::Unknown),

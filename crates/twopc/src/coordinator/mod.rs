@@ -62,8 +62,8 @@ pub struct CoordinatorConfig {
     /// Maximum number of participants in a transaction. Default 1,024.
     pub participants_max: usize,
     /// Number of completed transactions that the coordinator collects before it asks the log to
-    /// remove them. After [`resend_after`](Self::resend_after), the coordinator also sends a
-    /// smaller batch. Default 64.
+    /// remove them. An incomplete batch is sent after [`resend_after`](Self::resend_after). Default
+    /// 64.
     pub forget_batch: usize,
 }
 
@@ -124,12 +124,12 @@ pub enum Input {
         why: Option<LogRefusal>,
     },
     /// The caller cancels the transaction. The coordinator aborts it if this is still possible. If
-    /// the decision log takes part in the transaction and may still wait for locks, the coordinator
-    /// asks the log to record an abort.
+    /// the decision log takes part in the transaction, the log might still be waiting for locks. In
+    /// that case, the coordinator asks the log to record an abort.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
-    /// coordinator sends their outcome to the participants. If the coordinator has no room for some
-    /// of the commits, it skips these commits, and the log reports them again later.
+    /// coordinator sends their outcome to the participants. At `in_flight_max` transactions, it
+    /// skips the remaining commits. The log reports them again later.
     Adopt(Vec<Unfinished>),
 }
 
@@ -186,16 +186,16 @@ pub enum Answer {
         /// The branch of the transaction that the [`Rule`] chose from the votes, for example `then`
         /// or `else` in an etcd transaction.
         path: Bytes,
-        /// The values of the votes, in the order of [`Transaction::parts`]. The value of the
-        /// coordinator's own part is last.
+        /// The values of the votes, in the order of [`Transaction::parts`]. If the decision log
+        /// took part in the transaction, its value is last.
         votes: Vec<Bytes>,
     },
     /// No participant changed anything.
     Aborted(Cause),
     /// The coordinator cannot find out the outcome, for one of these reasons:
     ///
-    /// - The transaction's only participant does not answer.
-    /// - The only participant has forgotten the transaction.
+    /// - The transaction has a single participant, which does not answer.
+    /// - The transaction has a single participant, which has forgotten it.
     /// - The coordinator's epoch ended while a request to the log was unanswered.
     Unknown,
 }
@@ -301,7 +301,7 @@ pub struct CoordinatorStatus {
     pub in_flight: usize,
     /// Number of transactions in progress that have no decision yet.
     pub undecided: usize,
-    /// Number of commits that the coordinator stopped delivering after
+    /// Number of commits whose delivery the coordinator gave up after
     /// [`attempts_max`](CoordinatorConfig::attempts_max) unanswered attempts. [`Input::Adopt`]
     /// resumes their delivery.
     pub left: u64,
@@ -382,8 +382,8 @@ pub struct Coordinator {
     epoch_due: Option<Duration>,
     sequence: u64,
     running: BTreeMap<TxnId, Running>,
-    /// Transactions that may still get a commit request to the log. In each epoch, the lowest of
-    /// them is the [floor](Proposal::floor).
+    /// Transactions that the coordinator may still ask the log to commit. In each epoch, the lowest
+    /// of them is the [floor](Proposal::floor).
     undecided: BTreeSet<TxnId>,
     due: BTreeSet<(Duration, TxnId)>,
     forget: Vec<TxnId>,
@@ -543,8 +543,8 @@ impl Coordinator {
         self.effects.push(Effect::OpenEpoch);
     }
 
-    /// Handles the end of the epoch of `txn`. Asks the log for a new epoch, unless the coordinator
-    /// has already left the ended one.
+    /// Handles the end of `txn.epoch`. If that is still the coordinator's current epoch, asks the
+    /// log for a new one.
     fn lose_epoch(&mut self, now: Duration, txn: TxnId) {
         if self.epoch == Some(txn.epoch) {
             self.open_epoch(now);

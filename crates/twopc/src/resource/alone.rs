@@ -8,8 +8,8 @@ use crate::Mutant;
 use crate::{OnePhase, Outcome, Refusal, Reply, TxnId, Vote};
 
 impl ResourceManager {
-    /// Decides a transaction that has only this participant. Also stores a refusal. Without that
-    /// record, the participant could refuse a request, crash, and accept a retry of the same
+    /// Decides a transaction that has only this participant. Even a refusal gets a record. Without
+    /// that record, the participant could refuse a request, crash, and accept a retry of the same
     /// request.
     pub(super) fn decide_alone(
         &mut self,

@@ -142,8 +142,8 @@ impl Memory {
     }
 
     /// What the participant remembers about the transaction's epoch. `None` if the transaction is
-    /// so old that the participant refuses it. For a new epoch, the participant may have to forget
-    /// the oldest epoch of the same log.
+    /// so old that the participant refuses it. To make room for a new epoch, the participant may
+    /// forget the oldest epoch of the same log.
     fn epoch_memory(&mut self, txn: TxnId) -> Option<&mut EpochMemory> {
         let TxnId { epoch, sequence } = txn;
         if !self.epochs.contains_key(&epoch) && !self.is_forgotten(epoch) {

@@ -2,7 +2,7 @@
 //! log](crate::DecisionLog) when it is blocked, and never takes part in a transaction twice.
 //!
 //! [`ResourceManager`] is the state machine of a participant with its own store, locks and
-//! write-ahead log. The *host*, which is the program that runs this state machine, carries out
+//! write-ahead log. The *host* is the program that runs this state machine. The host carries out
 //! [`Effect::Work`], writes the records of [`Effect::Persist`] to the participant's log in order,
 //! and delivers messages. A system without a write-ahead log, such as a foreign database,
 //! implements [`Participant`](crate::Participant) directly instead.
@@ -39,9 +39,8 @@ pub struct ResourceManagerConfig {
     /// Time after which a prepared participant asks the decision log for the outcome. The pause
     /// doubles after each request. Default 10 s.
     ///
-    /// Set this well above the coordinators'
-    /// [`vote_timeout`](crate::CoordinatorConfig::vote_timeout), because such a request makes the
-    /// log abort an undecided transaction.
+    /// If the transaction is still undecided, this request makes the log abort it. So choose a time
+    /// well above the coordinators' [`vote_timeout`](crate::CoordinatorConfig::vote_timeout).
     pub resolve_after: Duration,
     /// Maximum pause between two questions to the decision log about the same transaction. Default
     /// 60 s.
@@ -52,12 +51,12 @@ pub struct ResourceManagerConfig {
     /// Maximum number of finished transactions that the participant remembers, in order to refuse
     /// duplicates. Default 1,000,000.
     ///
-    /// Above this limit, the participant takes the [epoch](Epoch) with the most remembered
-    /// transactions, and forgets their older half. From then on, it refuses every id of that epoch
-    /// up to the newest forgotten id.
+    /// Above this limit, the participant picks the [epoch](Epoch) with the most remembered
+    /// transactions, and forgets the older half of them. From then on, it refuses every id of that
+    /// epoch up to the newest forgotten id.
     pub remembered_max: usize,
-    /// Maximum number of epochs per decision log for which the participant remembers transactions.
-    /// Transactions of older epochs are refused. The limit is per log, so memory use grows with the
+    /// Maximum number of epochs whose transactions the participant remembers. Transactions of older
+    /// epochs are refused. The limit applies to each decision log, so memory use grows with the
     /// number of logs. Default 10,000.
     pub epochs_max: usize,
 }
@@ -207,7 +206,8 @@ pub enum ResourceRecord {
         /// participant.
         alone: Vec<(u64, Result<OnePhase, Refusal>)>,
     },
-    /// The participant refuses transactions of older epochs from the same log.
+    /// The participant refuses transactions of all epochs that are older than this epoch and come
+    /// from the same log.
     EpochsFrom(Epoch),
 }
 
@@ -237,7 +237,7 @@ pub struct ResourceStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Working {
     part: Bytes,
-    /// `Some` if this is the transaction's only participant. The value is the input for the rule
+    /// `Some` if the transaction has no other participant. The value is the input for the rule
     /// ([`Transaction::terms`](crate::Transaction::terms)).
     alone: Option<Bytes>,
 }
@@ -452,7 +452,7 @@ impl ResourceManager {
         Ok(())
     }
 
-    /// Carries out an outcome, and returns the reply for its sender.
+    /// Carries out an outcome, and returns the reply to the sender of the outcome.
     fn finish(&mut self, txn: TxnId, outcome: Outcome) -> Reply {
         let committed = outcome != Outcome::Abort;
         if self.working.remove(&txn).is_some() {

@@ -343,8 +343,8 @@ fn the_coordinators_own_part_is_decided_with_the_record() {
 }
 
 /// Returns a coordinator, and a transaction that waits for the log's decision. The log takes part
-/// in the transaction, and the only other participant is prepared. The configuration assumes that
-/// lost requests are reported to the coordinator.
+/// in the transaction, and the only other participant is prepared. `decide_resend_after` is long,
+/// as in an application that reports lost requests with `Input::Undecided`.
 fn last_agent() -> (Coordinator, TxnId) {
     let config =
         CoordinatorConfig { decide_resend_after: 10 * SECOND, ..CoordinatorConfig::default() };
@@ -357,8 +357,8 @@ fn last_agent() -> (Coordinator, TxnId) {
     (coordinator, txn)
 }
 
-/// The log refuses its part after a long wait for locks. There was only one request, so nothing can
-/// have committed, and the caller gets the reason immediately.
+/// The log refuses its part after a long wait for locks. The coordinator sent only one request, so
+/// no earlier request can have recorded a commit. So the caller gets the reason immediately.
 #[test]
 fn a_log_that_waits_for_locks_is_not_asked_again() {
     let (mut coordinator, txn) = last_agent();

@@ -231,8 +231,8 @@ fn a_log_does_not_decide_for_another_log() {
     assert_eq!(first.resolve(txn).unwrap().answer.outcome, Outcome::Abort);
 }
 
-/// The log keeps only commits until the participants confirm them. Nobody needs a stored abort for
-/// that long.
+/// The log keeps a commit until the participants confirm it. An abort needs no confirmation, so the
+/// log can remove it earlier.
 #[test]
 fn a_proposed_abort_has_no_listeners() {
     let mut log = Log::new();

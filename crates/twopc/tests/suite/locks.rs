@@ -49,8 +49,8 @@ fn a_first_attempt_gets_all_locks_or_is_refused() {
     assert!(table.is_empty() && table == LockTable::new(1_000, 100).after(3), "no cut is left");
 }
 
-/// Equality of tables includes their transaction counter. So before a test compares a new table
-/// with a used one, it advances the new table's counter with empty transactions.
+/// Two tables are equal only if their transaction counters are equal too. So before a test compares
+/// a new table with a used one, it advances the new table's counter with empty transactions.
 trait After {
     fn after(self, transactions: u64) -> Self;
 }
