@@ -10,9 +10,9 @@ fn hold(engine: Engine, bounds: Bounds) -> Report {
     println!("{engine:?}: {report}");
     assert!(report.violation.is_none(), "{engine:?}: {report}");
     assert!(report.complete, "{engine:?}: {report}");
-    // Count the leaders only if there is no `opening` (fixed steps before the exploration). In
-    // these tests, a run with an `opening` starts with a single replica. Other replicas can lead
-    // only after they are added, so the run has fewer leaders.
+    // Count the leaders only if there is no `opening` (fixed steps before the exploration). A run
+    // with an `opening` has fewer leaders: in these tests it starts with a single replica, and the
+    // other replicas cannot lead until they are added.
     if bounds.opening.is_empty() {
         assert_eq!(
             report.leaders,
@@ -50,8 +50,8 @@ fn three_replicas_pass_all_checks_in_every_schedule() {
     assert!(report.states > 500_000 && report.chosen == 1, "{report}");
 }
 
-/// The group begins with one replica, and a second node is empty. The replica tries to add the
-/// second node. The test explores every schedule of this change and of a following election.
+/// The group begins with one replica, which tries to add a second, empty node. The test explores
+/// every schedule of this change and of the election after it.
 #[test]
 fn a_membership_change_passes_all_checks_in_every_schedule() {
     for (engine, terms, chosen, added) in [(Raft, 2, 4, 65_536), (Paxos, 1, 2, 2)] {
@@ -125,8 +125,8 @@ mod mutants {
 
     use super::*;
 
-    /// These moves lead to the following state: replica 2 has the first command, which is chosen,
-    /// and replica 3 has the second command.
+    /// After these moves, replica 2 has the first command and replica 3 has the second. The first
+    /// command is chosen.
     const SCATTERED: &[Move] = &[
         Elect(1),
         Propose(1),

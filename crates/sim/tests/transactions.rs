@@ -1,10 +1,14 @@
-//! Tests two-phase commit: with every schedule of a few transactions within small bounds, with some
-//! seeds, and with mutants (deliberate bugs) that the checks must detect.
+//! Tests two-phase commit in three ways:
+//!
+//! * with every schedule of a few transactions, within small bounds,
+//! * with random runs from a few seeds,
+//! * with mutants (deliberate bugs) that the checks must detect.
 
 use conclave_sim::commit::{Bounds, Run, cases, explore, run_twice};
 
-/// Each case with one transaction is tested with a crash or a duplicated message at every possible
-/// moment. The smaller cases also combine a crash with a duplicated message or with a timeout.
+/// The test takes the cases that have a single transaction. It injects a crash or a duplicated
+/// message at every possible moment. In the smaller cases, it also combines a crash with a
+/// duplicated message or with a timeout.
 #[test]
 fn transactions_are_atomic_in_every_schedule_within_small_bounds() {
     let none =

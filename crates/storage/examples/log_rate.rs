@@ -73,7 +73,7 @@ fn rate(turn: Duration, mut step: impl FnMut() -> Result<(), Failure>) -> Result
     Ok(f64::from(steps) / began.elapsed().as_secs_f64())
 }
 
-/// A file that is written from start to end repeatedly.
+/// A file that is overwritten again and again, from start to end.
 #[derive(Debug)]
 struct Raw {
     file: Arc<dyn conclave_storage::DiskFile>,
@@ -98,7 +98,7 @@ impl Raw {
     }
 }
 
-/// A write-ahead log to which each step appends one batch of entries of a single group.
+/// A write-ahead log with a single group. Each step appends one batch of entries.
 #[derive(Debug)]
 struct Log {
     log: Wal,

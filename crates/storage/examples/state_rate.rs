@@ -56,7 +56,7 @@ fn load(directory: &Path, run: u64, runs: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// Ingests fifty checkpoints that each rewrite 65,536 of 262,144 keys.
+/// Ingests fifty checkpoints. Each checkpoint rewrites 65,536 of the 262,144 keys.
 fn overwrite(directory: &Path) -> Outcome<()> {
     let (keys, run, runs) = (262_144, 65_536, 50);
     println!("\n{runs} runs of {run} out of {keys} keys, without pauses");

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 /// Pause between two attempts to open a file.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Maximum time to wait for a descriptor. If the shortage lasts longer, the limit of open files is
+/// Maximum time to wait for a descriptor. A longer shortage means that the limit of open files is
 /// too low.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum number of files that a checkpoint or a small merge has open at the same time.
@@ -29,8 +29,8 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 /// Opens a file. Waits for a free descriptor if necessary.
 ///
 /// # Errors
-/// If no descriptor becomes free in time. This error says how to raise the limit of open files. All
-/// other errors are returned immediately.
+/// Fails if no descriptor becomes free in time. The error then says how to raise the limit of open
+/// files. Any other error of `attempt` is returned without waiting.
 pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     wait(&mut attempt, is_shortage).map_err(|error| {
         if is_shortage(&error) {
@@ -44,8 +44,8 @@ pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<
 }
 
 /// Waits until there are enough free descriptors for an *ingestion*, which adds a checkpoint to the
-/// state engine. The wait comes first, because an ingestion that runs out of descriptors fails and
-/// cannot be resumed.
+/// state engine. Call this before the ingestion, because an ingestion cannot be resumed if it runs
+/// out of descriptors.
 pub(crate) fn await_room() {
     let room =
         || (0..FILES_OF_A_CHANGE).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>();

@@ -14,14 +14,14 @@ use conclave_consensus::{LogOp, LogState, Slot};
 /// The first slot of a destroyed log. No entry ever has this slot.
 const NEVER: Slot = Slot(u64::MAX);
 
-/// Whether the log was destroyed, so that the replica can never start again.
+/// Whether the log was destroyed. If so, the replica can never start again.
 #[must_use]
 pub fn is_destroyed(log: &LogState) -> bool {
     log.first == NEVER
 }
 
-/// The operations that destroy the log of a group. Append them as one element of a batch, so that a
-/// crash keeps both of them or none. Then sync the log.
+/// The operations that destroy the log of a group. Append them as one element of a batch, so that
+/// either all or none of them survive a crash. Then sync the log.
 #[must_use]
 pub fn destruction() -> Vec<LogOp> {
     vec![LogOp::Meta(Bytes::new()), LogOp::CutBelow(NEVER)]

@@ -49,7 +49,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// After a failure, it is unknown which names are durable. The caller must not retry.
     fn sync_names(&self) -> io::Result<()>;
 
-    /// The space of the file system. `None`, the default, means that the space is unknown.
+    /// The size and free space of the file system. `None`, the default, means that they are
+    /// unknown.
     fn space(&self) -> Option<DiskSpace> {
         None
     }

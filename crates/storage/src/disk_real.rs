@@ -73,7 +73,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub struct RealDisk {
     path: PathBuf,
-    /// A second directory, whose file system [`Disk::space`] also measures.
+    /// A second directory. [`Disk::space`] also measures the file system of this directory.
     neighbour: Option<PathBuf>,
     directory: File,
     _lock: DirectoryLock,

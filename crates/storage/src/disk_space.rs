@@ -10,10 +10,10 @@ use std::{io, path::Path};
 /// Maximum size of the reserve in bytes. A reserve of this size has room for a checkpoint, a
 /// segment of the log and a merge of a few tables.
 const RESERVE_BYTES_MAX: u64 = 128 << 20;
-/// Reserve on a small file system: the size of the file system divided by this number.
+/// On a small file system, the reserve is the size of the file system divided by this number.
 const RESERVE_SHARE: u64 = 20;
 
-/// The space of a file system.
+/// The size and free space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// Bytes that this process can still write.
@@ -23,7 +23,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The space of the file system that contains this path.
+    /// Measures the file system that contains `path`.
     ///
     /// # Errors
     /// Errors of the operating system.
@@ -39,8 +39,8 @@ impl DiskSpace {
         RESERVE_BYTES_MAX.min(self.size_bytes / RESERVE_SHARE)
     }
 
-    /// The free space as a percentage of the reserve. With this number, file systems of different
-    /// sizes can be compared.
+    /// The free space as a percentage of the reserve. Use it to compare file systems of different
+    /// sizes.
     pub(crate) fn free_percent_of_reserve(&self) -> u64 {
         self.free_bytes.saturating_mul(100) / self.reserve_bytes().max(1)
     }

@@ -45,8 +45,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// error, the log refuses all calls permanently.
     fn sync(&self) -> Result<(), LogError>;
 
-    /// Reads a contiguous run of entries from `range.from` on: at most `bytes_max` bytes, but at
-    /// least one entry.
+    /// Reads consecutive entries, starting at `range.from`: at most `bytes_max` bytes, but at least
+    /// one entry.
     ///
     /// # Errors
     /// If the read finds damage, or if there is no entry at `range.from`.
@@ -63,9 +63,9 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// Used disk space in bytes, for metrics.
     fn size_bytes(&self) -> u64;
 
-    /// Asks the group to cut its log below the returned slot, because old entries take too much
-    /// disk space. The group must cut only entries that a durable checkpoint covers. `None`, the
-    /// default, means that the disk has room for all entries.
+    /// Returns a slot if the group's old entries take too much disk space. The group should then
+    /// cut its log below this slot, but it must cut only entries that a durable checkpoint covers.
+    /// `None`, the default, means that the disk has room for all entries.
     fn wanted_cut(&self, _group: GroupId) -> Option<Slot> {
         None
     }
@@ -91,7 +91,7 @@ pub struct Appended {
     pub has_reserve: bool,
 }
 
-/// The id under which the host of the groups stores its own record. No consensus group has this id.
+/// The group id under which the host stores its own record. No consensus group has this id.
 pub const HOST_GROUP: GroupId = GroupId(0);
 
 /// An error of the log. Do not retry the failed call, except as described in [`LogStore::sync`]. If
@@ -142,8 +142,8 @@ impl LogError {
         if is_full(&error) { Self::Full } else { Self::of_sync(operation, error) }
     }
 
-    /// The error of a failed sync. It is fatal even if the disk is full, because the kernel may
-    /// have dropped the unsynced data.
+    /// The error of a failed sync. It is fatal even if the cause is only a full disk, because the
+    /// kernel may have dropped the unsynced data.
     pub(crate) fn of_sync(operation: &'static str, error: std::io::Error) -> Self {
         Self::Io { operation, source: std::sync::Arc::new(error) }
     }

@@ -10,11 +10,12 @@ use conclave_consensus::{Entry, ProposalId, Slot, SnapshotMeta};
 /// Replies for the clients of this node. Each reply has the id of the client's command.
 pub type Replies = Vec<(ProposalId, Bytes)>;
 
-/// Replies that come after their command was applied. Usually, a client gets the reply as soon as
-/// its command is applied. But some commands must wait for a later entry.
+/// Replies that are sent some time after their command was applied. Usually, a client gets the
+/// reply as soon as its command is applied. But some replies must wait for a later entry.
 #[derive(Debug, Default)]
 pub struct LateReplies {
-    /// Commands of the last call of [`apply`](StateMachine::apply) whose replies come later.
+    /// The commands whose replies were postponed by the last call of
+    /// [`apply`](StateMachine::apply).
     pub postponed: Vec<ProposalId>,
     /// Replies to postponed commands. A command can be postponed and answered in the same call.
     pub replies: Replies,
@@ -39,10 +40,10 @@ pub trait StateMachine: Send + fmt::Debug {
         replies: &mut Replies,
     );
 
-    /// Lets a command wait for a later entry before it gets its reply. The host calls this method
-    /// after each call of [`apply`](Self::apply). The result contains:
+    /// Lets the state machine postpone the reply to a command until a later entry. The host calls
+    /// this method after each call of [`apply`](Self::apply). The result contains:
     ///
-    /// * the commands whose replies that call has postponed,
+    /// * the commands whose replies `apply` has just postponed,
     /// * the postponed replies that are now ready.
     ///
     /// By default, every command gets its reply at once.
@@ -86,9 +87,9 @@ pub trait StateMachine: Send + fmt::Debug {
     /// machine can then drop the data of this checkpoint from memory.
     fn checkpointed(&mut self);
 
-    /// Drops data from memory that has not been used for some time. Only data in the last
-    /// checkpoint may be dropped. The next use loads the data again. The host can call this method
-    /// regularly while it applies no entries. The default does nothing.
+    /// Frees the memory of data that has not been used for some time. The state machine may drop
+    /// only data that the last checkpoint contains. The next use loads the data again. The host can
+    /// call this method regularly while it has no entries to apply. The default does nothing.
     fn unload(&mut self) {}
 
     /// Returns a job that loads the data for the next command into memory. The host runs the job on
@@ -102,15 +103,15 @@ pub trait StateMachine: Send + fmt::Debug {
     /// `None` if there is no checkpoint.
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>>;
 
-    /// Starts to receive a snapshot. The received state gets the number `generation` and does not
-    /// change the current state.
+    /// Starts to receive a snapshot. The received state gets the number `generation`. The current
+    /// state stays unchanged.
     ///
     /// # Errors
     /// Errors of the state engine.
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError>;
 
-    /// Replaces the current state with the state that a [`SnapshotSink`] has received completely.
-    /// The next entry to apply has the slot `meta.slot + 1`.
+    /// Replaces the current state with the snapshot from a finished [`SnapshotSink`]. The next
+    /// entry to apply has the slot `meta.slot + 1`.
     ///
     /// # Errors
     /// Errors of the state engine.

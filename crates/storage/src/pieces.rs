@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::{Checkpoint, Scan, SnapshotSink, SnapshotSource, StateBuilder, StateError, StateView};
 
-/// Maximum slot and maximum ballot round in a snapshot. The receiving replica counts upwards from
-/// the snapshot's values. The sink refuses larger values, so that the replica's counters never
+/// Maximum slot and maximum ballot round in a snapshot. The receiving replica continues its
+/// counters from these two numbers. The sink refuses larger numbers, so that the counters never
 /// overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 /// Maximum number of bytes that a key-value pair needs in a piece, in addition to its key and
@@ -88,8 +88,8 @@ impl fmt::Debug for PieceSource {
 
 impl PieceSource {
     /// Creates a source that sends the checkpoint of `view`. `pairs` are the keys and values to
-    /// send, and `format` is the number of their layout. `record` is the state machine's record for
-    /// the receiver. If `record` is an error, the first call of `next` returns this error.
+    /// send, and `format` is the version of their layout. `record` is the state machine's record
+    /// for the receiver. If `record` is an error, the first call of `next` returns this error.
     ///
     /// Returns `None` if there is no checkpoint. Also returns `None` if the checkpoint is at slot
     /// 0, because no replica needs it.

@@ -3,8 +3,8 @@
 //!
 //! A [`MemoryEngine`] represents the disk, which survives a crash. The stores that are opened from
 //! it represent the process, which does not survive a crash. To simulate a crash, drop all stores
-//! and open them again. Ingested data and completely received snapshots remain, incomplete
-//! snapshots are lost, and handles from before the crash can change nothing.
+//! and open them again. Ingested data and complete snapshots survive the crash, but incomplete
+//! snapshots are lost. Handles from before the crash can no longer change anything.
 
 use std::{
     collections::BTreeMap,
@@ -39,14 +39,14 @@ struct Disk {
     /// The number of the last opened handle.
     last_life: u64,
     full: bool,
-    /// Countdown to a simulated crash: 1 means before the next change, 2 before the change after
-    /// that, and so on.
+    /// Countdown to a simulated crash. With 1, the crash comes before the next change. With 2, one
+    /// more change succeeds first, and so on.
     crash_in: Option<u64>,
     crashed: bool,
 }
 
-/// One generation: a complete state of a group. Views and scans share this value with the store, so
-/// an ingestion copies it on write.
+/// One generation: a complete state of a group. Views and scans share this value with the store. An
+/// ingestion copies a shared value before changing it.
 #[derive(Clone, Default)]
 struct Generation {
     pairs: BTreeMap<Bytes, Bytes>,
@@ -73,9 +73,8 @@ impl MemoryEngine {
         (disk.crash_in, disk.crashed) = (None, false);
     }
 
-    /// Schedules a crash before a later change. 1 means that the store crashes before the next
-    /// change, 2 before the change after that, and so on. Ingestions, builder steps and switches
-    /// count as changes.
+    /// Schedules a crash. The store crashes just before change number `operations`, where 1 is the
+    /// next change. Ingestions, builder steps and switches count as changes.
     pub fn crash_in(&self, operations: u64) {
         self.disk.lock().crash_in = Some(operations.max(1));
     }
@@ -164,8 +163,8 @@ impl Disk {
 }
 
 impl MemoryState {
-    /// The group's current state. The result is empty if a later opening of the group has deleted
-    /// the state that this handle used.
+    /// The group's current state. The result is empty if the group was opened again and this
+    /// handle's generation was deleted.
     fn present(&self) -> Arc<Generation> {
         let disk = self.disk.lock();
         disk.groups
@@ -352,7 +351,7 @@ impl Order {
     }
 }
 
-/// Whether no key can be between two bounds.
+/// Whether the range between the two bounds is empty.
 pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     match (from, to) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,

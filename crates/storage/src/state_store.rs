@@ -97,8 +97,7 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     /// receives later checkpoints.
     fn view(&self) -> Arc<dyn StateView>;
 
-    /// A view of the current generation, or of a finished generation to which the store has not
-    /// switched yet.
+    /// A view of the current generation, or of a finished generation that is not in use yet.
     ///
     /// # Errors
     /// [`StateError::NoGeneration`] for any other generation.
@@ -117,8 +116,8 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     fn build(&self, generation: u64) -> Result<Box<dyn StateBuilder>, StateError>;
 
     /// Switches to a finished generation. All other generations are deleted as soon as no view or
-    /// scan uses them. Call this only after the `Reset` that names the generation is durable. Does
-    /// nothing if this generation is already the current generation.
+    /// scan uses them. Call this only after the log has synced the `Reset` for this generation.
+    /// Does nothing if this generation is already the current generation.
     ///
     /// # Errors
     /// [`StateError::NoGeneration`] if there is no finished generation with this number.

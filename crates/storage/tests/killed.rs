@@ -1,6 +1,8 @@
-//! Tests a process that is killed during an ingestion. This test is in a separate program, because
-//! it starts child processes. For a moment, a new child process holds all open files of its parent,
-//! including lock files. So another test in the same program could find its own directory locked.
+//! Tests a process that is killed during an ingestion.
+//!
+//! This test is a separate program, because its child processes would disturb other tests. For a
+//! moment, a new child holds all open files of its parent, including lock files. So another test in
+//! the same program could find its own directory locked.
 
 #![allow(clippy::unwrap_used)] // A test fails at the line with the error.
 

@@ -24,7 +24,7 @@ impl Certificate {
     /// Parses a certificate in DER form.
     ///
     /// # Errors
-    /// The bytes are not a certificate.
+    /// Fails if the bytes are not a certificate.
     pub fn parse(bytes: &[u8]) -> Result<Self, der::Error> {
         CertificateInner::from_der(bytes).map(Self)
     }
@@ -32,7 +32,7 @@ impl Certificate {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// The file cannot be read or holds no certificate.
+    /// Fails if the file cannot be read or holds no certificate.
     pub fn read(path: &Path) -> Result<Self, TlsError> {
         let chain = files::read_certificates(path)?;
         Self::parse(&chain[0]).map_err(|error| files::malformed(path, &error))
@@ -57,7 +57,7 @@ impl Certificate {
     /// The host names and IP addresses of the certificate. A host name can start with `*.`.
     ///
     /// # Errors
-    /// The certificate has a malformed list of names.
+    /// Fails if the certificate has a malformed list of names.
     pub fn hosts(&self) -> Result<(Vec<String>, Vec<IpAddr>), der::Error> {
         let names = self.0.tbs_certificate.get::<SubjectAltName>()?;
         let (mut hosts, mut addresses) = (Vec::new(), Vec::new());
@@ -116,8 +116,8 @@ impl Certificate {
         self.validity()[1]
     }
 
-    /// Why the certificate is not valid now, or `None` if it is valid. Callers put the
-    /// certificate's name before this text to form a message.
+    /// The reason why the certificate is not valid at the current time, or `None` if it is valid.
+    /// Callers put the certificate's name before this text to form a message.
     #[must_use]
     pub fn why_not_now(&self) -> Option<String> {
         let (now, validity) = (SystemTime::now(), &self.0.tbs_certificate.validity);
@@ -146,7 +146,7 @@ impl Revoked {
     /// Adds the certificates of a revocation list.
     ///
     /// # Errors
-    /// The list is malformed.
+    /// Fails if the list is malformed.
     pub(crate) fn add(
         &mut self,
         list: &CertificateRevocationListDer<'_>,

@@ -26,7 +26,7 @@ impl Client {
     /// server can choose from.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be used.
     pub fn new(settings: ClientSettings, protocols: &[&str]) -> Result<Self, TlsError> {
         let protocols: Vec<Vec<u8>> =
             protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
@@ -40,8 +40,8 @@ impl Client {
     /// timeout, so the caller must set one.
     ///
     /// # Errors
-    /// The server closed the connection, speaks plain text, or has a certificate that is not
-    /// accepted.
+    /// Fails if the server closes the connection, speaks plain text, or has a certificate that is
+    /// not accepted.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,

@@ -11,13 +11,13 @@ use crate::certificate::date;
 #[derive(Debug)]
 pub struct Failure {
     text: String,
-    /// Whether the other side closed the connection without a reason.
+    /// Whether the other side closed the connection without giving a reason.
     gone: bool,
 }
 
 impl Failure {
-    /// Whether the other side closed the connection before the end of the handshake, without a
-    /// reason. Port scans and load balancers often do this.
+    /// Whether the other side closed the connection during the handshake without giving a reason.
+    /// Port scans and load balancers often do this.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.gone
@@ -81,9 +81,9 @@ fn explain(error: &Error) -> String {
 
 fn certificate_text(problem: &CertificateError) -> String {
     match problem {
-        // `BadSignature` also means an untrusted issuer: one with the name of a trusted authority,
-        // but with a different key. This happens when someone recreates an authority with a new
-        // key.
+        // `BadSignature` also means an untrusted issuer: the issuer has the name of a trusted
+        // authority, but a different key. This happens when someone recreates an authority with a
+        // new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "the other side's certificate is not signed by a trusted authority".to_owned()
         }

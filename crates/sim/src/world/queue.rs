@@ -49,15 +49,16 @@ pub(crate) enum NodeEvent {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// An event on a node. `life` is the number of the node's process, or 0 for the current one.
-    /// The event has no effect if that process has ended.
+    /// An event for one process of a node. `life` is the number of that process, or 0 for the
+    /// current process. The event has no effect if the process has ended.
     At { node: u64, life: u64, event: NodeEvent },
     /// A node restarts. The event has no effect if `life` is not the number of the node's last
     /// process.
     Restart { node: u64, life: u64 },
     /// A pause of a node ends. The node stays paused if a later pause has not ended yet.
     Resume { node: u64 },
-    /// Cuts the power of `node` or of all nodes, if the process `life` of `node` still runs.
+    /// Cuts the power of `node`, or of all nodes if `all` is true. The event has no effect if
+    /// process number `life` of `node` has ended.
     Ambush { node: u64, life: u64, all: bool },
     /// A full disk has space again.
     Room { node: u64 },
@@ -75,8 +76,8 @@ pub(crate) enum Event {
     Adopt { node: u64, replica: ReplicaId },
     /// The node of a removed replica is wiped.
     Retire { node: u64, replica: ReplicaId },
-    /// The operator requests a membership change from `node`, if `node` leads. `None` means that
-    /// every leading node gets a request.
+    /// The operator asks `node` for a membership change, if `node` is a leader. With `None`, the
+    /// operator asks every leader.
     Change { node: Option<u64> },
     /// The nodes in `leaving` are cut off from all other nodes and lose power.
     Sever { leaving: Vec<u64> },

@@ -24,11 +24,11 @@ const TICK: SimTime = 100 * MS;
 /// Pause in the leader's quota enforcement after one of its commands has failed.
 const PAUSE: SimTime = 5 * SECOND;
 
-/// Maximum time until all alarms have ended, after an operator has emptied the store. Removing the
-/// old data takes several checkpoints, with pauses between them.
+/// Maximum time until all alarms have ended, after an operator has emptied the store. The node
+/// needs several checkpoints to remove the old data, and it pauses between them.
 const ROOM_PATIENCE: SimTime = 30 * SECOND;
-/// Number of consecutive checks that must find no alarm. One check is not enough, because a command
-/// that raises an alarm might not be applied yet.
+/// Number of consecutive checks that must find no alarm. One check is not enough, because an
+/// unapplied command could still raise an alarm.
 const LOOKS: u32 = 3;
 
 /// The enforcement of the quota during one ballot.
@@ -64,7 +64,7 @@ impl Node {
         context.queue.push(at, Event::At { node: self.id, life: life.number, event });
     }
 
-    /// Carries out the next action that enforces the quota, if no earlier proposal for the quota is
+    /// Carries out the next action of the `QuotaKeeper`, unless its previous proposal is still
     /// pending.
     pub(super) fn enforce_quota(
         &mut self,
@@ -142,8 +142,7 @@ impl Node {
 }
 
 impl Life {
-    /// Checks that this replica has the same alarms as other replicas had at the same position in
-    /// the log.
+    /// Checks that all replicas have the same alarms at this replica's position in the log.
     pub(super) fn check_alarms(&self, context: &mut Context, node: u64) -> Result<(), Violation> {
         let limits = Limits {
             feature_level: self.reader.feature_level(),

@@ -18,8 +18,8 @@ use crate::{
 /// What a read waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Awaited {
-    /// The slot of a confirmed read barrier. The barrier was requested at this time on the node's
-    /// clock.
+    /// The slot of a confirmed read barrier, and the time on the node's clock when the node
+    /// requested the barrier.
     Barrier(Slot, Time),
     /// A revision that the client has already seen.
     Revision(i64),

@@ -36,7 +36,7 @@ use crate::{
     options::SessionOptions,
 };
 
-/// The client id in the leader's own proposals, which concern leases and the quota.
+/// The client id that the leader uses for its own proposals about leases and the quota.
 pub(super) const KEEPER: u32 = u32::MAX - 1;
 
 /// The delay before a refused read barrier is requested again.
@@ -45,7 +45,7 @@ const RETRY_PAUSE: SimTime = 20 * MS;
 /// An event on a member that serves sessions.
 #[derive(Clone, Debug)]
 pub(crate) enum ServingEvent {
-    /// The member processes changes of the store and answers of read barriers for its sessions.
+    /// The member updates its sessions: it handles store changes and the results of read barriers.
     Go,
     /// The timeout for the lease keeper's action `duty` expires.
     Overdue { duty: u64 },

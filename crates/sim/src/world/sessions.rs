@@ -68,7 +68,7 @@ pub(crate) enum SessionEvent {
     /// The outcome of a renewal. `None` if the session must ask another member.
     Renewed { lease: i64, sent: SimTime, outcome: Option<Renewal> },
     /// The session no longer waits for the lock. `owned` is a revision at which the session owned
-    /// the lock. `None` means that the session's key is no longer in the queue.
+    /// the lock, or `None` if the session's key has left the queue.
     Turn { op: Op, owned: Option<i64> },
     /// The session was waiting for a lock at a member, and that member has stopped.
     Broken { op: Op },
@@ -264,7 +264,7 @@ impl Sessions {
                 // The lease has ended. Do nothing here, because the session notices this when its
                 // next operation with the lease fails.
                 Some(Renewal::Unknown) => {}
-                // The member does not lead, or does not know the leases of the store yet.
+                // The member is not the leader, or has not loaded the leases from the store yet.
                 None if (of.lease, of.renewal) == (lease, sent) => {
                     of.node = of.node % context.options.nodes + 1;
                     self.renew(context, session, lease, 5 * MS);
@@ -484,9 +484,10 @@ impl World {
         let ttl = options.ttl_seconds_max * SECOND;
         let ttl = ttl + ttl * self.context.checks.leases.drift_ppm / 1_000_000;
         loop {
-            // The time limit starts at the last event that resets a lease's time to live: a
-            // renewal, a leader change, or a lagging leader learning about the lease. The limit
-            // adds one election timeout, and time to propose the end of the lease.
+            // The time limit starts when a lease's time to live was last reset. That happens on a
+            // renewal, on a leader change, and when a lagging leader learns about the lease. The
+            // limit is the time to live, plus one election timeout, plus time to propose the end of
+            // the lease.
             let begun = stopped.max(self.context.took_over).max(self.context.caught_up);
             let until = begun + ttl + self.elections(1) + SECOND / 2;
             if self.context.now >= until {

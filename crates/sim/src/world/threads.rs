@@ -80,7 +80,7 @@ impl Node {
     }
 
     /// Tells the node's `Host` how much free space the disks have. `of_log` is the state of the
-    /// log's disk. If space is short, the log thread soon checks again.
+    /// log's disk. If that disk is short of space, schedules another check by the log thread.
     fn note_room(&mut self, context: &mut Context, of_log: Room) {
         let Some(life) = &mut self.life else { return };
         life.log_room = of_log;
@@ -278,8 +278,8 @@ impl Node {
             (Err(StateError::Full), Some(job)) if self.full => {
                 life.applier.postpone(job, self.clock.read(context.now));
                 let of_log = life.log_room;
-                // If the installation of a snapshot has waited for this checkpoint, the
-                // installation can start now.
+                // A snapshot may have waited for this checkpoint to finish. If so, its installation
+                // can start now.
                 self.proceed(context)?;
                 self.note_room(context, of_log);
                 return Ok(());

@@ -1,6 +1,6 @@
 //! Simulates clients with watches. Each client has a stream from one member and reads this stream
-//! at its own speed. Sometimes a client moves to another member, and continues there after the last
-//! revision that it received completely.
+//! at its own speed. Sometimes a client moves to another member. There it resumes its watches after
+//! the last revision that it received completely.
 
 use std::collections::BTreeMap;
 
@@ -57,8 +57,8 @@ struct Live {
 struct Watcher {
     node: u64,
     connection: u64,
-    /// When the client's last request arrives at the member. The next request is scheduled after
-    /// this time, so that the requests arrive in order.
+    /// The time at which the client's last request arrives at the member. The next request is
+    /// scheduled after this time, so that the requests arrive in order.
     asked_until: SimTime,
     ids: i64,
     /// The watches by id. The id of an ended watch is not used again.
@@ -160,8 +160,8 @@ impl Watchers {
         }
     }
 
-    /// A random watch of all keys or of a few keys in use. The watch starts now, at an earlier
-    /// revision, or at a future revision.
+    /// Returns a random watch that covers either all keys or a few of the keys in use. The watch
+    /// starts now, at an earlier revision, or at a future revision.
     fn draw(&mut self, context: &Context) -> Live {
         let load = &context.options.load;
         let rng = &mut self.rng;
@@ -328,7 +328,7 @@ impl Watchers {
                 format!("a watch was refused: {refusal}"),
             ));
         }
-        // Ignore the frames of a canceled watch, which can still arrive.
+        // Frames can still arrive after a watch is cancelled. Ignore them.
         let Some(live) = watches.get_mut(watch_id) else { return Ok(()) };
         let told = match body {
             Body::Created => {
@@ -360,8 +360,8 @@ impl Watchers {
         Ok(())
     }
 
-    /// Connects every client to one of `members` and requests progress. Drops the watches that
-    /// start only after the revision `last`.
+    /// Connects every client to one of `members` and requests a progress response. Drops the
+    /// watches whose start revision is above `last + 1`.
     fn catch_up(&mut self, context: &mut Context, members: &[u64], last: i64) {
         self.is_ending = true;
         // Make the members read changes faster, because a client that is far behind needs many

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::check::Violation;
 
-/// Number of groups into which the streams are divided. The groups take turns to receive regular
+/// Number of groups into which the streams are divided. The groups take turns to receive periodic
 /// progress responses.
 const PROGRESS_PARTS: usize = 2;
 
@@ -38,7 +38,7 @@ pub(crate) enum WatchEvent {
     Close { connection: u64 },
     /// The reading thread takes its next step.
     Step,
-    /// The member must send regular progress responses.
+    /// It is time for the member to send periodic progress responses.
     Progress,
 }
 
@@ -62,15 +62,15 @@ struct Connection {
     is_full: bool,
 }
 
-/// The watches that a member serves until it stops.
+/// The state of a member's watches. It is lost when the member stops.
 #[derive(Debug)]
 pub(super) struct Watching {
     hub: Hub,
     errand: Option<(Errand, Stage)>,
     is_busy: bool,
     connections: BTreeMap<u64, Connection>,
-    /// The group of streams that receives the next regular progress responses. `None` before the
-    /// first stream.
+    /// The group of streams that receives the next periodic progress responses. `None` until the
+    /// first stream opens.
     part: Option<usize>,
 }
 
@@ -106,7 +106,8 @@ impl Watching {
         }
     }
 
-    /// The next frame for each connection whose client has read the previous frame.
+    /// Returns the next frame for each connection, unless the client has not read the previous
+    /// frame yet.
     fn frames(&mut self) -> Vec<(u32, u64, Frame)> {
         let mut ready = Vec::new();
         self.hub.ready(&mut ready);

@@ -23,7 +23,7 @@ use crate::{check::Violation, rng::Rng};
 /// Maximum frame size in bytes, far above the size of any packet that a simulated node sends.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
-/// A protobuf field that no message has: number 2047, with three bytes of content.
+/// A protobuf field that no message defines: field number 2047, with three bytes of content.
 const UNKNOWN_FIELD: &[u8] = &[0xfa, 0x7f, 3, b'n', b'e', b'w'];
 
 /// The encoder and the decoder for all links.

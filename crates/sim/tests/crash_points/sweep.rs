@@ -30,12 +30,13 @@ use crate::workload::{Element, Reached, Workload};
 struct Extent {
     segment_bytes: u64,
     rounds: u64,
-    /// The number of operations from one power cut to the next.
+    /// The distance between two tested power cuts, in disk operations.
     stride: u64,
     /// The number of seeds for [`Fate::Scattered`]. Each seed decides at random which version of
     /// each sector survives a power cut.
     scattered: u64,
-    /// One of every `boot_stride` states is also tested with power cuts during the next boot.
+    /// For one disk state in every `boot_stride`, the sweep also cuts the power during the next
+    /// boot.
     boot_stride: u64,
 }
 
@@ -43,7 +44,7 @@ struct Extent {
 /// older writes are always durable.
 const PENDING_OPS_MAX: u64 = 8;
 
-/// The possible results for the pending writes after a power cut in operation `cut_at` of the disk.
+/// The possible fates of the pending writes if the power fails during disk operation `cut_at`.
 fn outcomes(extent: &Extent, cut_at: u64) -> Vec<(Fate, u64)> {
     let mut fates = vec![(Fate::Lost, 0), (Fate::Kept, 0)];
     let sectors = extent.segment_bytes.div_ceil(SECTOR as u64);
@@ -67,7 +68,7 @@ fn image(disk: &SimDisk) -> u64 {
     hasher.finish()
 }
 
-/// Opens the log after a power cut. Returns the log, and how many elements of the workload it has.
+/// Opens the log after a power cut. Returns the log and the number of workload elements in it.
 fn reopen(
     workload: &Workload,
     disk: &SimDisk,
@@ -98,9 +99,9 @@ fn check(
     let (log, _) = reopen(workload, disk, exactly(held), what);
     let mut rest = elements[held..].iter();
     if let Some(next) = rest.next() {
-        // Append only one element, so that an old frame can remain on the disk after it. The last
-        // boot discarded that frame. It must not become valid again, even if it has exactly the
-        // sequence number that the log expects next.
+        // Append only one element, so that an old frame can remain on the disk behind the new one.
+        // The last boot discarded the old frame. That frame must not become valid again, even if it
+        // has exactly the sequence number that the log expects next.
         log.append(std::slice::from_ref(next)).unwrap();
         log.sync().unwrap();
         drop(log);

@@ -22,8 +22,7 @@ const SILENT: GroupId = GroupId(9);
 /// An element of a batch: operations of one group that the log appends atomically.
 pub(crate) type Element = (GroupId, Vec<LogOp>);
 
-/// The batches to append. The flag of a batch says whether the workload syncs the log after this
-/// batch.
+/// The batches to append. Each batch has a flag that says whether to sync the log after the batch.
 pub(crate) struct Workload {
     segment_bytes: u64,
     batches: Vec<(Vec<Element>, bool)>,
@@ -102,8 +101,8 @@ impl Workload {
         self.batches.iter().flat_map(|(batch, _)| batch.clone()).collect()
     }
 
-    /// The number of elements before the last batch. The log must report damage in these elements,
-    /// because the last batch proves that they were synced.
+    /// The number of elements before the last batch. The last batch proves that they were synced,
+    /// so the log must report any damage in them.
     pub(crate) fn proven(&self) -> usize {
         self.len() - self.batches.last().map_or(0, |(batch, _)| batch.len())
     }

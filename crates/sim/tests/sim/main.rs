@@ -40,8 +40,8 @@ fn seeds_that_once_failed_pass() {
     }
 }
 
-/// Reads under a lease are safe only if the assumed drift of the clocks is correct. If leaders
-/// assume too little drift, some reads are stale.
+/// Reads under a leader lease are safe only if the clocks drift no more than the leaders assume.
+/// With more drift, some reads are stale.
 #[test]
 fn lease_reads_are_fresh_within_the_stated_bound_and_stale_beyond_it() {
     let drift_ppm = 100_000;
@@ -77,8 +77,8 @@ fn stores_survive_moves_and_lost_disks() {
     assert!(total.lost > 2 && total.answered > 2_000, "{total:?}");
 }
 
-/// Clients run transactions over stores on both engines, together with requests to single stores.
-/// Nodes crash and lose their disks, even while they coordinate a transaction.
+/// On both engines, clients mix cross-store transactions with requests to single stores. Nodes
+/// crash and lose their disks, even while they coordinate a transaction.
 #[test]
 fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks() {
     let mut total = stores::Counters::default();
@@ -101,8 +101,8 @@ mod mutants {
         stores,
     };
 
-    /// Each rule that protects stores is necessary: without the rule, a few seeds violate an
-    /// invariant.
+    /// Each rule that protects stores is necessary: without the rule, some of the tested seeds
+    /// violate an invariant.
     #[test]
     fn each_rule_for_stores_is_necessary() {
         for mutant in Mutant::ALL.iter().copied().filter(|mutant| mutant.is_of_stores()) {
@@ -118,7 +118,8 @@ mod mutants {
     const RARE: [Mutant; 3] =
         [Mutant::ReadPassesLocks, Mutant::ExpiryWaits, Mutant::PutLeavesLeaseFree];
 
-    /// Runs seeds with many clients, because each seed then has many chances to show a bug.
+    /// Checks that each mutant is caught by one of `seeds`. The runs have many clients, which gives
+    /// each seed many chances to show a bug.
     fn caught_across(mutants: impl Iterator<Item = Mutant>, seeds: std::ops::Range<u64>) {
         let violation = |seed, mutant| {
             let run = stores::Run { mutant, teams: 8, ..stores::Run::of(seed) };
@@ -231,8 +232,8 @@ fn runs_contain_enough_operations_and_faults() {
     );
 }
 
-/// Shows that the checkers can tell the consistency levels apart. For each level, some reads of the
-/// next weaker level would fail the level's checker.
+/// Shows that the checkers can tell the consistency levels apart. The checker of each level would
+/// reject some reads of the next weaker level.
 #[test]
 fn each_consistency_level_promises_more_than_the_next_one() {
     for engine in Engine::ALL {

@@ -18,7 +18,8 @@ pub type LogBoot<'a> = Box<dyn FnMut() -> Arc<dyn LogStore> + 'a>;
 pub type LogContents = BTreeMap<GroupId, (LogState, Vec<Entry>)>;
 
 /// Tests a log against the contract of [`LogStore`]. Each call of `fresh` must return a function
-/// that opens a new, empty log. The log must accept batch elements of 16 KiB.
+/// that opens a new, empty log. The log's size limit for one element of a batch must be at least 16
+/// KiB.
 ///
 /// # Panics
 /// At the first violation.
@@ -101,8 +102,8 @@ fn write(log: &Arc<dyn LogStore>, ops: Vec<LogOp>) {
     log.sync().expect("sync");
 }
 
-/// Checks the group's first slot, last slot and entries, before and after a reboot. `expected`
-/// lists the entries, each with its slot and the round of its ballot.
+/// Checks the group's first slot, last slot and entries, before and after a reboot. `expected` has
+/// one pair for each entry: the slot, and the round of the ballot.
 fn check(
     boot: &mut LogBoot<'_>,
     log: Arc<dyn LogStore>,
@@ -289,8 +290,8 @@ fn a_reset_keeps_entries_that_continue_the_snapshot(mut boot: LogBoot<'_>) {
     write(&log, vec![LogOp::Reset(Box::new(SnapshotMeta { generation: 5, ..snapshot(7, 1) }))]);
     let log = check(&mut boot, log, (8, 10), &kept);
     assert_eq!(log.state(GROUP).reset.map(|reset| reset.generation), Some(5));
-    // At slot 9, the log's entry has another ballot than the snapshot. So the later entries do not
-    // belong to the snapshot, and the reset removes them.
+    // At slot 9, the log's entry and the snapshot have different ballots. So the later entries do
+    // not continue the snapshot's history, and the reset removes them.
     write(&log, vec![LogOp::Reset(Box::new(snapshot(9, 2)))]);
     let log = check(&mut boot, log, (10, 9), &[]);
     write(&log, vec![put(10, 3)]);
@@ -346,8 +347,8 @@ fn a_destroyed_log_stays_destroyed_until_it_is_forgotten(mut boot: LogBoot<'_>) 
     assert!(is_destroyed(&log.state(GROUP)) && log.state(GROUP).meta.is_empty());
     assert!(matches!(log.read(GROUP, range(1, 9), 100), Ok(LogSlice::Compacted)));
 
-    // Fill a segment. A log on disk forgets a group permanently only when it begins another
-    // segment.
+    // Fill a segment, because a log on disk forgets a group permanently only when the next segment
+    // begins.
     for life in 0..2 {
         assert!(log.forget(GROUP), "forgetting twice is no error");
         for slot in 4..=20 {

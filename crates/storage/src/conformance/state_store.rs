@@ -151,8 +151,8 @@ fn a_scan_and_a_view_see_no_later_ingestion(boot: &mut dyn FnMut() -> Arc<dyn St
     let (before, view) = (model.clone(), store.view());
     let mut scan = store.scan(Bound::Unbounded, Bound::Unbounded, false);
     let first: Vec<Pair> = scan.by_ref().take(10).map(|pair| pair.expect("scan")).collect();
-    // Ingest many *runs* (sorted lists of changes). There must be enough runs to make any engine
-    // merge data that the view still reads.
+    // Ingest many *runs* (sorted lists of changes), so that any engine must merge them while the
+    // view still reads their data.
     for round in 2..40_u64 {
         let run = (0..500_u32).filter(|n| u64::from(*n) % 3 != round % 3).map(|n| {
             if u64::from(n) % 7 == round % 7 {

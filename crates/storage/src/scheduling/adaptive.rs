@@ -1,9 +1,9 @@
 //! Chooses the scheduling policy of *serving threads*, which are the threads that answer clients.
 //! The choice depends on how long a thread waits for a CPU core.
 //!
-//! With the *normal* policy, a thread that wakes up can interrupt a running thread. Threads that
-//! pass work to each other therefore interrupt each other for every small piece of work. Each piece
-//! then needs its own write, sync or message, although one could serve many pieces.
+//! With the *normal* policy, a thread that wakes up can interrupt a running thread. So when threads
+//! pass work to each other, every small piece of work causes an interruption. Each piece then needs
+//! its own write, sync or message, although many pieces could share one.
 //!
 //! Linux also has a *batch* policy. A thread with this policy does not interrupt other threads: it
 //! waits until a core is free. More work arrives during the wait, so the thread can handle several
@@ -24,15 +24,16 @@ use super::set_interrupts;
 
 /// Number of wake-ups after which a thread checks again how long it waits for a core.
 const CHECK_EVERY: u32 = 32;
-/// Maximum average wait for a CPU core under the batch policy, in nanoseconds. A longer wait means
-/// that other programs use the cores, because serving threads run only for a few dozen microseconds
-/// at a time.
+/// Maximum average wait for a CPU core under the batch policy, in nanoseconds. Serving threads run
+/// for only a few dozen microseconds at a time, so a longer wait means that other programs use the
+/// cores.
 const WAIT_NANOS_MAX: u64 = 500_000;
-/// Maximum number of wake-ups after which a thread with the normal policy tries the batch policy
-/// again.
+/// Maximum number of wake-ups that a thread spends with the normal policy before it tries the batch
+/// policy again.
 const NORMAL_MAX: u32 = 1 << 16;
-/// Factor by which a thread changes the time that it spends with the normal policy. The time grows
-/// after each failed attempt to use the batch policy, and shrinks after each successful attempt.
+/// Factor by which `Policy::normal_for`, the time with the normal policy, grows or shrinks. It
+/// grows after each failed attempt to use the batch policy, and shrinks after each successful
+/// attempt.
 const STEP: u32 = 8;
 
 /// Sets the normal policy. A new thread inherits the policy of the thread that starts it. So call
@@ -108,7 +109,8 @@ struct Policy {
     is_batch: bool,
     left: u32,
     /// Number of wake-ups that the thread spends with the normal policy after the batch policy has
-    /// failed. Each attempt with the batch policy multiplies or divides this number by [`STEP`].
+    /// failed. Each failure multiplies this number by [`STEP`], and each success divides it by
+    /// `STEP`.
     normal_for: u32,
 }
 

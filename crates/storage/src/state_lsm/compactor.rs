@@ -18,8 +18,8 @@ use parking_lot::{Condvar, Mutex};
 use super::{from_io, generation::Generation};
 use crate::{StateError, scheduling};
 
-/// Pause before the first retry of a merge that lacked disk space. Each further pause is twice as
-/// long, because even a failed merge can take much time and disk space.
+/// Pause before the first retry of a merge that lacked disk space. The pause doubles with each
+/// retry, because even a failed merge can take much time and disk space.
 const FULL_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 /// Maximum pause between two attempts of a merge that lacks disk space.
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ pub(super) struct Compactor {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The group whose tree the thread uses now.
+/// The group whose tree the compactor thread is using.
 #[derive(Default)]
 struct MergingGroup {
     group: Mutex<Option<GroupId>>,
@@ -114,8 +114,8 @@ impl Drop for Compactor {
 /// Merges until the queue is closed. A failed merge leaves the tree unchanged. What follows depends
 /// on the error:
 ///
-/// * The disk is full: the thread retries after a pause. So even a store without new writes frees
-///   its space.
+/// * The disk is full: the thread retries after a pause. So the merge can free space even if the
+///   store gets no new writes.
 /// * Any other error: the thread does not retry, but the next ingestion requests a new merge.
 ///
 /// If too many runs have accumulated, an ingestion merges some of them itself. If that merge fails,

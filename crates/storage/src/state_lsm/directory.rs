@@ -75,7 +75,8 @@ impl Directory {
         self.path.join(format!("group-{}", group.0))
     }
 
-    /// The path of a state directory (a *generation*) of a group, whether it exists or not.
+    /// The path of the directory for one *generation* (a complete state) of a group. The directory
+    /// need not exist.
     pub(super) fn generation(&self, group: GroupId, generation: u64) -> PathBuf {
         self.group(group).join(generation_name(generation))
     }
@@ -105,12 +106,12 @@ impl Directory {
         }
     }
 
-    /// Makes the names of a group's state directories (its *generations*) durable.
+    /// Syncs the directory of a group, so that the names of its generations are durable.
     pub(super) fn sync_group(&self, group: GroupId) -> Result<(), StateError> {
         sync_directory(&self.group(group)).map_err(from_io)
     }
 
-    /// Deletes a state directory (a *generation*) of a group if it exists.
+    /// Deletes the directory of one generation of a group, if it exists.
     pub(super) fn remove_generation(
         &self,
         group: GroupId,
@@ -122,7 +123,7 @@ impl Directory {
         }
     }
 
-    /// Deletes all state directories (*generations*) of a group except one.
+    /// Deletes the directories of all generations of a group except one.
     pub(super) fn retain_generation(
         &self,
         group: GroupId,

@@ -20,21 +20,23 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use crate::scheduling;
 
-/// Up to this number of *fresh* runs, a merge takes its longest pauses. A fresh run is ingested but
-/// not merged yet.
+/// Maximum number of *fresh* runs (ingested, but not merged yet) before merges shorten their
+/// pauses.
 const CALM_RUNS: usize = 32;
 /// Maximum pause of a merge, as a multiple of its working time.
 const MERGE_RESTS_MAX: usize = 3;
-/// Number of additional unmerged runs that change a pause by one step. Above [`CALM_RUNS`], each
-/// step shortens the pauses of a merge. Above [`FREE_RUNS`], each step lengthens the pauses of an
-/// ingestion.
+/// Number of fresh runs per step of speed control:
+///
+/// * Above [`CALM_RUNS`], the pauses of a merge become one step shorter every `RUNS_A_REST` runs.
+/// * Above [`FREE_RUNS`], the pauses of an ingestion become one step longer every `RUNS_A_REST`
+///   runs.
 const RUNS_A_REST: usize = 4;
 /// Maximum number of fresh runs (ingested, but not merged yet) before ingestion slows down.
 const FREE_RUNS: usize = 48;
 /// Number of bytes that a merge or an ingestion writes between two syncs.
 const SYNC_BYTES: u64 = 512 << 10;
-/// Number of bytes that a merge without pauses writes between two syncs. Such a merge must catch up
-/// with the ingestions, and many syncs would limit its speed.
+/// Number of bytes between two syncs when a merge is too far behind to pause. The merge must catch
+/// up with the ingestions, and frequent syncs would slow it down.
 const SYNC_BYTES_WITHOUT_RESTS: u64 = 8 << 20;
 
 /// Shared state that lets the merges and ingestions of a tree adjust their speed to each other.
@@ -46,7 +48,7 @@ pub(super) struct Effort {
     closing: [Arc<AtomicBool>; 2],
     /// The number of ingested runs that are not merged yet.
     fresh_runs: AtomicUsize,
-    /// Lower bound for the numbers of the tables that the running merge writes.
+    /// The running merge writes only tables with this number or a higher one.
     first_table: AtomicU64,
 }
 
@@ -99,8 +101,8 @@ impl Effort {
 /// once would delay all groups.
 pub(super) struct Output {
     tables: PathBuf,
-    /// Lower bound for the table numbers of this output. A higher number can also belong to a
-    /// concurrent merge or ingestion, because all tables share one sequence of numbers.
+    /// The tables of this output have this number or a higher one. A concurrent merge or ingestion
+    /// may own some of the higher numbers, because all tables share one sequence of numbers.
     first_table: u64,
     unsynced_bytes: u64,
     /// The size of each table at its last sync.

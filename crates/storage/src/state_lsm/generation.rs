@@ -41,16 +41,16 @@ const RECORD_KEY: [u8; 1] = [0];
 /// The prefix of all user keys.
 const USER_PREFIX: u8 = 1;
 
-/// Maximum number of runs in level 0. At this limit, an ingestion must merge some runs before it
-/// adds another, because a level can hold at most 255 runs. Ingestions start to slow down long
-/// before the limit.
+/// Maximum number of runs in level 0. It keeps the level below the tree's hard limit of 255 runs.
+/// At `RUNS_MAX`, an ingestion must merge some runs before it adds another. Ingestions start to
+/// slow down much earlier.
 const RUNS_MAX: usize = 160;
 const BLOCK_BYTES: u32 = 4096;
 /// Maximum number of files that a [`Generation`] keeps open.
 const FILES_OPEN_MAX: usize = 128;
 
-/// Maximum number of times that a reclamation sleeps before it begins. It waits for the views that
-/// can still read removed pairs.
+/// Maximum number of pauses while a reclamation waits to begin. A reclamation frees the space of
+/// removed pairs, so it waits for the views that can still read them.
 const VIEW_PAUSES_MAX: usize = 100;
 const VIEW_PAUSE: Duration = Duration::from_millis(10);
 
@@ -67,7 +67,7 @@ pub(super) struct Generation {
     /// The number of successful merges.
     merges: AtomicU64,
     instant: Mutex<Instant>,
-    /// The first error that may have left the disk and the memory in different states. All later
+    /// The first error after which the state on disk may differ from the state in memory. All later
     /// changes return this error.
     failed: OnceLock<StateError>,
     /// Whether a merge is requested but has not started.
@@ -76,8 +76,8 @@ pub(super) struct Generation {
     /// replaced and removed pairs.
     reclamation_requested: AtomicBool,
     is_reclaiming: AtomicBool,
-    /// Free bytes that a reclamation needs for its next step, after a full disk has interrupted it.
-    /// Zero if there is no interrupted reclamation.
+    /// If a full disk has interrupted a reclamation, the free bytes that its next step needs.
+    /// Otherwise zero.
     reclamation_lacks_bytes: AtomicU64,
     // This field must be last, because Rust drops fields in the order of their declaration. First
     // the tree closes its files, then the claim frees the directory.
@@ -116,7 +116,7 @@ impl Claim {
     }
 }
 
-/// A scan with its generation. Rust drops the fields in this order, so the scan ends before the
+/// A scan with its generation. Rust drops `items` first, so the scan ends before the generation's
 /// directory can be deleted.
 struct Scanned<I> {
     items: I,
@@ -353,8 +353,8 @@ impl Generation {
             Ok(merged) => merged,
             Err(error) => {
                 let error = from_tree(error);
-                // End the reclamation although it is incomplete, because callers wait for its end.
-                // If the disk is full, the reclamation begins again as soon as there is room.
+                // End the incomplete reclamation, so that callers stop waiting for it. If the disk
+                // is full, the reclamation begins again as soon as there is room.
                 merging.end_reclaiming();
                 if self.is_reclaiming.swap(false, Ordering::SeqCst)
                     && matches!(error, StateError::Full)
@@ -384,8 +384,8 @@ impl Generation {
 
     /// Waits up to a second for views that can still read replaced or removed pairs. While such a
     /// view exists, a merge must keep these pairs, and the next chance to free them may come much
-    /// later. Some readers drop their view as soon as [`is_reclaiming`](Self::is_reclaiming)
-    /// returns true.
+    /// later. The wait is useful because some readers drop their view as soon as
+    /// [`is_reclaiming`](Self::is_reclaiming) returns true.
     fn await_views(&self) {
         for _ in 0..VIEW_PAUSES_MAX {
             let now = self.instant.lock().now;
@@ -396,8 +396,8 @@ impl Generation {
         }
     }
 
-    /// Removes the old manifests that no view needs any more. Also removes the tables that no
-    /// remaining manifest names.
+    /// Removes the old manifests that no view needs any more. Also removes the tables that are not
+    /// listed in any remaining manifest.
     pub(super) fn release(&self) {
         let oldest = self.oldest_instant();
         if let Err(error) = self.tree.get_version_history_lock().maintenance(self.path(), oldest) {
@@ -437,7 +437,7 @@ impl Generation {
                 return self.failed.get_or_init(|| permanent(error)).clone();
             }
         }
-        // Keep the files if a merge has succeeded since the failed operation began. A scan may
+        // If a merge has succeeded since the failed operation began, keep the files: a scan may
         // still be reading a table that the merge replaced. The engine deletes the files when it
         // reopens the tree.
         if now.merges == before.merges {

@@ -50,19 +50,20 @@ const STACK_RUNS: usize = 16;
 /// Number of ingested runs at which the engine merges them, if their total size is at least
 /// [`LARGE_BYTES`].
 const LARGE_RUNS: usize = 32;
-/// Total size from which the ingested runs count as large. The engine merges large runs when there
-/// are [`LARGE_RUNS`] of them, and smaller runs when there are [`STACK_RUNS`] of them.
+/// Minimum total size at which the ingested runs count as large. The engine merges large runs when
+/// there are [`LARGE_RUNS`] of them, and smaller runs when there are [`STACK_RUNS`] of them.
 const LARGE_BYTES: u64 = 192 * 1024 * 1024;
 /// Number of runs in level 0 at which the levelled strategy merges them into the level below.
 const LEVELLED_RUNS: u8 = 8;
 /// Size of a table, in bytes, at which a merge begins the next table.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Minimum total size of the first two non-empty levels below level 0, in the levelled strategy. If
-/// they hold less data, the engine first merges them into one level. The value is the size of the
-/// strategy's first level.
+/// Minimum combined size of two levels in the levelled strategy. It applies to the first two
+/// non-empty levels below level 0. If they hold less data, the engine first merges them into one
+/// level. The value is the size of the strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
-/// Threshold for the levelled strategy. The tree uses this strategy only if, in its last merge, at
-/// least one in `REPLACED_SHARE` newer pairs replaced or removed an older pair.
+/// Threshold for the levelled strategy. Each merge measures the fraction of its newer pairs that
+/// replace or remove an older pair. The tree uses the levelled strategy only if the last fraction
+/// was at least `1 / REPLACED_SHARE`.
 const REPLACED_SHARE: u64 = 8;
 /// The index of the last level.
 const BOTTOM: usize = 6;
@@ -82,8 +83,8 @@ enum Step {
     Merge(usize, usize),
     /// Moves the runs of one level on top of another level, without rewriting them.
     Move(usize, usize),
-    /// Rewrites the last level to drop replaced and removed pairs. The last merge had to keep these
-    /// pairs, because a reader still used an old view of the data.
+    /// Rewrites the last level to drop replaced and removed pairs. The previous merge had to keep
+    /// these pairs, because a reader still used an old view of the data.
     Rewrite,
     /// Lets the levelled strategy choose what to merge.
     Level,
@@ -125,8 +126,8 @@ fn written_bytes(levels: &Levels, step: Step) -> u64 {
     }
 }
 
-/// The next step of a *reclamation* that has reached the level `reached`. `None` if there is no
-/// data. A reclamation moves all data to the last level.
+/// The next step of a *reclamation*, which moves all data to the last level. `reached` is the level
+/// at which the reclamation has arrived. Returns `None` if there is no data.
 fn reclaiming_step(levels: &Levels, reached: usize) -> Option<Step> {
     let mut used = (reached..BOTTOM).filter(|level| levels[*level].runs > 0);
     match (used.next(), used.next()) {
@@ -138,8 +139,8 @@ fn reclaiming_step(levels: &Levels, reached: usize) -> Option<Step> {
 /// The next step that prepares the tree for the levelled strategy, or `None` if the tree is ready.
 /// The strategy has two requirements:
 ///
-/// * Each level below level 0 has at most one run.
-/// * A small amount of data is not spread over many levels.
+/// * Each level below level 0 must have at most one run.
+/// * If there is little data, it must not be spread over many levels.
 fn to_levels(levels: &Levels) -> Option<Step> {
     if levels[BOTTOM].runs > 1 {
         return Some(Step::Merge(BOTTOM - 1, BOTTOM));
@@ -212,8 +213,8 @@ pub(super) struct Merging {
 }
 
 impl Merging {
-    /// Starts a reclamation, which moves all data to the last level to free space. A running
-    /// reclamation starts again from level 0.
+    /// Starts a reclamation, which moves all data to the last level to free space. If a reclamation
+    /// is already running, it starts again from level 0.
     pub(super) fn begin_reclaiming(&mut self) {
         self.reclaimed_to = Some(0);
     }
@@ -248,8 +249,8 @@ impl Merging {
         next_step(levels, self.is_levelled)
     }
 
-    /// Runs one step if necessary. Returns whether it changed the tree. Pairs that were replaced
-    /// before `oldest` are dropped.
+    /// Runs one step if necessary. Returns whether it changed the tree. Drops the pairs that were
+    /// replaced before the sequence number `oldest`.
     ///
     /// # Errors
     /// Errors of the crate `lsm_tree`. If the result would not fit on the disk, the step fails

@@ -103,8 +103,8 @@ struct Shared {
     open: Mutex<BTreeMap<GroupId, Weak<OpenGroup>>>,
 }
 
-/// Marks a group as open. The group's store and each of its generations hold a reference to this
-/// value. This includes generations that are being built from a snapshot. While any reference
+/// Marks a group as open. The group's store holds a reference to this value. So does each
+/// generation of the group, even while it is being built from a snapshot. While any reference
 /// exists, neither the group nor the directory can be opened again.
 struct OpenGroup {
     id: GroupId,
@@ -137,8 +137,8 @@ impl LsmEngine {
 }
 
 impl Shared {
-    /// Returns an error if a group is still in use. Dropping a store cancels its running merge.
-    /// This method first waits until such a merge has ended.
+    /// Returns an error if a group is still in use. If the group's store was dropped during a
+    /// merge, first waits until the cancelled merge has ended.
     fn check_closed(
         &self,
         open: &BTreeMap<GroupId, Weak<OpenGroup>>,
@@ -211,8 +211,8 @@ fn from_io(error: std::io::Error) -> StateError {
     }
 }
 
-/// Converts an error of the crate `lsm_tree`. Errors that are not from the operating system mean
-/// damage.
+/// Converts an error of the crate `lsm_tree`. Unless the error comes from the operating system, it
+/// means that the data is damaged.
 fn from_tree(error: lsm_tree::Error) -> StateError {
     match error {
         lsm_tree::Error::Io(error) => from_io(error),

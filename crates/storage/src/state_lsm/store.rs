@@ -44,7 +44,8 @@ pub(super) struct Unloaded {
     number: u64,
     checkpoint: Option<Checkpoint>,
     size_bytes: u64,
-    /// Whether the generation, which is one tree with the group's whole state, has no files yet.
+    /// Whether the generation has no files yet. A generation is one tree with the group's whole
+    /// state.
     is_new: bool,
 }
 
@@ -154,9 +155,9 @@ impl StateStore for LsmState {
     }
 
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError> {
-        // Search the finished generations (received, but not in use yet) before the current one. A
-        // concurrent switch can turn a finished generation into the current one. In the opposite
-        // order, a switch between the two searches would make both miss it.
+        // Search the finished generations (received, but not in use yet) first, and the current
+        // generation second. A concurrent switch can turn a finished generation into the current
+        // one. In the opposite order, both searches could miss that generation.
         let finished = self.finished.lock().get(&generation).cloned();
         let found = match finished {
             Some(finished) => finished,
@@ -232,9 +233,9 @@ impl StateStore for LsmState {
     }
 
     fn unload(&self) {
-        // Do not wait for the lock. Another thread may hold it while it opens the files and waits
-        // for free file descriptors. Our caller must continue, because it frees descriptors by
-        // closing the files of other groups.
+        // Do not wait for the lock, because that could deadlock. Another thread may hold the lock
+        // while it waits for free file descriptors. Our caller frees descriptors by closing the
+        // files of other groups, so it must not block.
         let Some(mut present) = self.present.try_write() else { return };
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {
@@ -264,7 +265,7 @@ impl fmt::Debug for LsmState {
     }
 }
 
-/// A read-only view of a [`Generation`], which is one tree with its files, at one checkpoint.
+/// A read-only view of a [`Generation`] at one checkpoint. A generation is one tree with its files.
 struct LsmView {
     generation: Arc<Generation>,
     pinned: SeqNo,
@@ -295,7 +296,7 @@ impl Drop for LsmView {
     }
 }
 
-/// A view of a group's state that has no files, or whose files cannot be opened.
+/// The view that a store returns if it has no files, or cannot open them.
 #[derive(Debug)]
 struct NoView {
     checkpoint: Option<Checkpoint>,

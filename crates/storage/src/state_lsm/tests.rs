@@ -31,8 +31,8 @@ fn checkpoint(slot: u64) -> Checkpoint {
     Checkpoint { meta, record: Bytes::new() }
 }
 
-/// Returns changes of `keys` keys, sorted for one ingestion. Each value contains only the slot's
-/// number.
+/// Returns one change for each of `keys` keys, sorted for an ingestion. Each value repeats the
+/// number `slot`.
 fn run(slot: u64, keys: u64) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
     (0..keys).map(move |key| {
         let value = slot.to_be_bytes().repeat(8);
@@ -471,7 +471,7 @@ fn a_merge_that_lacked_space_runs_when_there_is_room_even_if_the_store_is_idle()
     };
     is_full(true);
     store.reclaim();
-    // The reclamation must end although the disk is full, because callers wait for its end.
+    // The reclamation must end even on a full disk, so that callers stop waiting for it.
     wait(&|| !store.is_reclaiming());
     assert_eq!(store.size_bytes(), before);
     is_full(false);

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{Appended, HOST_GROUP, LogError, disk_space::is_full};
 
-/// Maximum capacity of the buffer that is kept after a large batch.
+/// Maximum capacity that the reused buffer keeps after a large batch.
 const BUFFER_BYTES_KEPT: usize = 4 << 20;
 /// Safety margin for the size of a batch element: `element + margin` must fit into half a segment.
 /// The log needs the rest of a new segment for its own data:
@@ -30,8 +30,8 @@ const ELEMENT_MARGIN_BYTES: u64 = 128;
 /// Maximum number of times that the log switches to the next segment to find enough room for one
 /// element.
 const ROTATIONS_MAX: u32 = 4;
-/// Maximum size of a frame that contains only the floor, which is the number of the oldest segment
-/// that is still needed.
+/// Maximum size of a frame that contains only the *floor*. The floor is the number of the oldest
+/// segment that is still needed.
 pub(super) const FLOOR_FRAME_BYTES: usize = frame::OVERHEAD_BYTES_MAX + 8;
 
 /// Maximum encoded size of an element.
@@ -43,8 +43,8 @@ fn element_bytes_max(ops: &[LogOp]) -> usize {
 /// result of `n` means `1/n` of the segment.
 ///
 /// * Commands must leave the most space.
-/// * Elections can use more, because a restarted node needs an election before it serves reads.
-/// * Removals of entries can use even more, because they release segments.
+/// * Elections may leave less, because a restarted node needs an election before it serves reads.
+/// * Removals of entries may leave even less, because they release segments.
 ///
 /// Only [`Shared::append`] ignores this limit. A node uses that method to record that it has
 /// started.
@@ -172,8 +172,7 @@ impl Shared {
         }
         // If the log no longer needs its oldest segments, record the new *floor*: the number of the
         // oldest segment that is still needed. After the next sync, the log can release the
-        // segments below the floor. It can then reuse one of them for the elements that did not
-        // fit.
+        // segments below the floor. It can then reuse one of them for the rest of the batch.
         if state.usage.oldest_needed() > state.floor
             && !state.lacks_groups
             && state.unwritten.is_empty()
@@ -260,15 +259,14 @@ impl State {
         Ok(true)
     }
 
-    /// Writes the bytes that the full disk has not accepted. Returns false if the disk is still
-    /// full.
+    /// Retries the write of the bytes in `unwritten`. Returns false if the disk is still full.
     pub(super) fn write_again(&mut self) -> Result<bool, LogError> {
         let mut unwritten = std::mem::take(&mut self.unwritten);
         self.flush(&mut unwritten)
     }
 
-    /// Returns the entry at a slot if its bytes are still waiting in `unwritten`, because the disk
-    /// was full.
+    /// Returns the entry at a slot if its bytes are still in `unwritten`. Bytes wait there while
+    /// the disk is full.
     pub(super) fn unwritten_entry(
         &self,
         group: GroupId,
@@ -304,8 +302,8 @@ impl State {
     }
 
     /// Writes an empty state before the first record of a new group. The group may have had an
-    /// earlier log, whose destruction is still recorded in an old segment. Without the empty state,
-    /// the next boot would treat the new log as destroyed too.
+    /// earlier log, and an old segment may still mark that log as destroyed. Without the empty
+    /// state, the next boot would treat the new log as destroyed too.
     fn begin_log(&mut self, buffer: &mut Vec<u8>, group: GroupId) {
         if let btree_map::Entry::Vacant(new) = self.groups.entry(group) {
             let log = new.insert(GroupLog::default());

@@ -8,21 +8,22 @@
 //! ```
 //!
 //! The header's CRC covers the log's id, the segment's number and the rest of the header, including
-//! the payload's CRC. So a reader always rejects a frame of another log, of another segment, or of
-//! an earlier use of a recycled segment. A reader uses `len` only after it has verified the header.
+//! the payload's CRC. So a reader always rejects a frame that belongs to another log or another
+//! segment. It also rejects the old frames in a recycled segment. A reader uses `len` only after it
+//! has verified the header.
 //!
 //! `lsn` (log sequence number) numbers the frames from 1 without gaps.
 //!
 //! `durable_upto` is the highest `lsn` that was known to be synced when this frame was written. It
 //! lets a reader tell damage from a *torn tail*, which is an incomplete write after a power cut. A
-//! bad frame is damage if a later frame says that it was synced.
+//! bad frame counts as damage if the `durable_upto` of a later frame includes it.
 
 use conclave_consensus::GroupId;
 
 use super::record;
 
 pub(super) const HEADER_BYTES: usize = 32;
-/// Alignment of frames, so that a search does not have to check every byte.
+/// Alignment of frames. Because frames are aligned, a search does not have to check every byte.
 pub(super) const ALIGN_BYTES: usize = 8;
 /// Maximum number of bytes that a frame adds to its records, for the header, the group and the
 /// padding.
@@ -132,8 +133,7 @@ pub(super) fn at(segment: &[u8], at: usize, stamp: Stamp) -> Option<(Header, &[u
 /// Searches a segment for headers of frames whose LSN is at least `lsn_min`. The search starts at
 /// the offset `from`.
 ///
-/// The payload is not checked. The caller needs only the header, which is correct even if the
-/// payload is damaged.
+/// The payload is not checked. The caller needs only the header, which has its own checksum.
 pub(super) fn search(
     segment: &[u8],
     from: usize,

@@ -23,24 +23,24 @@
 //! 2. A segment is used only after the previous segment is completely synced. So a torn tail is
 //!    always in one segment.
 //! 3. Each segment except the first starts with the state records of all groups. So older segments
-//!    are needed only for their entries. If a segment starts without the record of a destroyed log,
-//!    the destroyed log was [forgotten](crate::LogStore::forget). A later replica of the same group
-//!    begins with an empty state, which replaces the group's older records. A power cut can remove
-//!    some state records from the start of the active segment. In that case, the log writes all
-//!    state records again before it records a higher floor.
+//!    are needed only for their entries. A destroyed group is left out of these records once it is
+//!    [forgotten](crate::LogStore::forget). A later replica of the same group begins with an empty
+//!    state, which replaces the group's older records. A power cut can remove some state records
+//!    from the start of the active segment. In that case, the log writes all state records again
+//!    before it records a higher floor.
 //! 4. Segments are removed in order, and only after a *synced* frame has recorded a higher floor.
 //!    So a missing segment number always means damage.
 //! 5. Suppose that the boot expects frame *p* (by LSN), but finds no valid frame. If the header of
 //!    a later frame has `durable_upto >= p`, frame *p* was synced. In that case, the log is
-//!    damaged, and the boot fails. Without this proof, the torn tail starts at frame *p*. The boot
-//!    overwrites the torn tail with zeros, so that its frames cannot become valid when the log
-//!    reuses their LSNs (module `recovery`). Damage in the last synced batch looks like a torn tail
-//!    and is removed too. [`WalStats::tail_bytes_cut`] counts all removed bytes.
-//! 6. All data that is returned after a boot is durable. A frame is known to be durable if the
+//!    damaged, and the boot fails. If there is no such header, the torn tail starts at frame *p*.
+//!    The boot overwrites the torn tail with zeros, so that its frames cannot become valid when the
+//!    log reuses their LSNs (module `recovery`). Damage in the last synced batch looks like a torn
+//!    tail and is removed too. [`WalStats::tail_bytes_cut`] counts all removed bytes.
+//! 6. After a boot, all data in the log is durable. A frame is known to be durable if the
 //!    `durable_upto` of a later frame includes it. The boot writes and syncs all other frames
-//!    again, for two reasons. If the process crashed but the operating system did not, a frame can
-//!    exist only in the page cache. After a failed sync, the page cache can treat a frame as
-//!    already written, so another sync would not write it.
+//!    again, for two reasons. First, if the process crashed but the operating system did not, a
+//!    frame may still be only in the page cache. Second, after a failed sync, the page cache may
+//!    treat a frame as already written, so another sync would skip it.
 //! 7. After a failed write or sync the log refuses everything permanently. A full disk is
 //!    different: see below.
 //!
@@ -49,7 +49,7 @@
 //! A segment is used only after its blocks are allocated and written. So the log usually notices a
 //! full disk when it prepares the next segment, while the active segment still has room. From then
 //! on the log [has no reserve](crate::Appended::has_reserve), and its user should append only what
-//! is necessary. The log also has no reserve if the free space of the disk is [too
+//! is necessary. Likewise, the log has no reserve if the free space of the disk is [too
 //! small](crate::DiskSpace::reserve_bytes).
 //!
 //! On a copy-on-write file system, a write into an allocated segment can fail too. The log keeps
@@ -109,8 +109,8 @@ pub struct WalOptions {
     /// Size of a segment, between 2 KiB and 1 GiB. Default 32 MiB. An element of a batch must fit
     /// into half a segment.
     pub segment_bytes: u64,
-    /// If more segments than this are in use, the log copies old live entries to the newest
-    /// segment. Default 4, minimum 1.
+    /// Maximum number of segments in use before the log starts to copy old live entries to the
+    /// newest segment. Default 4, minimum 1.
     pub pinned_segments_max: usize,
     /// Which thread prepares the next segment.
     pub preparation: Preparation,
@@ -141,8 +141,8 @@ pub enum Preparation {
     Inline,
 }
 
-/// Receives a notification about each sync, for metrics. The thread that syncs also calls the
-/// observer, so the observer must return quickly.
+/// Receives a notification about each sync, for metrics. The observer runs on the thread that
+/// syncs, so it must return quickly.
 pub trait WalObserver: Send + Sync + fmt::Debug {
     /// Called after an `fdatasync` of the log has succeeded. `took` is the duration of this sync.
     fn synced(&self, took: Duration);
@@ -165,9 +165,9 @@ pub struct WalStats {
     pub segments_recycled: u64,
     /// Number of entries that were copied to a newer segment, so that old segments can be removed.
     pub entries_copied: u64,
-    /// Number of bytes of incomplete frames that the boot removed from the end of the log. Zero
-    /// after a clean stop. Only a power failure should leave such bytes. If there was none, check
-    /// the disk.
+    /// Total size of the incomplete frames that the boot removed from the end of the log, in bytes.
+    /// Zero after a clean stop. Only a power failure should leave such frames. If you see them
+    /// without a power failure, check the disk.
     pub tail_bytes_cut: u64,
 }
 
@@ -181,7 +181,7 @@ pub struct Wal {
 /// The data that the log's users and its worker thread share.
 ///
 /// A thread that needs both locks takes `buffer` before `state`. No thread holds the lock of
-/// `state` during a sync or while it creates a segment.
+/// `state` while it syncs or creates a segment.
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
@@ -206,8 +206,8 @@ struct State {
     next_lsn: u64,
     /// All frames up to this LSN are synced.
     durable_upto: u64,
-    /// Whether a power cut has removed the state records of some groups from the start of the
-    /// active segment. If true, the log still needs the previous segment.
+    /// Whether the active segment lacks the state records of some groups, because a power cut has
+    /// removed them. If true, the log still needs the previous segment.
     lacks_groups: bool,
     /// The oldest segment that is still needed, as last written to the log. `floor_lsn` is the
     /// sequence number of the frame that contains this value.
@@ -232,8 +232,8 @@ struct State {
     stop: bool,
     failure: Option<Failure>,
     stats: WalStats,
-    /// The records that `Mutant::MetaAfterEntries` writes too late. This deliberate bug checks that
-    /// the tests notice the wrong order.
+    /// The records that `Mutant::MetaAfterEntries` writes too late. This deliberate bug exists to
+    /// show that the tests notice the wrong order.
     #[cfg(feature = "mutants")]
     late: Vec<(GroupId, bytes::Bytes)>,
 }

@@ -2,7 +2,7 @@
 //! reads the bytes without the lock.
 //!
 //! Adjacent records are read together. A reader holds a reference to each segment that it reads.
-//! The log never reuses the file of a segment that is being read, but only removes it. So the bytes
+//! While a segment is being read, the log may remove its file but never reuses it. So the bytes
 //! cannot change during a read.
 
 use std::{collections::VecDeque, sync::Arc};

@@ -1,10 +1,10 @@
-//! Encodes log operations for a frame: a tag byte, then numbers as little-endian base-128 varints,
-//! and byte strings with their length first. If this encoding changes, the version in the segment's
-//! header must change too.
+//! Encodes log operations for a frame. A record starts with a tag byte. Numbers are little-endian
+//! base-128 varints, and byte strings have a length prefix. If this encoding changes, the version
+//! in the segment's header must change too.
 //!
-//! A record stores the *result* of an operation. For example, a reset keeps or drops the later
-//! entries, depending on one existing entry. That entry can be gone when the log is replayed, so
-//! the record stores the decision.
+//! A record stores the *result* of an operation. For example, a reset keeps or drops the entries
+//! after the snapshot, depending on the entry at the snapshot's last slot. That entry may be gone
+//! when the log is replayed, so the record stores the decision.
 //!
 //! A decoder never allocates memory for a length that it has not verified.
 

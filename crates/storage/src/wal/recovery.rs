@@ -80,12 +80,13 @@ pub(super) fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<(u64, Sta
     replay.finish(segments).map(|state| (log_id, state))
 }
 
-/// Returns the numbers of the segments, which must have no gaps, and the files that can be removed.
+/// Returns the numbers of the segments and the names of the files that can be removed. The numbers
+/// must have no gaps.
 fn survey(disk: &dyn Disk) -> Result<(Vec<u32>, Vec<String>), LogError> {
     let (mut numbers, mut scrap) = (Vec::new(), Vec::new());
     for name in disk.list().map_err(|error| LogError::from_io("list", error))? {
-        // Ignore hidden files, which mount points and file managers create. Segments never have
-        // such names.
+        // Ignore hidden files, such as those of mount points and file managers. A segment is never
+        // a hidden file.
         if name.starts_with('.') {
             continue;
         }
@@ -131,9 +132,9 @@ struct Replay {
     groups: BTreeMap<GroupId, GroupLog>,
     usage: Usage,
     floor: u32,
-    /// The groups whose state records the replay has read so far at the start of the current
-    /// segment. `None` after the last of these records. Always `None` in the first segment, which
-    /// does not start with state records.
+    /// Each segment starts with state records. While the replay reads them, this set collects their
+    /// groups. It is `None` after the last of these records. It is always `None` in the first
+    /// segment, which does not start with state records.
     listed: Option<BTreeSet<GroupId>>,
     end: Option<End>,
     remains: Vec<Remains>,

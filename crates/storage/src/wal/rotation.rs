@@ -3,9 +3,9 @@
 //! A rotation syncs the active segment and continues in the prepared segment. The new segment
 //! starts with the records of all groups and the *floor*, which is the number of the oldest segment
 //! that is still needed. When the floor is durable, the log releases all older segments in order.
-//! The log renames one released segment and keeps it for reuse. The blocks of this segment are
-//! already allocated and written, so later syncs write only data. The log removes the other
-//! released segments.
+//! The log renames one released segment and keeps it for reuse. Reuse makes syncs cheaper: the
+//! segment's blocks are already allocated and written, so a sync writes no metadata. The log
+//! removes the other released segments.
 
 use std::{
     io,
@@ -92,8 +92,8 @@ impl Shared {
         }
     }
 
-    /// Measures the free space, and retries a failed preparation of a segment. Does nothing if the
-    /// log has a worker thread, which does both regularly.
+    /// Measures the free space, and tries again to prepare a segment if the last attempt failed.
+    /// Does nothing if the log has a worker thread, because that thread does both regularly.
     pub(super) fn look_for_space(&self, state: &mut MutexGuard<'_, State>) -> Result<(), LogError> {
         if self.options.preparation == Preparation::Background {
             return Ok(());
@@ -109,8 +109,8 @@ impl Shared {
     }
 
     /// Writes the state records of all groups again. This is needed if a power cut has removed some
-    /// of them from the active segment. If the segment has too little room, the next rotation
-    /// writes the records.
+    /// of them from the active segment. If the segment has too little room, this method leaves the
+    /// records to the next rotation.
     pub(super) fn complete_states(
         &self,
         state: &mut State,
@@ -299,9 +299,9 @@ impl Shared {
         }
     }
 
-    /// Checks whether the disk still has its reserve of free space. After the free space has fallen
-    /// below the reserve, it must rise to 125 % of the reserve to pass again. Without this margin,
-    /// the result could change with every write.
+    /// Checks whether the disk still has its reserve of free space. Once the check has failed, it
+    /// passes again only when the free space reaches 125 % of the reserve. Without this margin, the
+    /// result could change with every write.
     pub(super) fn measure(&self, state: &mut MutexGuard<'_, State>) {
         let space = MutexGuard::unlocked(state, || self.disk.space());
         let is_low = state.is_low;
@@ -367,7 +367,8 @@ impl Shared {
             }
             .map_err(|error| LogError::from_io(operation, error))?;
             // Sync after each removal or rename. With a single sync at the end, a power cut could
-            // undo only some of them. That would leave a gap in the segment numbers.
+            // undo some of these changes and keep others. That would leave a gap in the segment
+            // numbers.
             self.disk.sync_names().map_err(|error| LogError::of_sync(operation, error))
         });
         if let Err(error) = recycled {

@@ -2,8 +2,8 @@
 //!
 //! A new segment first has a temporary name. The log fills the file with zeros, writes the header,
 //! and syncs both. Then the log renames the file and syncs the name. After that, the log can use
-//! the segment. So a file with the name of a segment always has its full length and a valid header.
-//! If such a file is shorter, or has an invalid header, the log is damaged.
+//! the segment. So once a segment has its final name, it has its full length and a valid header. If
+//! the file is shorter, or has an invalid header, the log is damaged.
 
 use std::{io, sync::Arc};
 
@@ -81,7 +81,7 @@ fn encode_header(stamp: Stamp, size_bytes: u64) -> [u8; HEADER_BYTES] {
     out
 }
 
-/// Name of the operation in the error of a failed sync.
+/// The name of the operation that the error of a failed sync reports.
 const SYNC: &str = "sync of a new segment";
 
 /// Whether the error reports a failed sync. After a failed sync, the state of the disk is unknown,
@@ -113,8 +113,8 @@ pub(super) fn create(
         None => {
             let name = temporary_name(stamp.segment);
             let created = match disk.create(&name, size_bytes) {
-                // This file is left from a failed attempt. The disk was full at that time and
-                // refused to remove the file.
+                // A failed attempt has left this file behind, because the full disk refused to
+                // remove it.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     disk.remove(&name).and_then(|()| disk.create(&name, size_bytes))
                 }
@@ -128,8 +128,8 @@ pub(super) fn create(
         Ok(file)
     });
     let prepared = written.map_err(failed).and_then(|file| {
-        // Some file systems notice only during the sync that they are full. This is harmless,
-        // because the file has no data yet and is never used again.
+        // Some file systems notice only during the sync that they are full. This failed sync is
+        // harmless, because the file has no data yet and is never used again.
         file.sync().map_err(|error| match is_full(&error) {
             true => LogError::Full,
             false => failed_sync(error),

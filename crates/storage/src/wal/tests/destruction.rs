@@ -19,7 +19,7 @@ const GOES: GroupId = GroupId(2);
 /// segment has 2 KiB.
 const ROUNDS: u64 = 40;
 
-/// The last step in the life of the group [`GOES`] that is known to be durable.
+/// The last durable step in the life of the group [`GOES`], as far as the test knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Step {
     #[default]
@@ -27,7 +27,8 @@ enum Step {
     Lives,
     Destroyed,
     /// `forget` has removed the destroyed group. The removal becomes durable only when the next
-    /// segment begins. After an earlier restart, the log can list the group as destroyed again.
+    /// segment begins. If the node restarts before that, the log may list the group as destroyed
+    /// again.
     Forgotten,
     Returned,
 }
@@ -141,8 +142,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
     assert!(outcomes_without_trace > 100, "{outcomes_without_trace}");
 }
 
-/// `forget` removes a group only if the group's log is destroyed. This also holds when a segment
-/// does not list the group.
+/// `forget` removes a group only if the group's log is destroyed. For an unknown group, it reports
+/// success.
 #[test]
 fn only_a_destroyed_log_can_be_forgotten() {
     let disk = FaultDisk::default();

@@ -16,9 +16,10 @@ const SECTOR_BYTES: usize = 512;
 pub(super) enum Outcome {
     Lost,
     Kept,
-    /// Some changed file names and some sectors of some writes survive. The seed decides which.
+    /// Some changes of file names survive, and so do some sectors of the writes. The seed decides
+    /// which.
     Torn(u64),
-    /// Some changed file names and some whole writes survive. The seed decides which.
+    /// Some changes of file names survive, and so do some whole writes. The seed decides which.
     Reordered(u64),
 }
 
@@ -158,7 +159,7 @@ impl FaultDisk {
         self.0.lock().unwrap().refuses_writes = refuses;
     }
 
-    /// Lets the next sync report a full disk.
+    /// Makes the next sync fail with a "disk full" error.
     pub(super) fn fail_next_sync_for_space(&self) {
         self.fail_next_sync();
         self.0.lock().unwrap().sync_error = Some(io::ErrorKind::StorageFull);
@@ -239,8 +240,8 @@ impl FaultDisk {
         Self(Arc::new(Mutex::new(model)))
     }
 
-    /// Runs an operation. An operation that the power cut interrupts can take effect, but makes
-    /// nothing durable. Operations after the power cut have no effect.
+    /// Runs an operation. If the power cut interrupts it, the operation may take effect, but it
+    /// makes nothing durable. Operations after the power cut have no effect.
     fn run<T>(&self, operation: impl FnOnce(&mut Model) -> io::Result<T>) -> io::Result<T> {
         let mut model = self.0.lock().unwrap();
         let number = model.operations;

@@ -91,7 +91,7 @@ fn the_log_says_in_time_that_its_reserve_is_gone() {
     assert!(fill(&log, &elements[held..]) > 2, "the active segment still has room");
 }
 
-/// Opens a log whose thread prepares segments of 64 KiB.
+/// Opens a log with segments of 64 KiB, which a background thread prepares.
 fn open_larger(disk: &FaultDisk) -> Wal {
     let larger =
         WalOptions { segment_bytes: 64 << 10, preparation: Preparation::Background, ..options() };
@@ -134,8 +134,7 @@ fn a_cut_makes_room_for_an_element_that_waits() {
     until(|| log.try_append(std::slice::from_ref(&waiting)).unwrap().elements == 1);
 }
 
-/// On a full copy-on-write disk, a write into an allocated segment can fail after a part of it was
-/// written.
+/// On a full copy-on-write disk, a write into an allocated segment can fail partway.
 #[test]
 fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
     let workload = Workload::busy(24);
@@ -222,7 +221,7 @@ fn a_node_can_record_its_start_on_a_full_disk() {
     until(|| !log.try_append(&[]).unwrap().has_reserve);
     let held = fill(&log, &elements);
     // Fill the log with the smallest possible operations, until it refuses them. The log must still
-    // have space for the records that the node writes at its next starts.
+    // have space for the record that the node writes each time it starts.
     while log.try_append(&[(GROUP, vec![LogOp::CutBelow(Slot(1))])]).unwrap().elements == 1 {}
     for start in 0..3 {
         let log = open_larger(&disk);

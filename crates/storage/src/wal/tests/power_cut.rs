@@ -91,8 +91,8 @@ fn finish(workload: &Workload, log: &Wal, rest: &[Element]) {
     assert_eq!(workload.position(log, all, all), Some(all));
 }
 
-/// The process is killed first, and the power fails later. The next process still sees the unsynced
-/// names and bytes, and must make them durable.
+/// The process is killed first, and the power fails later. Between the two, a new process opens the
+/// log. It still sees the unsynced names and bytes, and must make them durable.
 #[test]
 fn a_power_cut_after_a_killed_process_loses_no_synced_entry() {
     let workload = Workload::busy(24);

@@ -1,5 +1,5 @@
-//! Tests how the log switches to new segments, reuses old segments, and copies entries that keep
-//! old segments in use.
+//! Tests how the log switches to new segments and reuses old ones. Also tests how it copies the
+//! entries that keep old segments in use.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -122,8 +122,8 @@ fn old_entries_may_take_a_quarter_of_the_space() {
     log.append(&[(BUSY, vec![LogOp::CutBelow(below)])]).unwrap();
     log.sync().unwrap();
     let after = segments(&disk);
-    // The limit applies only to full segments. So allow two more: the active segment and the
-    // prepared segment.
+    // The limit applies only to full segments. So allow two extra segments: the active one and the
+    // prepared one.
     assert!((before / 4..=before / 4 + 2).contains(&after), "{before}, {after}");
 }
 
