@@ -164,8 +164,8 @@ pub enum Request {
     },
 }
 
-/// A consistency level, which says what the answer to a read must contain. The variants go from the
-/// strongest level to the weakest.
+/// A consistency level, which says what the answer to a read must contain. The first variant is the
+/// strongest level, and the last is the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// The answer contains every write that was acknowledged before the read began.

@@ -41,12 +41,12 @@ const UNSAVED_MAX: Duration = Duration::from_secs(60);
 /// them cause a new checkpoint. Each new leader adds one empty entry. These entries are cheap to
 /// store and to replay, so a few elections should not make an unused group write a checkpoint.
 const EMPTY_ENTRIES_MAX: u64 = 32;
-/// Minimum pause before a checkpoint that the state machine [asks
-/// for](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
+/// Minimum pause before a checkpoint that is due only because the state machine [asks for
+/// it](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
 /// clamped between this minimum and [`REST_MAX`]. So such checkpoints usually run for at most half
 /// of the time.
 const REST_MIN: Duration = Duration::from_millis(500);
-/// Maximum pause before a checkpoint that the state machine asks for.
+/// Maximum pause before a checkpoint that is due only because the state machine asks for it.
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Maximum delay of the checkpoint that follows a compaction. All replicas need this checkpoint
 /// after the same log entry. Each replica uses a different delay, so that they do not all write at

@@ -208,7 +208,8 @@ impl Host {
         };
         let why = match result {
             // No answer is needed here. The core reports the outcome of an accepted change later.
-            // After `Broken`, the node stops, which releases all waiting callers.
+            // After `Broken`, the group or the whole node stops, which releases the waiting
+            // callers.
             Ok(()) | Err(StepError::Broken(_)) => return,
             Err(StepError::NotLeader { leader }) => {
                 let node = |leader| self.groups.get(group).and_then(|g| g.addresses.of(leader));

@@ -290,7 +290,7 @@ impl Applying {
     /// other replicas no longer need it.
     fn end_if_removed(&self, results: &mut ApplyResults) {
         let membership = self.applier.membership();
-        // `number == 0` identifies Raft, which does not number memberships. Under Raft, a removed
+        // Raft does not number memberships, so its `number` is always 0. Under Raft, a removed
         // replica can end as soon as it has applied its removal.
         let is_released = self.is_released || membership.number == 0;
         if self.group.publish_membership(membership) && is_released {

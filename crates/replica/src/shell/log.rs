@@ -20,8 +20,8 @@ use crate::{HostInput, LogBatch, Logged, Room};
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which an idle thread checks how much room the disk has.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of bytes that the thread writes before it syncs the log and takes new jobs. The
-/// limit applies only if the node has several groups. It keeps a group that writes a lot from
+/// Approximate number of bytes that the thread writes before it syncs the log and takes new jobs.
+/// The limit applies only if the node has several groups. It keeps a group that writes a lot from
 /// delaying the others for long.
 const TURN_BYTES: usize = 4 << 20;
 

@@ -96,9 +96,9 @@ impl SnapshotTransfers {
         self.receivers.remove(&group);
     }
 
-    /// Queues another node's request for a piece. If the request is a repetition, returns an empty
-    /// packet to send back. The packet tells the requesting node that this source is still alive,
-    /// so that it does not switch to another source.
+    /// Queues another node's request for a piece. If a request for the same piece is still queued,
+    /// returns an empty packet to send back. The packet tells the requesting node that this source
+    /// is still alive, so that it does not switch to another source.
     pub fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> Option<Packet> {
         let PieceRequest { fetch, have, .. } = request;
         self.turns.ask(to, group, request).then(|| Packet::SnapshotPiece {
