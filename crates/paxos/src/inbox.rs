@@ -2,9 +2,10 @@
 //!
 //! *Requests* are accepted from any replica, because a new replica does not know the members yet.
 //! The reply depends on the ballot that this replica has promised. *Answers* are accepted only from
-//! members and from the current leader. A leader also accepts answers from all its peers. All other
-//! answers are rejected, because they must not count towards a quorum of this replica's
-//! configuration. The transport guarantees that the sender is authentic.
+//! members, from the current leader, and from the owner of the promised ballot. A leader also
+//! accepts answers from all its peers. All other answers are rejected, because they must not count
+//! towards a quorum of this replica's configuration. The transport guarantees that the sender is
+//! authentic.
 //!
 //! A request is refused with a `Nack` if its ballot is too low or belongs to a configuration that
 //! has ended. This rule prevents an old configuration from choosing more entries. The `Nack` also

@@ -127,7 +127,7 @@
 //!     slots (`membership::an_old_configuration_is_not_revived`).
 //! 11. **Removed replicas stay until the change is settled**: a commit quorum of the new
 //!     configuration holds all earlier entries, and has recorded that this configuration is in
-//!     force. *Else* the only copy of an entry is destroyed with a removed replica, or the group
+//!     force. *Else* the only copy of an entry can be lost with a removed replica, or the group
 //!     waits for replicas that no longer exist
 //!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`,
 //!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).

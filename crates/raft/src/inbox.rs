@@ -13,8 +13,8 @@
 //!
 //! A replica accepts *answers* only from members, from the current leader, and from peers that are
 //! being removed ([`crate::reconfigure`]). An answer from a peer that is being removed counts for
-//! no quorum, and cannot depose the leader with a higher term. The transport guarantees that the
-//! sender is authentic.
+//! no quorum, and does not depose the leader even if it has a higher term. The transport guarantees
+//! that the sender is authentic.
 
 use std::time::Duration;
 

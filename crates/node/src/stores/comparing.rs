@@ -127,8 +127,8 @@ impl NodeStores {
             wrong = comparison.compare_once(ballot) => wrong,
             _ = role.wait_for(|role| !role.serving || role.ballot != ballot) => None,
         };
-        // `last_mark` always returns a value here, because the comparison has written a *mark*: a
-        // command that only marks a log position.
+        // If the comparison has a result, `last_mark` returns a value, because the comparison has
+        // written a *mark*: a command that only marks a log position.
         let end = group.reader.last_mark().unwrap_or_default();
         let end = if wrong.is_some() { end } else { Slot(0) };
         self.upkeep.comparisons.compared(group.id(), end, Instant::now());

@@ -108,7 +108,7 @@ impl NodeStores {
 }
 
 /// Whether a replica on this node is still receiving its initial data. If the store has no leader,
-/// the result is false, because only a leader can send the data.
+/// the result is false, because a new replica normally gets no data without a leader.
 pub(super) fn is_receiving(hosted: &Hosted) -> bool {
     let group = &hosted.group;
     group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()

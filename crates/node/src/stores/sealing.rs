@@ -1,6 +1,6 @@
 //! Seals a store when a client deletes it, and lifts the seal when a client restores it. A *seal*
-//! is an entry in the store's log that makes the store refuse all later commands. The client gets
-//! its answer only after the change is in the store's log.
+//! is an entry in the store's log that makes the store refuse the commands of clients. The client
+//! gets its answer only after the change is in the store's log.
 //!
 //! The client can send its request to any member. If the member has no running replica of the
 //! store, it asks the members with a replica.
@@ -91,8 +91,8 @@ impl NodeStores {
         let command = command::seal(Seal { version, deleted });
         let is_written =
             propose(&hosted.group, command, Instant::now() + ATTEMPT_MAX).await.is_ok();
-        // `in_transactions` is up to date: this node has applied the seal entry, so it has also
-        // applied all earlier commands.
+        // If `is_written` is true, `in_transactions` is up to date: this node has applied the seal
+        // entry, so it has also applied all earlier commands.
         Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
     }
 

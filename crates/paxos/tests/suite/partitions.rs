@@ -106,7 +106,7 @@ fn a_replica_starts_no_election_just_after_a_promise() {
 
 /// Replica 5 becomes a candidate, but its disk hangs, which delays its `Prepare`. Meanwhile,
 /// replica 1 becomes the leader in a lower ballot. When the `Prepare` arrives, the other replicas
-/// refuse it and re-elect replica 1.
+/// ignore it and re-elect replica 1.
 #[test]
 fn a_late_candidate_does_not_depose_the_leader() {
     let mut cluster = Cluster::new(PAXOS, 5, 1);

@@ -39,8 +39,8 @@ async fn work(client: Client, is_done: Arc<AtomicBool>) {
     }
 }
 
-/// Creates more keys than one transaction can change, and attaches half of them to a lease. Then
-/// deletes the unleased keys with a single request, and the leased keys by ending the lease.
+/// Deletes more keys at once than one transaction can change, in two ways: with a single request,
+/// and by ending a lease. Creates these keys first, together with some keys that stay.
 pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.grant(lease, HOUR).await.unwrap();
     for at in 0..150 {
