@@ -90,6 +90,7 @@ pub mod grpc {
 /// Conclave's own services and messages.
 pub mod conclave {
     /// The services `Stores` and `Nodes`, which administer the stores and the nodes of a cluster.
+    /// Also the services `Transactions` and `Console`.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
         include!("generated/conclave.v1.rs");

@@ -30,7 +30,7 @@ pub enum Consistency {
     /// that the handle has seen so far.
     Session(Revision),
     /// The data is at most this old: the read sees every write that was acknowledged at least this
-    /// long ago. The duration is rounded down to whole milliseconds.
+    /// long before the read began. The duration is rounded down to whole milliseconds.
     Bounded(Duration),
     /// The read sees some earlier state. A later read can see an older state.
     Stale,

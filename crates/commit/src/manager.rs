@@ -126,8 +126,8 @@ impl TransactionManager {
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At
     /// that time, some participants might not have received the decision yet.
     ///
-    /// Dropping the future aborts the transaction if it is still undecided. This applies even while
-    /// the decision log waits for the locks that its own part needs.
+    /// Dropping the future aborts the transaction if it is still undecided. If the decision log is
+    /// waiting for the locks that its own part needs, that wait ends too.
     ///
     /// # Errors
     /// See [`CommitError`].

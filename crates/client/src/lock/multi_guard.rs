@@ -15,7 +15,7 @@ use crate::{
 use super::{Token, all::first_loss, guard::Lookout};
 
 /// A guard for several locks that were acquired together. If one lock is lost, the guard reports
-/// all of them as lost. But it releases the remaining locks only when it is dropped.
+/// all of them as lost. But it releases the remaining locks only on drop or `unlock`.
 ///
 /// If the guard is dropped, the client releases all locks in the background.
 /// [`unlock`](Self::unlock) releases them and waits for the result. To write only while the locks

@@ -296,8 +296,8 @@ impl ConclaveLog {
     }
 
     async fn clean_up(&self, txns: Vec<TxnId>, floor: TxnId) -> Result<(), LogError> {
-        // Commits of other epochs can be deleted immediately. This manager takes over only commits
-        // of ended epochs, and a late request cannot write to an ended epoch.
+        // Commits of other epochs can be deleted immediately. This manager took them over only
+        // after their epochs had ended, and a late request cannot write to an ended epoch.
         let (here, mut gone): (Vec<TxnId>, _) =
             txns.into_iter().partition(|txn| txn.epoch == floor.epoch);
         let (key, below) = match self.own.lock().get_mut(&floor.epoch) {

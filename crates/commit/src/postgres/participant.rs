@@ -139,8 +139,9 @@ impl Shared {
         }
     }
 
-    /// Whether the standby has everything that this connection wrote. Always `true` without
-    /// synchronous replication. `canceled` is the value of `waits.canceled()` before the write.
+    /// Whether the standby has everything that this connection wrote. Without synchronous
+    /// replication, a write counts as replicated. `canceled` is the value of `waits.canceled()`
+    /// before the write.
     async fn is_replicated(&self, waits: &Waits, canceled: u64) -> bool {
         if waits.is_heard() {
             waits.canceled() == canceled

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 
 use super::ConclaveLog;
 
-/// Maximum number of finished commits that the log collects. At this number, the log deletes their
-/// records on its own. This is needed for commits that no participant had to carry out: the
-/// coordinator never asks the log to forget those.
+/// Number of finished commits at which the log starts to delete their records on its own. This is
+/// needed for commits that no participant had to carry out: the coordinator never asks the log to
+/// forget those.
 const FINISHED_MAX: usize = 100;
 
 /// Changes in stores of a Conclave cluster. [`ConclaveLog::own_part`] makes them part of a
