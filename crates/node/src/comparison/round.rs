@@ -60,7 +60,7 @@ impl Round {
     ///
     /// Returns `None` if the members must compare this part again, for one of two reasons:
     ///
-    /// - A member differs, but the previous attempt had a different result.
+    /// - A member differs, but no previous attempt confirms this result.
     /// - A member has no checksum, although it agreed in all earlier parts. It gets a second
     ///   attempt.
     pub(super) fn add(

@@ -47,7 +47,7 @@ pub(crate) enum Conflict {
         "--backup-dir {} is inside the data directory: choose a directory outside it, if possible on another disk", .0.display()
     )]
     BackupInDataDir(PathBuf),
-    /// A host name does not resolve, so the node cannot compare its addresses in
+    /// A host name does not resolve, so the node cannot compare this member's addresses in
     /// `--initial-cluster` with those in `--initial-advertise-peer-urls`.
     #[error(
         "cannot resolve {host:?}, so the addresses in --initial-cluster and --initial-advertise-peer-urls cannot be compared: \

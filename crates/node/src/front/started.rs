@@ -90,7 +90,8 @@ impl StartedServers {
     /// - A request has used them since the last call.
     /// - A stream is open.
     /// - The store requires authentication, so the servers hold the users' tokens.
-    /// - The servers have recorded which clients use leases. The console shows these records.
+    /// - The store has leases, and the servers have recorded clients of leases. The console shows
+    ///   these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)

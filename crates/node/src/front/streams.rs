@@ -28,7 +28,8 @@ use super::clients::Client;
 const POLLS_MAX: usize = 8;
 
 /// Maximum time that streams run before the connection writes their answers. It is long enough to
-/// combine many short answers, but too short to delay large answers.
+/// combine many short answers. It is short enough that clients do not wait while large answers
+/// accumulate.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;

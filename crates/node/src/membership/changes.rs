@@ -237,7 +237,7 @@ impl Members {
     async fn remove(&self, status: &Status, id: u64) -> Result<u64, EtcdError> {
         let replica = self.check_removal(status, id)?;
         // A member leaves the group of the store `default` last. So first wait until all other
-        // stores have moved their replicas off the member. Skip this step if the member is down,
+        // groups have removed their replicas from the member. Skip this step if the member is down,
         // because its replicas are not running anyway.
         if is_active(status.replica, &status.progress, replica)
             && let Some(departures) = self.departures.get().and_then(Weak::upgrade)

@@ -73,8 +73,8 @@ impl Introductions {
         }
     }
 
-    /// Returns the answer to a request from another member. `room` says how much free space this
-    /// member's disks have.
+    /// Returns the answer to a request from another member. `room` says whether this member's disks
+    /// have enough free space.
     pub(super) fn answer(&self, room: Room) -> Bytes {
         let (unix_milliseconds, disk_full) = (utc::now_ms(), room != Room::Enough);
         let own = Introduction { unix_milliseconds, disk_full, ..self.own.clone() };

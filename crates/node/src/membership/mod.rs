@@ -86,7 +86,8 @@ pub(crate) trait Departures: Send + Sync {
 /// Pause before this member checks again whether it is ready.
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Interval at which this member checks whether the free space on its disks (`Room`) has changed.
+/// Interval at which this member checks whether its disks have become full, or have space again
+/// (`Room`).
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
 /// The members of the cluster, as this member knows them.
@@ -390,7 +391,8 @@ impl Members {
             // End the pause early in two cases:
             //
             // - The registry changes, so there may be a new member.
-            // - This member's free disk space changes. The others must learn this soon.
+            // - This member's disk becomes full, or has space again. The others must learn this
+            //   soon.
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = changes.changed() => {}
@@ -399,8 +401,8 @@ impl Members {
         }
     }
 
-    /// Returns when the free space on this member's disks (`Room`) differs from `told`, the value
-    /// that the other members know.
+    /// Returns when the `Room` of this member's disks differs from `told`, its value at the start
+    /// of the last exchange. `Room` says whether the disks are full.
     async fn until_room_differs(&self, told: Room) {
         while self.group.handle.room() == told {
             tokio::time::sleep(ROOM_PAUSE).await;

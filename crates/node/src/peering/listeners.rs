@@ -75,8 +75,8 @@ impl PeerListeners {
         self.addresses.iter().filter(|(address, _)| !address.ip().to_canonical().is_loopback())
     }
 
-    /// Logs a warning for each address without TLS, because the TLS files have no effect there.
-    /// Also warns if other machines can connect without a certificate.
+    /// If TLS is configured, logs a warning for each address without TLS, because the TLS settings
+    /// have no effect there. Also warns if other machines can connect without a certificate.
     pub(super) fn warn(&self, tls: &Tls) {
         for (address, _) in self.addresses.iter().filter(|(_, accepts)| !accepts.secure) {
             // etcd logs the same words.

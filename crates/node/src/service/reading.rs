@@ -220,8 +220,8 @@ impl Serving {
     }
 
     /// Chooses the newest revision, for a linearizable read of these ranges. First waits for any
-    /// transaction across stores that has locked the ranges, because its changes may already be
-    /// visible in another store.
+    /// transaction across stores that has locked the ranges for writing, because its changes may
+    /// already be visible in another store.
     async fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Result<View, Status> {
         let reader = self.backend.reader();
         if let Some(view) = reader.unlocked_view(ranges) {

@@ -60,7 +60,8 @@ impl TransactionsService {
         Self { serving, stores, across }
     }
 
-    /// Finishes the transactions whose coordinator has failed. Runs until this member stops.
+    /// Finishes the transactions that their coordinator no longer runs, for example after a crash.
+    /// Runs until this member stops.
     pub(crate) async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(replicas) = self.stores.replicas() else { return };
         tokio::select! {
