@@ -41,7 +41,7 @@ pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
         // until some of its commits are finished. So waiting for an epoch could block for ever.
         let own = status.epoch.unwrap_or_default();
         // The coordinator normally finishes the commits of its own epoch itself. Recovery takes
-        // over these commits in two cases:
+        // over these commits only in two cases:
         //
         // - The coordinator has given up on a participant.
         // - The log has missed a request to forget transactions.

@@ -99,7 +99,7 @@ impl Side<'_> {
         self.quorums.map_or(self.majority(), |sizes| usize::from(sizes.commit))
     }
 
-    /// The minimum size of a set of voters that always intersects every elect quorum.
+    /// A number of voters that is always enough to intersect every elect quorum.
     fn meets_elect(self) -> usize {
         self.quorums.map_or(self.majority(), |sizes| {
             (self.voters.len() + 1).saturating_sub(usize::from(sizes.elect))

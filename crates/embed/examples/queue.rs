@@ -3,9 +3,8 @@
 //!
 //! `cargo run -p conclave-embed --example queue`
 //!
-//! The commands are idempotent, because a caller must repeat a command whose outcome is unknown.
-//! For example, a worker that asks twice gets the same job, unless it has finished this job in
-//! between.
+//! A caller must be able to repeat a command whose outcome is unknown. So a worker that asks twice
+//! gets the same job, unless it has finished this job in between.
 
 use std::{
     collections::{BTreeMap, VecDeque},

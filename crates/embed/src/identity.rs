@@ -28,7 +28,7 @@ const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
 const FORMAT: u32 = 2;
 
-/// The only field that all versions of the file have in common.
+/// The field that the file must have in every format.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,

@@ -23,9 +23,9 @@
 //! records, because the log entry itself is already durable and replicated.
 //!
 //! # Rules
-//! 1. The anchor is the store with the highest id. So a transaction waits only for the locks of
-//!    transactions whose anchors have higher ids. Without this rule, two transactions could wait
-//!    for each other.
+//! 1. The anchor is the store with the highest id. So at its anchor, a transaction waits only for
+//!    the locks of transactions whose anchors have higher ids. Without this rule, two transactions
+//!    could wait for each other.
 //! 2. The locks and the waiting commands are replicated state. They are in checkpoints and
 //!    snapshots, but not in the key-value history or its hashes. Without this rule, a replica would
 //!    forget the locks when it restarts. It would then apply a command that still waits on the

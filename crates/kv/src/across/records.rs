@@ -223,7 +223,7 @@ fn promise_record(record: ResourceRecord) -> Option<Record> {
             Some(Record::Finished(FinishedTransactions { epoch: epoch.0, low, sequences }))
         }
         // Skip `Prepared`, because the records of the lock owners already contain the prepared
-        // parts. A store never has `Finished` or `Alone` records.
+        // parts. A store never has a `ResourceRecord::Finished` or a `ResourceRecord::Alone`.
         ResourceRecord::Prepared { .. }
         | ResourceRecord::Finished { .. }
         | ResourceRecord::Alone { .. } => None,
