@@ -1,5 +1,5 @@
-//! Checks that each story has the same commands for both engines; only the results can differ. A
-//! story is a text file with commands and their expected results.
+//! Checks that stories with the same name have the same commands for both engines. A story is a
+//! text file with commands and their expected results. Only the results can differ.
 
 use std::{collections::BTreeMap, path::Path};
 

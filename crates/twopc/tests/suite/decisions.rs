@@ -179,8 +179,8 @@ fn requests_beyond_the_limits_are_refused() {
     assert!(decisions.open(b"one").is_ok(), "a restarted owner replaces its earlier epoch");
 }
 
-/// A restarted coordinator gets a new epoch, which ends its previous epoch. Only then does the log
-/// list the previous epoch's unfinished commits, so that a coordinator can finish them.
+/// A restarted coordinator gets a new epoch, which ends its previous epoch. The log then lists
+/// the previous epoch's unfinished commits for every coordinator, so that any can finish them.
 #[test]
 fn a_restarted_owner_gets_an_epoch_although_the_log_is_full() {
     let mut decisions = Decisions::new(DecisionsConfig {
