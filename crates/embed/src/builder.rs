@@ -119,9 +119,9 @@ impl Builder {
     /// - There are 250,000 unsaved commands, or the oldest unsaved command is one minute old. This
     ///   case applies only if the unsaved commands reach an eighth of the state's size.
     ///
-    /// The first save after each start is due at `first_percent` per cent of the limits of 24 MiB
-    /// and 250,000 commands. With the default of 0, each node chooses a different percentage, so
-    /// that the nodes do not all save at the same moment.
+    /// The first save after each start is due at `first_percent` per cent of the limits for size
+    /// and number of commands. With the default of 0, each node chooses a different percentage,
+    /// so that the nodes do not all save at the same moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);
