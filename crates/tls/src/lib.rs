@@ -3,8 +3,9 @@
 //! # Trusted certificates, as in etcd
 //!
 //! The file of trusted authorities can also contain an ordinary certificate, which is not a
-//! certificate authority (CA). A peer that presents exactly this certificate is accepted. But a
-//! certificate in the file is trusted as an *issuer* only if it is a CA and is valid now.
+//! certificate authority (CA). A peer that presents exactly this certificate needs no trusted
+//! issuer. The checks of dates, names and revocation still apply. A certificate in the file is
+//! trusted as an *issuer* only if it is a CA and is valid now.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -26,7 +26,7 @@ impl QueueBounds {
 }
 
 /// A bounded queue of packets. A new heartbeat replaces the queued heartbeat with the same `Beat`
-/// key.
+/// key. Answers to heartbeats count as heartbeats too.
 #[derive(Debug)]
 pub(crate) struct Queue {
     bounds: QueueBounds,

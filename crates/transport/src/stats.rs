@@ -91,7 +91,7 @@ pub struct LaneStats {
     pub dropped_stale: u64,
     /// Number of packets that were dropped because they exceed the maximum frame length.
     pub dropped_too_long: u64,
-    /// Number of queued heartbeats that were replaced by a newer heartbeat.
+    /// Number of queued heartbeats, or answers to heartbeats, that were replaced by a newer one.
     pub replaced: u64,
     /// Number of connections that were opened to the peer.
     pub connects: u64,

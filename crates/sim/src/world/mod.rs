@@ -119,8 +119,8 @@ impl Context {
     }
 
     /// Sometimes disturbs a snapshot transfer. It either schedules a power cut of the sender, or
-    /// cuts the link until the receiver times out. Call this when the sender sends any piece except
-    /// the last.
+    /// cuts the link for 1 to 7 seconds, so that the receiver's wait for a piece times out. Call
+    /// this when the sender sends any piece except the last.
     pub(crate) fn disturb_transfer(&mut self, from: u64, life: u64, to: u64) {
         if self.healed || !self.rng.chance(self.options.faults.ambush_ppm) {
             return;

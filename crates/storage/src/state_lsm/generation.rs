@@ -396,8 +396,8 @@ impl Generation {
         }
     }
 
-    /// Removes the old manifests that no view needs any more. Also removes the tables that are not
-    /// listed in any remaining manifest.
+    /// Removes the old manifests that no view needs any more. Also removes the tables that only these
+    /// manifests list.
     pub(super) fn release(&self) {
         let oldest = self.oldest_instant();
         if let Err(error) = self.tree.get_version_history_lock().maintenance(self.path(), oldest) {
@@ -484,9 +484,9 @@ struct Position {
     merges: u64,
 }
 
-/// Makes an error permanent: all later changes return it. Use this when it is unknown whether the
-/// failed change has replaced the tree's manifest. The result is never [`StateError::Full`],
-/// because callers retry after `Full`.
+/// Converts an error into one that all later changes can return. Use this when it is unknown
+/// whether the failed change has replaced the tree's manifest. The result is never
+/// [`StateError::Full`], because callers retry after `Full`.
 fn permanent(error: StateError) -> StateError {
     match error {
         StateError::Full => {

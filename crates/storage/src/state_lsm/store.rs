@@ -233,9 +233,9 @@ impl StateStore for LsmState {
     }
 
     fn unload(&self) {
-        // Do not wait for the lock, because that could deadlock. Another thread may hold the lock
-        // while it waits for free file descriptors. Our caller frees descriptors by closing the
-        // files of other groups, so it must not block.
+        // Do not wait for the lock. Another thread may hold it while it opens the files and waits
+        // for free file descriptors. Our caller frees descriptors by closing the files of other
+        // groups, so it must not block.
         let Some(mut present) = self.present.try_write() else { return };
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {

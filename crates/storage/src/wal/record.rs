@@ -43,7 +43,7 @@ pub(super) enum Record<'a> {
         kept: bool,
     },
     /// The state of a group's log without its entries. This record replaces the group's earlier
-    /// records, but the group's entries stay.
+    /// records, but the entries from slot `first` on stay.
     State {
         meta: &'a [u8],
         first: Slot,

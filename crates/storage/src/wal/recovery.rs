@@ -132,9 +132,9 @@ struct Replay {
     groups: BTreeMap<GroupId, GroupLog>,
     usage: Usage,
     floor: u32,
-    /// Each segment starts with state records. While the replay reads them, this set collects their
-    /// groups. It is `None` after the last of these records. It is always `None` in the first
-    /// segment, which does not start with state records.
+    /// Each segment except the first starts with state records. While the replay reads them, this
+    /// set collects their groups. It is `None` after the last of these records, and in the first
+    /// segment.
     listed: Option<BTreeSet<GroupId>>,
     end: Option<End>,
     remains: Vec<Remains>,

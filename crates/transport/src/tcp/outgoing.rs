@@ -219,8 +219,8 @@ impl Link {
         info!(peer = %format_args!("{:x}", node.0), %lane, address, "connected to peer");
     }
 
-    /// Stores the failure and logs a warning. The same failure causes no further warning until the
-    /// lane has connected again.
+    /// Stores the failure and logs a warning. If the failure equals the previous one, and the lane
+    /// has not connected in between, logs only a debug message.
     fn failed(&self, node: NodeId, lane: Lane, address: &str, why: String) {
         self.counters.failures.add(1);
         let mut condition = self.condition.lock();
