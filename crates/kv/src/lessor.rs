@@ -263,8 +263,8 @@ impl Lessor {
         });
     }
 
-    /// Call this function if the last proposal to end these leases has certainly failed. Clients
-    /// can then renew the leases again, except those that an earlier proposal may still end.
+    /// Call this function if the last proposal to end these leases can never be chosen. Clients can
+    /// then renew the leases again, except those that an earlier proposal may still end.
     pub fn not_expired(&mut self, leases: &[Granted]) {
         self.put_off(leases, |held| {
             held.expiring = held.in_doubt;

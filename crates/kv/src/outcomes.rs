@@ -233,8 +233,8 @@ impl Outcomes {
         }
     }
 
-    /// Keeps the outcome of a new request. If this exceeds a limit, drops the oldest outcome or
-    /// client.
+    /// Keeps the outcome of a new request. If this exceeds a limit, drops the client's outcome with
+    /// the lowest sequence number, or the least recently active client.
     pub(crate) fn keep(&mut self, id: RequestId, slot: Slot, outcome: Bytes) {
         let outcomes_max = self.bounds.outcomes_max;
         let new = || Client { used: slot, sequences: Vec::new() };

@@ -115,7 +115,7 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
 }
 
 /// Maximum age of the state from which a replica may tell a waiter that it holds the lock or has
-/// won the election.
+/// won the election. The limit applies only after a wait.
 ///
 /// A disconnected or paused replica may not know that the waiter's lease has ended. The limit stops
 /// such a replica from reporting the waiter as the owner. An age below the limit is acceptable,

@@ -23,8 +23,8 @@
 //!    grows more, the alarm is raised immediately.
 //! 6. After a client has ended the alarm, the leader raises it again only after another write.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
-//!    Such a store comes from a version without quotas. Exception: the default quota applies if it
-//!    has ever raised an alarm in this store.
+//!    Such a store comes from a version without quotas. Exception: the default quota applies if any
+//!    quota has ever raised an alarm in this store.
 //! 8. The default quota does not apply if a new leader finds that the store exceeds 150% of the
 //!    quota and has no alarm. Such a store has grown under a leader that had no quota.
 //!
@@ -190,8 +190,8 @@ impl QuotaKeeper {
         }
         if !std::mem::replace(&mut self.was_full, usage.is_full) && usage.is_full {
             // The alarm has just become active, so request a new merge. Writes during the last
-            // merge may have replaced data that still takes space. The replicas now refuse writes,
-            // so the new merge leaves no such data behind.
+            // merge may have replaced data that still takes space. The replicas now refuse new
+            // data, so the new merge leaves no such data behind.
             (self.awaits_merge, self.merged_bytes) = (false, None);
         }
         // If a client has raised the alarm, only a client can end it. The quota does not matter in

@@ -24,9 +24,9 @@ use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_M
 
 /// Time without a transaction after which a transaction manager ends.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum time that a transaction manager waits at shutdown for the stores to apply all outcomes.
-/// After this time, the leader of the anchor (the store that decided the outcomes) finishes the
-/// remaining transactions.
+/// Maximum time that an idle transaction manager waits for the stores to apply all outcomes before
+/// it ends. After this time, the leader of the anchor (the store that decided the outcomes)
+/// finishes the remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of transactions that one transaction manager runs at the same time. At this
 /// limit, the manager refuses further transactions.

@@ -216,8 +216,8 @@ pub struct NewStore {
 pub struct StoreChange {
     /// The new maximum size of the store. See [`NewStore::quota_bytes`].
     pub quota_bytes: Option<u64>,
-    /// The new list of certificate names. Only clients with one of these names can use the store.
-    /// See [`NewStore::client_names`].
+    /// The new list of certificate names. Unless the list is empty, only clients with one of these
+    /// names can use the store. See [`NewStore::client_names`].
     pub client_names: Option<Vec<String>>,
     /// See [`NewStore::replica_count`].
     pub replica_count: Option<u32>,

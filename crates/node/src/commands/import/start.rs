@@ -72,9 +72,9 @@ impl Import {
         self.copy_or_follow(None).await
     }
 
-    /// Whether the target's data comes from another source. The cluster id cannot prove this,
-    /// because all clusters with default addresses have the same id. So this function compares the
-    /// data: the number of keys and the first page of keys. It reads the source at `revision`.
+    /// Whether the target's data comes from another source. An equal cluster id does not rule this
+    /// out, because all clusters with default addresses have the same id. So this function compares
+    /// the data: the number of keys and the first page of keys. It reads the source at `revision`.
     async fn is_other_source(&self, revision: Revision) -> Result<bool, Stop> {
         let prefix = &self.options.prefix;
         let there = match Pages::all(&self.source, prefix, revision).next().await {
