@@ -396,8 +396,8 @@ impl Generation {
         }
     }
 
-    /// Removes the old manifests that no view needs any more. Also removes the tables that only these
-    /// manifests list.
+    /// Removes the old manifests that no view needs any more. Also removes the tables that only
+    /// these manifests list.
     pub(super) fn release(&self) {
         let oldest = self.oldest_instant();
         if let Err(error) = self.tree.get_version_history_lock().maintenance(self.path(), oldest) {
