@@ -46,7 +46,7 @@ pub(crate) struct Catalog {
     /// The stores that are not deleted, ordered by name.
     pub(crate) names: BTreeSet<Named>,
     pub(crate) loads: Loads,
-    /// The [client names](Store::client_names) that the stores list.
+    /// For each [client name](Store::client_names), the number of stores that allow it.
     pub(crate) listed: Listed,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///

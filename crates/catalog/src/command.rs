@@ -35,7 +35,7 @@ pub enum Command {
         places: Vec<Place>,
         /// The maximum size of the store. See [`Store::quota_bytes`].
         quota_bytes: u64,
-        /// The client names that the store lists. See [`Store::client_names`].
+        /// The names of the clients that may use the store. See [`Store::client_names`].
         client_names: Vec<String>,
         /// See [`Store::replica_count`].
         replica_count: u32,
@@ -57,7 +57,7 @@ pub enum Command {
     SetClients {
         /// The store's group.
         group: u64,
-        /// The new client names that the store lists. See [`Store::client_names`].
+        /// The new value of [`Store::client_names`].
         client_names: Vec<String>,
     },
     /// Changes how many replicas a store should have. The next [`plan`](crate::plan) then adds or

@@ -176,8 +176,9 @@ impl Skeleton {
         at
     }
 
-    /// Fills `out` with the nodes for a key, best first. The nodes of the key's cluster come first.
-    /// Then come the nodes of the clusters that the tree selects for other hashes of the same key.
+    /// Fills `out` with the nodes for a key, best first, and returns their number. Starts with the
+    /// nodes of the key's cluster. While `out` has room, rehashes the key to select another
+    /// cluster. After `DRAWS_MAX` selections, takes the clusters in order.
     fn fill(&self, key: KeyHash, out: &mut [NodeId]) -> usize {
         let mut filled = 0;
         let drawn = (0..DRAWS_MAX).map(|salt| self.descend(key.again(salt)));

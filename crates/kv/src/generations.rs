@@ -33,8 +33,8 @@ pub(crate) fn generation(stored: &Bytes, modified: i64) -> Result<Option<Generat
     Ok((!numbers.is_deletion()).then(|| (numbers, stored.slice(value_at..))))
 }
 
-/// Whether the engine can have generations (versions of keys) that are only in the index and have
-/// no separate pair.
+/// Whether the engine's format allows a generation (version of a key) to be stored only in the
+/// index, without a key-value pair of its own.
 pub(crate) fn may_be_alone(checkpoint: Option<&Checkpoint>) -> Result<bool, StateError> {
     let record = checkpoint.map(|checkpoint| read_record(&checkpoint.record)).transpose()?;
     Ok(record.is_some_and(|record| record.format >= FORMAT_WITH_ALONE))
@@ -198,12 +198,13 @@ impl Iterator for Generations {
     type Item = Result<Pair, StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // Read the index only up to the next separate pair. Do not search ahead for the next
-        // index-only generation: if these are rare, the search could read the whole index.
+        // Merge two scans: `index`, and `own` with the generations stored outside the index.
+        // Advance `index` only up to the next key of `own`. Index-only generations may be rare, so
+        // a search for the next one could read the whole index.
         loop {
             let order = match (self.index.peek(), self.own.peek()) {
-                // Compare without the first byte, which only marks the kind of the pair. The index
-                // entry of a key then sorts before all separate pairs of that key.
+                // Skip the first byte, which only says whether a pair belongs to the index. Without
+                // that byte, a key's index entry sorts before the key's generations in `own`.
                 (Some(Ok((entry, _))), Some(Ok((own, _)))) => entry[1..].cmp(&own[1..]),
                 (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
                 _ => return self.own.next(),
@@ -213,9 +214,9 @@ impl Iterator for Generations {
             }
             match self.index.next()? {
                 Ok((key, Some(stored))) if order.is_lt() => return Some(Ok((key, stored))),
-                // Skip this index entry, because its generation also has a separate pair. Usually
-                // the entry is `(key, None)`. It has a value only if a checkpoint moved the
-                // generation to a separate pair during this scan.
+                // Skip this index entry, because `own` returns the same generation. Usually the
+                // entry is `(key, None)`. It has a value only if a checkpoint moved the generation
+                // out of the index during this scan.
                 Ok(_) => {}
                 Err(error) => return Some(Err(error)),
             }

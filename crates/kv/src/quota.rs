@@ -19,8 +19,9 @@
 //!    the quota before the next merge.
 //! 4. While the alarm is active, the keeper repeats the merge, with longer and longer pauses. One
 //!    merge may not be enough: a snapshot may still read the old data, or the disk may be full.
-//! 5. During a removal or merge of data, the store may grow by a quarter of the quota. If the store
-//!    grows more, the alarm is raised immediately.
+//! 5. During a removal or merge of data, the size may reach `max(initial size, quota) + quota / 4`.
+//!    The initial size is the size when the removal or merge began. Above this limit, the alarm is
+//!    raised immediately.
 //! 6. After a client has ended the alarm, the leader raises it again only after another write.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
 //!    Such a store comes from a version without quotas. Exception: the default quota applies if any
@@ -38,7 +39,7 @@ use conclave_api::etcdserverpb::AlarmType;
 
 use crate::reader::Reader;
 
-/// Maximum growth of a store while data is removed or merged: the quota divided by this number.
+/// Maximum excess size while data is removed or merged: `quota / EXCESS_SHARE` (rule 5).
 const EXCESS_SHARE: u64 = 4;
 /// Minimum free space at which the alarm ends: `quota / ROOM_SHARE`. While there is no alarm, the
 /// store must grow by the same amount between two merges.
@@ -254,8 +255,8 @@ impl QuotaKeeper {
         QuotaDuty::Reclaim
     }
 
-    /// The limit for the size while data is removed or merged. The limit depends on the size when
-    /// the removal or merge began.
+    /// The size above which rule 5 raises the alarm: `max(size_bytes, quota) + quota / 4`. The
+    /// first call during a removal or merge sets this limit, and later calls return it unchanged.
     fn excess_bytes(&mut self, size_bytes: u64) -> u64 {
         let (quota_bytes, excess_bytes) = (self.quota_bytes, self.quota_bytes / EXCESS_SHARE);
         *self.excess_bytes.get_or_insert(size_bytes.max(quota_bytes).saturating_add(excess_bytes))

@@ -152,7 +152,7 @@ impl Files {
         Self { directory, prefix, ending: SAVED, keep }
     }
 
-    /// The back-up files that contain the list of all stores.
+    /// This member's back-ups of the catalog. Each file contains a list of all stores.
     pub(crate) fn of_list(directory: PathBuf, member_id: u64, keep: u32) -> Self {
         let prefix = format!("catalog-{member_id:016x}-");
         Self { directory, prefix, ending: SAVED_LIST, keep }

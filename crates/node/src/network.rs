@@ -56,7 +56,7 @@ struct DeferredDoorkeeper {
 pub(crate) struct DeferredInbound(OnceLock<Arc<dyn Inbound>>);
 
 impl DeferredInbound {
-    /// Sets the receiver of the packets. Earlier packets were dropped.
+    /// Passes all packets to `inbound` from now on. Until this call, `self` drops every packet.
     pub(crate) fn set(&self, inbound: Arc<dyn Inbound>) {
         // `set` cannot fail, because this function is called only once.
         let _ = self.0.set(inbound);

@@ -69,10 +69,12 @@ pub trait DecisionLog: Send + Sync {
     /// See [`LogError`].
     fn end(&self, epoch: Epoch) -> BoxFuture<'_, Result<(), LogError>>;
 
-    /// Returns up to `limit` commits that some participants might not have carried out yet.
-    /// Includes only commits of ended epochs and of the epoch `own`. The list is in ascending order
-    /// and starts after the transaction `after`. A coordinator adopts the commits with
-    /// [`Input::Adopt`](crate::coordinator::Input::Adopt) when it starts, and regularly after that.
+    /// Returns committed transactions that a participant may still have to carry out. Each one
+    /// belongs to the epoch `own` or to an ended epoch. The list starts after the id `after`, is in
+    /// ascending order, and has at most `limit` items.
+    ///
+    /// A coordinator calls this method at its start and then regularly. It takes over the returned
+    /// transactions with [`Input::Adopt`](crate::coordinator::Input::Adopt).
     ///
     /// # Errors
     /// See [`LogError`].

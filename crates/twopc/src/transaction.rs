@@ -51,8 +51,8 @@ pub enum Patience {
 pub enum Outcome {
     /// No participant changed anything.
     Abort,
-    /// Every participant commits, and carries out the branch that these bytes name, for example
-    /// `then` or `else`. Empty if the transaction has only one branch.
+    /// Every participant commits. The bytes say which branch of the transaction to carry out, for
+    /// example `then` or `else`. They are empty if the transaction has only one branch.
     Commit(Bytes),
 }
 

@@ -27,13 +27,13 @@ enum Rule {
     Directory,
     /// A replica is destroyed only after its group has removed it.
     RemovedFirst,
-    /// A destroyed log leaves a trace.
+    /// A node that destroys a replica keeps a *trace*: a mark in its log that stops the replica
+    /// from starting again.
     Trace,
-    /// A node keeps a trace while its durable catalog lists the destroyed replica. A trace is the
-    /// mark that stops a destroyed replica from starting again.
+    /// A node keeps the trace of a destroyed replica while its durable catalog lists that replica.
     Durable,
-    /// After a restart, a node keeps all traces until the first read barrier on the catalog. A
-    /// trace is the mark that stops a destroyed replica from starting again.
+    /// After a restart, a node keeps the traces of all destroyed replicas until the first read
+    /// barrier on the catalog.
     Barrier,
     /// A directory gets another replica of a store only after the earlier replica is destroyed.
     OneReplica,
@@ -352,9 +352,9 @@ impl World {
         Ok(())
     }
 
-    /// Lets the group choose an entry if a quorum of its replicas is running. The entry goes to a
-    /// random subset of the running replicas. If that subset is not a quorum, the entry goes to all
-    /// of them.
+    /// Commits `entry` to the group's log, if a quorum and an up-to-date replica are running. A
+    /// random subset of the running replicas stores the entry. If that subset is not a quorum, all
+    /// running replicas store it.
     fn append(&mut self, group: u64, entry: Option<Membership>) {
         let length = self.groups[&group].chosen.len();
         let running = self.logs(group, |member, log| member.is_up && log.runs);

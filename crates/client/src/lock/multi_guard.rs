@@ -92,8 +92,10 @@ impl MultiGuard {
         self.holds.iter().find_map(|hold| hold.lease.loss())
     }
 
-    /// Resolves when the first lock is lost, before the server can give that lock to another
-    /// client; see [`Guard::lost`](super::Guard::lost).
+    /// Resolves when the first lock is lost; see [`Guard::lost`](super::Guard::lost). If a lease
+    /// was not renewed in time, the future resolves before the server can give the lock to another
+    /// client. If the server reports a missing lease or key, another client may already hold the
+    /// lock.
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + 'static {
         first_loss(self.holds.iter().map(|hold| &hold.lease))
     }

@@ -132,8 +132,8 @@ pub struct Now {
 /// page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// The newest changes from this revision on, for synced watches. These watches have received
-    /// all earlier changes.
+    /// The changes from this revision on, for synced watches. A watch is *synced* if it has
+    /// received all changes before this revision.
     Newest(i64),
     /// Older changes from this revision on, for watches that are behind.
     History(i64),

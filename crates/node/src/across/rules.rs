@@ -45,8 +45,8 @@ impl Pace {
     }
 }
 
-/// Number of attempts in which a transaction fails instead of waiting for locks. Later attempts
-/// wait.
+/// Maximum number of attempts that a transaction makes without waiting for locks. Such an attempt
+/// fails if another transaction holds a lock. Later attempts wait for their locks.
 const PROMPT_ATTEMPTS: u32 = 3;
 
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all

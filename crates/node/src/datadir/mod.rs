@@ -226,8 +226,8 @@ impl DataDir {
     /// Updates the identity file after the member has started:
     ///
     /// - Stores the current directory of the log.
-    /// - If `--force-new-cluster` is not set now, allows this flag to take effect again at a later
-    ///   start.
+    /// - If `--force-new-cluster` is not set, clears the mark of its last completed use. The flag
+    ///   is ignored while that mark exists.
     pub(crate) fn record_start(&mut self, config: &Config) -> Result<(), DataDirError> {
         let Some(mut record) = self.record.as_ref().map(|record| record.lock()) else {
             return Ok(());

@@ -27,9 +27,9 @@ use super::clients::Client;
 /// Maximum number of times that the task polls a connection before it yields to other tasks.
 const POLLS_MAX: usize = 8;
 
-/// Maximum time that streams run before the connection writes their answers. It is long enough to
-/// combine many short answers. It is short enough that clients do not wait while large answers
-/// accumulate.
+/// Maximum time that the task polls streams before it lets the connection write their answers.
+/// Within this time, many short answers can collect for one write. A longer time would delay a
+/// large answer while other streams produce theirs.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::{NodeStores, members::is_lost, replicas::Hosted};
 
-/// Maximum time that the node waits for the number of incomplete stores to fall. After this time,
-/// the node counts as ready anyway. The limit is needed because a store without a quorum stays
-/// incomplete, and the node must still serve all other stores.
+/// Maximum time that the node waits without progress before it reports ready anyway. Progress means
+/// that fewer stores lack voting replicas. A store without a quorum never gets its missing
+/// replicas, and must not stop the node from serving the other stores.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted

@@ -277,7 +277,8 @@ impl Applier {
     /// cases:
     ///
     /// - A limit of the [`CheckpointPolicy`] is reached.
-    /// - An applied command has waited one minute for a checkpoint.
+    /// - An applied command has waited too long for a checkpoint. The limit is one minute, plus up
+    ///   to another minute that `spread` derives from the group's id.
     /// - The state machine [asks for it](StateMachine::needs_checkpoint), and a pause has passed.
     ///
     /// `now` must come from the same clock as the time that is passed to `Host::step`.

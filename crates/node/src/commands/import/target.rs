@@ -3,8 +3,9 @@
 //! # The record
 //! 1. Each transaction of the import also writes the record. So the record always has the exact
 //!    position.
-//! 2. Each transaction requires that the record is unchanged. So if two imports run, only the one
-//!    that started last continues.
+//! 2. Each transaction requires that the record is unchanged. So if two imports run, only one
+//!    continues. An import that has written the record stops when it finds a new record of another
+//!    process. Before its first write, it tolerates `FOREIGN_RECORDS_MAX` such records.
 //! 3. The record contains the revision that its transaction should create at the target. If the
 //!    target has any other revision, a lease has expired there or a client has written there.
 //! 4. A very large transaction leaves no room for the record. So the import first updates the

@@ -98,8 +98,7 @@ impl Node {
         let runs_here = self.runs(group);
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
         let election = context.options.timing.election.as_nanos() as SimTime;
-        // If a node does not answer a step of a transaction within two election timeouts, the step
-        // is sent to another node.
+        // The caller waits for an answer for a random time, from 300 ms to `max(longest, 300 ms)`.
         let longest = match purpose {
             Purpose::Command(_) | Purpose::Read(_) | Purpose::Renewal(_) | Purpose::Decide(_) => {
                 4 * SECOND
