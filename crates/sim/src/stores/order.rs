@@ -8,6 +8,7 @@ use conclave_storage::LogStore as _;
 use super::{
     context::{NodeEvent, Wish},
     node::{Node, Running},
+    operators,
     world::World,
 };
 use crate::{
@@ -44,9 +45,8 @@ impl World {
     ///    being created. The operator deletes the store.
     pub(super) fn help(&mut self) -> Result<(), Violation> {
         let nodes = self.context.facts.catalog.nodes();
-        if let Some(first) = nodes.first().filter(|_| nodes.iter().all(|node| node.draining)) {
-            self.request(NodeEvent::Ask(Wish::Drain(first.id, false)))?;
-        }
+        let draining = nodes.first().filter(|_| nodes.iter().all(|node| node.draining));
+        let mut wishes = Vec::from_iter(draining.map(|first| Wish::Drain(first.id, false)));
         let has_disk = |replica: &&Replica| {
             let at = |node: &Node| (node.member.node, node.member.incarnation);
             self.nodes.iter().any(|node| at(node) == (replica.node, replica.incarnation))
@@ -58,10 +58,18 @@ impl World {
                 && self.context.facts.membership(group).is_none()
                 && first.iter().filter(has_disk).count() <= first.len() / 2
         });
-        for store in stores {
-            self.request(NodeEvent::Ask(Wish::Delete(GroupId(store.group))))?;
+        wishes.extend(stores.iter().map(|store| Wish::Delete(GroupId(store.group))));
+        if wishes.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        wishes.into_iter().try_for_each(|wish| self.request(NodeEvent::Ask(wish)))?;
+        self.await_operators()
+    }
+
+    /// Waits until all requests of operators have ended. Before that, the cluster can seem to be in
+    /// order although a request is about to move replicas.
+    pub(super) fn await_operators(&mut self) -> Result<(), Violation> {
+        self.run_until(self.context.now + 2 * operators::PATIENCE)
     }
 
     fn node(&self, id: u64) -> Option<&Node> {

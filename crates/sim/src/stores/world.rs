@@ -129,9 +129,7 @@ impl World {
         self.begin_faults();
         self.run_until(duration)?;
         self.heal()?;
-        // Wait until the last requests of operators have ended, because they can still change the
-        // catalog.
-        self.run_until(self.context.now + 2 * PATIENCE)?;
+        self.await_operators()?;
         self.end_transactions()?;
         self.end_watches()?;
         self.help()?;

@@ -92,6 +92,14 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
     assert!(total.resolved > 20 && total.repeated > 50 && total.crashes > 10, "{total:?}");
 }
 
+/// In this seed, all nodes drain until the operator ends one drain. The final checks must wait for
+/// the moves that follow.
+#[test]
+fn the_final_checks_wait_for_the_last_request_of_an_operator() {
+    let run = stores::Run { teams: 8, ..stores::Run::of(1_000_048) };
+    assert_eq!(stores::run(&run).violation, None);
+}
+
 #[cfg(feature = "mutants")]
 mod mutants {
     use conclave_consensus::Mutant;
