@@ -3,6 +3,7 @@
 
 use std::io;
 
+use rustix::io::Errno;
 use thiserror::Error;
 use tokio::runtime::Builder;
 
@@ -39,14 +40,19 @@ impl From<NodeError> for RunError {
     }
 }
 
-/// Returns advice for an operator whose disk refuses writes.
+/// Returns advice for an operator whose disk fails or refuses writes.
 fn remedy(error: &NodeError) -> &'static str {
-    // Search the error message for the system's description of `EROFS`. The data directory, the log
-    // and the state have different error types, but all of them include this description.
-    let read_only = io::Error::from(rustix::io::Errno::ROFS).to_string();
-    match error.to_string().contains(&read_only) {
-        true => "; check the disk, mount it with write access, and start the node again",
-        false => "",
+    // Search the error message for the system's description of the error number. The data
+    // directory, the log and the state have different error types, but all include this
+    // description.
+    let message = error.to_string();
+    let is = |number: Errno| message.contains(&io::Error::from(number).to_string());
+    if is(Errno::ROFS) {
+        "; check the disk, mount it with write access, and start the node again"
+    } else if is(Errno::IO) {
+        "; replace the disk, and start the node with --rejoin"
+    } else {
+        ""
     }
 }
 
@@ -191,5 +197,25 @@ impl Signals {
             // The handler cannot be installed, so Ctrl-C ends the process without a clean shutdown.
             Err(_) => std::future::pending().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use conclave_storage::LogError;
+
+    use super::*;
+
+    #[test]
+    fn an_error_of_the_disk_names_its_remedy() {
+        let message = |number: Errno| {
+            let error = LogError::Io { operation: "sync", source: Arc::new(number.into()) };
+            RunError::Node(error.into()).to_string()
+        };
+        assert!(message(Errno::IO).ends_with("replace the disk, and start the node with --rejoin"));
+        assert!(message(Errno::ROFS).contains("mount it with write access"));
+        assert!(!message(Errno::ACCESS).contains("the disk"));
     }
 }
