@@ -7,7 +7,7 @@
 //! gets the same job, unless it has finished this job in between.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     error::Error,
     path::Path,
 };
@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
+    /// The names of all jobs so far. A repeated push adds nothing, even if the job is finished.
+    pushed: BTreeSet<String>,
     waiting: VecDeque<String>,
     /// The job of each busy worker.
     taken: BTreeMap<String, String>,
@@ -38,8 +40,7 @@ impl Machine for Queue {
     fn apply(&mut self, command: Command) -> Option<String> {
         match command {
             Command::Push { job } => {
-                // A repeated push has no effect while the job is still waiting.
-                if !self.waiting.contains(&job) {
+                if self.pushed.insert(job.clone()) {
                     self.waiting.push_back(job);
                 }
                 None
@@ -124,6 +125,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("after a restart of all nodes, the worker still has {again:?}");
     assert_eq!((&first, &again), (&Some("job 0".to_owned()), &first));
     let job = again.unwrap_or_default();
+    certainly(&nodes[0], Command::Push { job: job.clone() }).await?;
+    assert_eq!(nodes[0].read(|queue| queue.waiting.len()).await?, 299, "the push was a repetition");
     certainly(&nodes[1], Command::Finish { worker, job }).await?;
     println!("{} job is finished", nodes[2].read(|queue| queue.finished).await?);
     for node in nodes {
