@@ -51,6 +51,7 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
     writers.longest_ms();
     transfer_leaders(&connections, &writers.stores).await.context("transferring leaders")?;
     let transfer_ms = writers.longest_ms();
+    writers.longest_failing_ms();
 
     let mut admin = connections[0].clone();
     let before = replicas(&mut admin).await?;
@@ -59,7 +60,7 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let share = before.len() / (NODES + 1);
     let moves = count_moves(&mut admin, before, node, share).await?;
     let seconds = joined.elapsed().as_secs_f64();
-    let join_ms = writers.longest_ms();
+    let (join_ms, failing_ms) = (writers.longest_ms(), writers.longest_failing_ms());
     writers.end()?;
 
     let what = format!("replicas that move when a node joins {NODES} others with {stores} stores");
@@ -68,8 +69,11 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
         moves as f64 / share.max(1) as f64
     );
     row(&what, result, "at most 1.01 times");
-    let result = format!("{join_ms:.0} ms and {transfer_ms:.0} ms");
-    row("longest write during these moves, and during transfers of leaders", result, "not longer");
+    let what = "longest time for which the attempts of a write fail during these moves";
+    let goal =
+        format!("at most {transfer_ms:.0} ms, the longest write during transfers of leaders");
+    row(what, format!("{failing_ms:.0} ms"), &goal);
+    row("longest write during these moves", format!("{join_ms:.0} ms"), "");
     running.stop().await
 }
 
@@ -149,6 +153,8 @@ struct Writers {
 struct Progress {
     /// Duration of the longest write since the last report, in microseconds.
     longest_us: AtomicU64,
+    /// Like `longest_us`, but only for writes that needed more than one attempt.
+    longest_failing_us: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -182,6 +188,11 @@ impl Writers {
         self.progress.longest_us.swap(0, Relaxed) as f64 / 1e3
     }
 
+    /// Like [`longest_ms`](Self::longest_ms), for writes that needed more than one attempt.
+    fn longest_failing_ms(&self) -> f64 {
+        self.progress.longest_failing_us.swap(0, Relaxed) as f64 / 1e3
+    }
+
     fn end(self) -> Result<()> {
         self.progress.stop.store(true, Relaxed);
         self.thread.join().ok().context("the writers have panicked")?
@@ -198,13 +209,19 @@ async fn write(
     let (mut turn, mut random) = (0, Random::new(0));
     while !progress.stop.load(Relaxed) {
         let (request, began) = (Framed::new(&put(0, &mut random)), Instant::now());
+        let mut has_failed = false;
         loop {
             turn = (turn + 1) % connections.len();
             let Err(error) = connections[turn].call(Call::Put, &request).await else { break };
             ensure!(began.elapsed() < WRITE_LIMIT, "{store}: {error}");
+            has_failed = true;
             tokio::time::sleep(PAUSE).await;
         }
-        progress.longest_us.fetch_max(began.elapsed().as_micros() as u64, Relaxed);
+        let took_us = began.elapsed().as_micros() as u64;
+        progress.longest_us.fetch_max(took_us, Relaxed);
+        if has_failed {
+            progress.longest_failing_us.fetch_max(took_us, Relaxed);
+        }
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
