@@ -458,11 +458,14 @@ fn put(number: u64, value_bytes: usize) -> PutRequest {
 /// Random bytes of an xorshift generator.
 fn noise(seed: u64, count: usize) -> Vec<u8> {
     let mut state = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let words = std::iter::repeat_with(|| {
+    // Without optimisation, a chain of iterators would need seconds for large values.
+    let mut bytes = Vec::with_capacity(count + 8);
+    while bytes.len() < count {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        state.to_le_bytes()
-    });
-    words.flatten().take(count).collect()
+        bytes.extend_from_slice(&state.to_le_bytes());
+    }
+    bytes.truncate(count);
+    bytes
 }
