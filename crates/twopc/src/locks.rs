@@ -42,9 +42,9 @@
 //! # Implementation
 //!
 //! The table cuts the key space at each key where a lock begins or ends. Each cut has two *cells*:
-//! the key itself, and the gap up to the next cut. Each cell has one queue. A lock for one key joins
-//! one queue, and a lock for a range joins the queue of every cell in the range. A cut is removed
-//! when no lock needs it, so there are at most two cuts per lock.
+//! the key itself, and the gap up to the next cut. Each cell has one queue. A lock for one key
+//! joins one queue, and a lock for a range joins the queue of every cell in the range. A cut is
+//! removed when no lock needs it, so there are at most two cuts per lock.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -324,7 +324,7 @@ impl LockTable {
     }
 
     /// Releases a transaction's locks or its places in the queues. Appends to `granted` the
-    /// transactions that now hold all of their locks.
+    /// transactions that now hold all of their locks, in no particular order.
     pub fn release(&mut self, txn: TxnId, granted: &mut Vec<TxnId>) {
         let Some(ticket) = self.tickets.remove(&txn) else { return };
         let Some(Owner { locks, counted, blocked, .. }) = self.owners.remove(&ticket) else {

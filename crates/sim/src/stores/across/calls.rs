@@ -8,6 +8,7 @@ use conclave_api::etcdserverpb::{
     RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request as OpRequest,
     response_op::Response as OpResponse,
 };
+use conclave_catalog::Replica;
 use conclave_consensus::{Ballot, GroupId, NodeId, Time};
 use conclave_kv::{
     Reply, View,
@@ -100,33 +101,69 @@ impl Node {
         let election = context.options.timing.election.as_nanos() as SimTime;
         // The caller waits for an answer for a random time, from 300 ms to `max(longest, 300 ms)`.
         let longest = match purpose {
-            Purpose::Command(_) | Purpose::Read(_) | Purpose::Renewal(_) | Purpose::Decide(_) => {
-                4 * SECOND
-            }
-            // After this time, a real node asks the other replicas for the outcome (`Route::ask`).
-            Purpose::Resolve(..) => election / 2,
+            Purpose::Command(_)
+            | Purpose::Read(_)
+            | Purpose::Renewal(_)
+            | Purpose::Decide(_)
+            | Purpose::Resolve(..) => 4 * SECOND,
             _ => 2 * election,
         };
         let until = context.now + self.rng.between(300 * MS, longest.max(300 * MS));
         let asks_others = matches!(purpose, Purpose::Resolve(..));
         let Some(asker) = self.begin_call(context, purpose, until) else { return Ok(()) };
-        let mut replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
-        if runs_here {
-            self.serve_call(context, group, &call, asker)?;
-            // The local replica cannot answer while it fetches a snapshot. So if the call asks for
-            // the outcome of a transaction, send it to another replica too, as `Route::ask` does.
-            replicas.retain(|replica| NodeId(replica.node) != self.id());
-            if !asks_others || replicas.is_empty() {
-                return Ok(());
-            }
+        let call = Arc::new(call);
+        if asks_others {
+            let event = NodeEvent::Across(AcrossEvent::AskOthers(group, Arc::clone(&call), asker));
+            let event = Event::At { machine: self.machine, life: asker.life, event };
+            context.queue.push(context.now + election / 2, event);
         }
+        if runs_here {
+            return self.serve_call(context, group, &call, asker);
+        }
+        let replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         let Some(replica) = replicas.get(self.rng.index(replicas.len())) else {
             return self.answer_call(context, asker, Err(CallError::Refused));
         };
-        let (to, call) = ((machine_of(NodeId(replica.node)), 0), Arc::new(call));
-        let event = || NodeEvent::Across(AcrossEvent::Call(group, Arc::clone(&call), asker));
-        context.send(self.machine, to, Lane::Consensus, true, event);
+        self.send_call(context, NodeId(replica.node), group, &call, asker);
         Ok(())
+    }
+
+    /// Sends a call that still has no answer to all other replicas, as `Route::ask` does. For
+    /// example, the first replica cannot answer while it fetches a snapshot. The node also keeps
+    /// waiting for the first replica. Otherwise a slow store would get ever more calls, and answer
+    /// each one too late.
+    pub(super) fn ask_others(
+        &mut self,
+        context: &mut Context,
+        group: GroupId,
+        call: &Arc<Call>,
+        asker: Asker,
+    ) {
+        let waits =
+            self.life.as_ref().is_some_and(|life| life.across.calls.contains_key(&asker.request));
+        let entry = self.catalog().and_then(|catalog| catalog.store(group));
+        let Some(store) = entry.filter(|_| waits) else { return };
+        let serving = |replicas: &[Replica]| -> Vec<NodeId> {
+            let voting = replicas.iter().filter(|replica| !store.arriving.contains(&replica.id));
+            voting.map(|replica| NodeId(replica.node)).filter(|node| *node != self.id()).collect()
+        };
+        let mut nodes = serving(&store.replicas);
+        if nodes.is_empty() {
+            nodes = serving(&store.leaving);
+        }
+        nodes.into_iter().for_each(|to| self.send_call(context, to, group, call, asker));
+    }
+
+    fn send_call(
+        &self,
+        context: &mut Context,
+        to: NodeId,
+        group: GroupId,
+        call: &Arc<Call>,
+        asker: Asker,
+    ) {
+        let event = || NodeEvent::Across(AcrossEvent::Call(group, Arc::clone(call), asker));
+        context.send(self.machine, (machine_of(to), 0), Lane::Consensus, true, event);
     }
 
     /// Begins to wait for an answer until the time `until`. Returns `None` if the same call is

@@ -175,6 +175,10 @@ impl Node {
             AcrossEvent::Cancel(number) => self.cancel(context, number),
             AcrossEvent::Attempt(number) => self.attempt(context, number),
             AcrossEvent::Call(group, call, asker) => self.serve_call(context, group, &call, asker),
+            AcrossEvent::AskOthers(group, call, asker) => {
+                self.ask_others(context, group, &call, asker);
+                Ok(())
+            }
             AcrossEvent::Answered(call, answer) => {
                 let purpose = self.life.as_mut().and_then(|life| life.across.calls.remove(&call));
                 purpose.map_or(Ok(()), |purpose| self.called(context, purpose, answer))

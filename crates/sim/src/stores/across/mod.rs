@@ -94,6 +94,8 @@ pub(super) enum AcrossEvent {
     Attempt(u64),
     /// A node has a request for a store.
     Call(GroupId, Arc<calls::Call>, Asker),
+    /// If this call still has no answer, the node sends it to all other replicas of the store.
+    AskOthers(GroupId, Arc<calls::Call>, Asker),
     /// A store has answered a call of this node.
     Answered(u64, Result<Bytes, CallError>),
     /// The leader of a store asks this coordinator whether it still runs a transaction.
