@@ -68,16 +68,18 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
 }
 
 /// Measures the latency of puts in a quiet store: first alone, and then while another store is
-/// under full load.
+/// under full load. Also measures how much the quiet store slows down the busy store.
 pub(super) async fn quiet(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let running = subject.start()?;
-    let (quiet, busy) = (name(0), name(1));
+    let (quiet, busy) = (name(0), [name(1)]);
     create(&running.connect(1).await?, 0..2).await?;
     let (mut alone, mut beside) = (Histogram::<u32>::new(3)?, Histogram::<u32>::new(3)?);
+    let (mut rates_alone, mut rates_beside) = (Vec::new(), Vec::new());
     for _ in 0..sizes.rounds {
         alone.add(ended(write_steadily(&running, &quiet, Duration::ZERO, sizes.duration))?)?;
+        rates_alone.push(write(&running, &busy, sizes).await?.operations_per_second);
         let writer = write_steadily(&running, &quiet, sizes.warm_up, sizes.duration);
-        write(&running, std::slice::from_ref(&busy), sizes).await?;
+        rates_beside.push(write(&running, &busy, sizes).await?.operations_per_second);
         beside.add(ended(writer)?)?;
     }
     let p99_ms = |latencies: &Histogram<u32>| latencies.value_at_quantile(0.99) as f64 / 1e3;
@@ -88,6 +90,8 @@ pub(super) async fn quiet(subject: &Subject, sizes: &Sizes) -> Result<()> {
     );
     let result = format!("{alone:.1} ms and {beside:.1} ms ({:.1} times)", beside / alone);
     row(&what, result, "at most 3 times");
+    let what = "puts per second in the busy store: alone, and while the quiet store has writes";
+    row(what, format!("{:.0} and {:.0}", median(rates_alone), median(rates_beside)), "");
     running.stop().await
 }
 

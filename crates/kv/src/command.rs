@@ -19,7 +19,9 @@ use conclave_consensus::{NodeId, Slot};
 use conclave_storage::StateError;
 use prost::{
     Message,
-    encoding::{WireType, encode_key, encode_varint, encoded_len_varint},
+    encoding::{
+        WireType, decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint,
+    },
 };
 
 use crate::{
@@ -206,6 +208,19 @@ fn extended(command: &[u8], fields: &Command) -> Bytes {
     out.put_slice(command);
     fields.encode_raw(&mut out);
     out.freeze()
+}
+
+/// Whether the command is an ordinary write of a client: a put, a deletion, a transaction in one
+/// store, or the grant or revocation of a lease. The check is cheap, because it reads only the
+/// first bytes. A function of this crate must have encoded the command.
+#[must_use]
+pub fn is_ordinary_write(mut command: &[u8]) -> bool {
+    let mut field = decode_key(&mut command);
+    // A chosen revision precedes the operation.
+    if matches!(field, Ok((1, _))) && decode_varint(&mut command).is_ok() {
+        field = decode_key(&mut command);
+    }
+    matches!(field, Ok((2..=4 | 9 | 10, _)))
 }
 
 /// Encodes a [`Command`] with a borrowed request. The generated type would need an owned request.
@@ -548,5 +563,32 @@ mod tests {
             Reply::decode(Bytes::new()).is_err()
                 && Reply::decode(Bytes::from_static(b"\x09")).is_err()
         );
+    }
+
+    #[test]
+    fn ordinary_writes_differ_from_all_other_commands() {
+        let id = RequestId { client: ClientId(1), sequence: 1 };
+        for revision in [Revision::Next, Revision::At(1_000)] {
+            for write in [
+                put(revision, &PutRequest::default()),
+                delete_range(revision, &DeleteRangeRequest::default()),
+                txn(revision, &TxnRequest::default()),
+                lease_grant(&LeaseGrantRequest::default()),
+                lease_revoke(revision, &LeaseRevokeRequest::default()),
+            ] {
+                assert!(is_ordinary_write(&write) && is_ordinary_write(&identified(&write, id)));
+            }
+            for other in [
+                expire_leases(revision, &[]),
+                checkpoint_leases(&[]),
+                compaction(&CompactionRequest::default()),
+                mark(),
+                crate::across::resolve(conclave_twopc::TxnId::default()),
+                Bytes::new(),
+                Bytes::from_static(&[0x08, 0xff]),
+            ] {
+                assert!(!is_ordinary_write(&other), "{other:?}");
+            }
+        }
     }
 }

@@ -35,7 +35,7 @@
 //! tokens                           text and signatures of users' tokens
 //! dns, refusals                    queries to name servers; log lines about refused connections
 //! arriving, memory                 memory of the process: for arriving requests, in total
-//! turns                            long work, a limited number at a time
+//! turns, pacing                    limits for long work, and for the writes of busy stores
 //! open_files, thread, utc          other resources of the process; the clock, and times as text
 //! ```
 
@@ -76,6 +76,7 @@ mod network;
 mod node;
 pub mod notify;
 pub mod open_files;
+mod pacing;
 mod peering;
 #[cfg(test)]
 #[path = "../tests/shared/ports.rs"]

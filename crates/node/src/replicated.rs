@@ -13,8 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
-use conclave_consensus::{GroupId, NodeId};
-use conclave_kv::{Reader, feature::Feature};
+use conclave_catalog::CATALOG;
+use conclave_consensus::{Entry, GroupId, Kind, NodeId};
+use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
 use conclave_transport::{PeerStats, TcpTransport};
@@ -36,6 +37,7 @@ use crate::{
         BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
         SnapshotMetrics,
     },
+    pacing::{Activity, Pacer},
     store::Store,
 };
 
@@ -43,22 +45,48 @@ use crate::{
 /// checkpoint, but `etcdctl endpoint status` divides by the reported size.
 const EMPTY_STATE_BYTES: u64 = 16 << 10;
 
-/// The durations of log syncs and checkpoints.
-#[derive(Debug, Default)]
-pub(crate) struct DiskTimes {
+/// Receives the events of the log and of all groups.
+#[derive(Debug)]
+pub(crate) struct Observer {
     log_sync: Histogram,
     checkpoint: Histogram,
+    /// `None` if the node does not pace busy stores.
+    activity: Option<Activity>,
+    paced_writes: Counter,
 }
 
-impl WalObserver for DiskTimes {
+impl Observer {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            log_sync: Histogram::default(),
+            checkpoint: Histogram::default(),
+            activity: config.pace_busy_stores.then(Activity::new),
+            paced_writes: Counter::default(),
+        }
+    }
+
+    /// How often a write has arrived at the queue of a busy store.
+    pub(crate) fn paced_writes(&self) -> u64 {
+        self.paced_writes.value()
+    }
+}
+
+impl WalObserver for Observer {
     fn synced(&self, took: Duration) {
         self.log_sync.observe(took);
     }
 }
 
-impl ShellObserver for DiskTimes {
+impl ShellObserver for Observer {
     fn checkpointed(&self, _: GroupId, took: Duration) {
         self.checkpoint.observe(took);
+    }
+
+    fn chosen(&self, group: GroupId, entries: &[Entry]) {
+        let Some(activity) = self.activity.as_ref().filter(|_| group != CATALOG) else { return };
+        let is_write =
+            |entry: &&Entry| entry.kind == Kind::Command && is_ordinary_write(&entry.payload);
+        activity.record(group, entries.iter().filter(is_write).count());
     }
 }
 
@@ -69,7 +97,7 @@ pub(crate) struct NodeParts {
     pub(crate) features: Arc<Features>,
     pub(crate) durable: Durable,
     pub(crate) transport: Arc<TcpTransport>,
-    pub(crate) times: Arc<DiskTimes>,
+    pub(crate) observer: Arc<Observer>,
 }
 
 /// The backend of a store on this node.
@@ -78,6 +106,7 @@ pub(crate) struct Replicated {
     identity: Identity,
     pub(crate) store: Store,
     barriers_failed: Counter,
+    pacer: Pacer,
     /// The store's own quota in bytes. 0 means that the quota in the node's flags applies.
     quota_bytes: AtomicU64,
     /// Whether this node has stopped serving the store.
@@ -100,6 +129,7 @@ impl Replicated {
             node,
             store,
             barriers_failed: Counter::default(),
+            pacer: Pacer::new(),
             quota_bytes: AtomicU64::new(0),
             stopped: watch::Sender::new(false),
         }
@@ -117,6 +147,21 @@ impl Replicated {
     /// Tells the server for clients that this node stops serving the store.
     pub(crate) fn stop(&self) {
         self.stopped.send_replace(true);
+    }
+
+    async fn propose_now(&self, command: Bytes) -> Result<Bytes, ProposeError> {
+        use conclave_replica::ProposeError as Failure;
+        if !self.store.group.load().await {
+            return Err(ProposeError::Stopped);
+        }
+        self.store.group.propose(command).await.map_err(|error| match error {
+            Failure::Busy => ProposeError::Overloaded,
+            Failure::NoLeader => ProposeError::NoLeader,
+            Failure::LeaderChanged => ProposeError::Dropped,
+            Failure::TooLarge => ProposeError::TooLarge,
+            Failure::Unknown => ProposeError::Unknown,
+            Failure::Stopped | Failure::NoGroup => ProposeError::Stopped,
+        })
     }
 
     /// Whether this is the store `default`. Requests about the cluster concern only this store.
@@ -152,20 +197,14 @@ impl Replicated {
 
 impl Backend for Replicated {
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
-        Box::pin(async move {
-            use conclave_replica::ProposeError as Failure;
-            if !self.store.group.load().await {
-                return Err(ProposeError::Stopped);
-            }
-            self.store.group.propose(command).await.map_err(|error| match error {
-                Failure::Busy => ProposeError::Overloaded,
-                Failure::NoLeader => ProposeError::NoLeader,
-                Failure::LeaderChanged => ProposeError::Dropped,
-                Failure::TooLarge => ProposeError::TooLarge,
-                Failure::Unknown => ProposeError::Unknown,
-                Failure::Stopped | Failure::NoGroup => ProposeError::Stopped,
-            })
-        })
+        let Observer { activity, paced_writes, .. } = &*self.node.observer;
+        let store = self.store.group.id();
+        let is_busy = move || activity.as_ref().is_some_and(|activity| activity.is_busy(store));
+        if is_busy() && is_ordinary_write(&command) {
+            paced_writes.increment();
+            return Box::pin(self.pacer.run(is_busy, self.propose_now(command)));
+        }
+        Box::pin(self.propose_now(command))
     }
 
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {
@@ -327,12 +366,12 @@ impl Backend for Replicated {
         let counters = group.handle.counters();
         BackendMetrics {
             leader_changes: counters.leader_changes,
-            proposals_pending: group.handle.proposals_pending() as u64,
+            proposals_pending: (group.handle.proposals_pending() + self.pacer.queued()) as u64,
             proposals_failed: counters.proposals_failed,
             read_barriers_failed: self.barriers_failed.value(),
-            wal_fsync: self.node.times.log_sync.snapshot(),
+            wal_fsync: self.node.observer.log_sync.snapshot(),
             wal_written_bytes: self.node.durable.wal.stats().bytes,
-            backend_commit: self.node.times.checkpoint.snapshot(),
+            backend_commit: self.node.observer.checkpoint.snapshot(),
             peers: peers.collect(),
             snapshots: SnapshotMetrics {
                 begun: counters.fetches,

@@ -24,7 +24,7 @@ use crate::{
     network::Network,
     questions::Questions,
     quota::Enforcement,
-    replicated::{DiskTimes, NodeParts, Replicated},
+    replicated::{NodeParts, Observer, Replicated},
     store::OpenStore,
     stores::{DefaultObserver, InTransactions, NodeStores},
 };
@@ -91,8 +91,8 @@ pub(crate) async fn start(
     network: &Network,
 ) -> Result<Running, NodeError> {
     let own = NodeId(bootstrap.identity.member_id);
-    let times = Arc::new(DiskTimes::default());
-    let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&times) as _))?;
+    let observer = Arc::new(Observer::new(config));
+    let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
     let data = durable.group(DATA)?;
     let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
     let has_no_data = data.has_no_data();
@@ -108,12 +108,11 @@ pub(crate) async fn start(
     )?);
     let registry = RegistryChanges::default();
     let in_transactions = Arc::<InTransactions>::default();
-    let observer = DefaultObserver {
+    let of_default = Arc::new(DefaultObserver {
         registry: registry.clone(),
         in_transactions: Arc::clone(&in_transactions),
-    };
-    let observer = Arc::new(observer);
-    let (store, machine) = OpenStore::open(Arc::clone(&data.state), observer, LEVEL_FIRST)?;
+    });
+    let (store, machine) = OpenStore::open(Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
 
     let deferred_inbound = network.open(Arc::clone(&admission) as _);
     if has_no_data
@@ -131,7 +130,7 @@ pub(crate) async fn start(
     }
 
     let groups = vec![boot_group(config, bootstrap, &durable, &data, machine)?];
-    let shell_config = shell_config(config, bootstrap, durable.epoch, &times);
+    let shell_config = shell_config(config, bootstrap, durable.epoch, &observer);
     let questions = Arc::new(Questions::new());
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&questions) as _));
     let inbound = prepared.inbound();
@@ -172,7 +171,7 @@ pub(crate) async fn start(
     tasks.push(tokio::spawn(enforcement.run()));
     tasks.push(tokio::spawn(comparison.run()));
     let config = config.clone();
-    let node = Arc::new(NodeParts { config, members, features, durable, transport, times });
+    let node = Arc::new(NodeParts { config, members, features, durable, transport, observer });
     let backend = Arc::new(Replicated::new(Arc::clone(&node), store));
     let default = Arc::clone(&backend);
     let (stores, store_tasks) =
@@ -229,7 +228,7 @@ fn shell_config(
     config: &Config,
     bootstrap: &Bootstrap,
     epoch: Epoch,
-    times: &Arc<DiskTimes>,
+    observer: &Arc<Observer>,
 ) -> ShellConfig {
     let node = NodeId(bootstrap.identity.member_id);
     ShellConfig {
@@ -249,7 +248,7 @@ fn shell_config(
         },
         serve_bytes_per_second: config.snapshot_serve_bytes_per_second,
         unload_after: Some(config.unload_after),
-        observer: Some(Arc::clone(times) as _),
+        observer: Some(Arc::clone(observer) as _),
         ..ShellConfig::of(node, epoch)
     }
 }

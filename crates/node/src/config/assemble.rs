@@ -156,6 +156,7 @@ impl Config {
             grpc_keepalive_timeout: span("grpc-keepalive-timeout"),
             enable_grpc_gateway: boolean("enable-grpc-gateway"),
             console: boolean("console"),
+            pace_busy_stores: boolean("pace-busy-stores"),
             cors: origins(settings)?,
             host_whitelist: names_unless_all_allowed(settings.items("host-whitelist")),
             set_member_local_addr: boolean("experimental-set-member-localaddr")

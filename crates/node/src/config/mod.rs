@@ -221,6 +221,9 @@ pub struct Config {
     pub enable_grpc_gateway: bool,
     /// Whether to serve the console, which is a page for operators, and its API. Default: true.
     pub console: bool,
+    /// Whether to limit the writes of a busy store while a much quieter store also has writes.
+    /// Default: true.
+    pub pace_busy_stores: bool,
     /// Origins of the web pages that are allowed to read responses of the HTTP endpoints. An empty
     /// list allows all. Default: all.
     pub cors: Vec<String>,

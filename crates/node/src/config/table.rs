@@ -205,6 +205,13 @@ pub static FLAGS: &[Flag] = &[
         "true",
         "Serve the console: a page for operators under /console/, which needs the JSON gateway.",
     ),
+    served(
+        "pace-busy-stores",
+        Member,
+        Bool,
+        "true",
+        "Limit the writes of a busy store while a much quieter store also has writes.",
+    ),
     ignored("grpc-keepalive-min-time", Member, Span, "5s"),
     ignored("raft-read-timeout", Member, Span, "5s"),
     ignored("raft-write-timeout", Member, Span, "5s"),

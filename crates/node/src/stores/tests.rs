@@ -11,6 +11,7 @@ mod forwarding;
 mod idle;
 mod importing;
 mod moves;
+mod pacing;
 mod readiness;
 mod sealing;
 mod upkeep;

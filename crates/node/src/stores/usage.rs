@@ -134,7 +134,8 @@ impl NodeStores {
         let metrics = self.upkeep.usage.lock().collect(all, Instant::now());
         let wrong_replicas = self.upkeep.comparisons.wrong_replicas.value();
         let backups = self.node.config.backup.as_ref().map(|_| self.upkeep.backups.metrics());
-        StoresMetrics { wrong_replicas, backups, ..metrics }
+        let paced_writes = self.node.observer.paced_writes();
+        StoresMetrics { wrong_replicas, paced_writes, backups, ..metrics }
     }
 
     fn metrics_of(

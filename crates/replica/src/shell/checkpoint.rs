@@ -5,7 +5,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use conclave_consensus::Time;
 use conclave_storage::{Job, StateError, scheduling};
 
-use super::{Fatal, GroupEnd, ShellObserver, apply::ApplyJob, clock, group::Group, shared::Shared};
+use super::{Fatal, GroupEnd, apply::ApplyJob, clock, group::Group, shared::Shared};
 use crate::isolation;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) enum CheckpointEnd {
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes checkpoints, one at a time.
-pub(super) fn run(shared: &Arc<Shared>, observer: Option<&dyn ShellObserver>) {
+pub(super) fn run(shared: &Arc<Shared>) {
     scheduling::run_at_low_priority();
     let (mut taken, mut waiting) = (Vec::new(), VecDeque::new());
     // The time at which to return unused memory to the operating system. `None` if no checkpoint
@@ -66,7 +66,7 @@ pub(super) fn run(shared: &Arc<Shared>, observer: Option<&dyn ShellObserver>) {
                 None => CheckpointEnd::Failed(GroupEnd::Panicked("checkpoint")),
             };
             if matches!(end, CheckpointEnd::Durable) {
-                if let Some(observer) = observer {
+                if let Some(observer) = &shared.observer {
                     observer.checkpointed(group.id, clock::now().since(began));
                 }
                 release_at.get_or_insert(began.after(RELEASE_EVERY));

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use conclave_consensus::{Epoch, GroupId, NodeId};
+use conclave_consensus::{Entry, Epoch, GroupId, NodeId};
 
 use crate::{CheckpointPolicy, HostConfig};
 
@@ -35,15 +35,19 @@ pub struct ShellConfig {
     /// that were added to the running shell. `None`, the default, means that no group unloads its
     /// data.
     pub unload_after: Option<Duration>,
-    /// Receives the durations of checkpoints, for metrics.
+    /// Receives events of the groups, for example for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,
 }
 
-/// Receives the durations of checkpoints, for metrics. The checkpoint thread calls the observer, so
-/// the observer must return quickly.
+/// Receives events of the groups, for example for metrics. The shell's threads call the observer,
+/// so the observer must return quickly.
 pub trait ShellObserver: Send + Sync + fmt::Debug {
     /// Called after a checkpoint of a group is durable. `took` is the duration of the checkpoint.
     fn checkpointed(&self, group: GroupId, took: Duration);
+
+    /// Called when this node learns that entries of a group are chosen, before it applies them. The
+    /// default does nothing.
+    fn chosen(&self, _group: GroupId, _entries: &[Entry]) {}
 }
 
 impl ShellConfig {

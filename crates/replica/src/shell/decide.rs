@@ -220,6 +220,9 @@ fn dispatch(
                 if let (Some(of), Some(last)) = (groups.get(group), entries.last()) {
                     of.commits(last.slot);
                 }
+                if let Some(observer) = &shared.observer {
+                    observer.chosen(group, &entries);
+                }
                 out.applies.push(ApplyJob::Work { group, work: ApplyWork::Entries(entries) });
             }
             HostEffect::ReadLog { group, id, range, bytes_max } => {

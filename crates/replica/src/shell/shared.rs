@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
-    Answerer, Fatal, GroupEnd, GroupSetup, ShellConfig,
+    Answerer, Fatal, GroupEnd, GroupSetup, ShellConfig, ShellObserver,
     apply::ApplyJob,
     calls::Calls,
     catchup::CatchupJob,
@@ -61,6 +61,7 @@ pub(super) struct Shared {
     packets_max: usize,
     pub(super) waiters: Arc<Waiters>,
     pub(super) counters: Mutex<HostCounters>,
+    pub(super) observer: Option<Arc<dyn ShellObserver>>,
     pub(super) calls: Calls,
     pub(super) log: OnceLock<Arc<dyn LogStore>>,
     pub(super) transport: OnceLock<Arc<dyn Transport>>,
@@ -145,6 +146,7 @@ impl Shared {
             packets_max: config.packets_max,
             waiters: Waiters::new(config.host.node, config.host.epoch, config.proposals_max),
             counters: Mutex::default(),
+            observer: config.observer.clone(),
             calls: Calls::new(answerer),
             log: OnceLock::new(),
             transport: OnceLock::new(),

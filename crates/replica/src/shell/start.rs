@@ -81,11 +81,10 @@ impl Prepared {
                 .map(|thread| threads.push(thread))
         };
         let appended = Arc::clone(&log);
-        let (observer, rate) = (config.observer, config.serve_bytes_per_second);
-        let unload_after = config.unload_after;
+        let (rate, unload_after) = (config.serve_bytes_per_second, config.unload_after);
         let bodies: [(&'static str, ThreadBody); 4] = [
             ("log", Box::new(move |shared| log::run(shared, appended.as_ref()))),
-            ("checkpoint", Box::new(move |shared| checkpoint::run(shared, observer.as_deref()))),
+            ("checkpoint", Box::new(checkpoint::run)),
             ("apply", Box::new(move |shared| apply::run(shared, appliers, unload_after))),
             ("catchup", Box::new(move |shared| catchup::run(shared, log.as_ref(), rate))),
         ];

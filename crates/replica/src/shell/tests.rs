@@ -126,7 +126,7 @@ fn checkpoints_of_added_groups_wait_for_those_of_the_first_groups() {
     let shared = shell(1, &work);
     push_checkpoints(&shared, &work);
     std::thread::scope(|scope| {
-        scope.spawn(|| checkpoint::run(&shared, None));
+        scope.spawn(|| checkpoint::run(&shared));
         wait_for(&work, 4);
         shared.checkpoints.close();
     });
@@ -139,7 +139,7 @@ fn a_shutdown_does_not_wait_for_the_checkpoints_of_added_groups() {
     let shared = shell(1, &work);
     push_checkpoints(&shared, &work);
     shared.checkpoints.close();
-    std::thread::scope(|scope| scope.spawn(|| checkpoint::run(&shared, None)).join().unwrap());
+    std::thread::scope(|scope| scope.spawn(|| checkpoint::run(&shared)).join().unwrap());
     assert_eq!(*work.lock(), [FIRST]);
 }
 

@@ -50,6 +50,11 @@ pub(super) fn expose(out: &mut Exposition, stores: &StoresMetrics) {
         "The total number of replicas with wrong data that this member has removed.",
         stores.wrong_replicas,
     );
+    out.counter(
+        "conclave_stores_paced_writes_total",
+        "The total number of writes that this member has paced because their store was busy.",
+        stores.paced_writes,
+    );
     if let Some(backups) = stores.backups {
         out.counter(
             "conclave_stores_backup_failures_total",

@@ -1,0 +1,150 @@
+//! Counts the recent writes of each store, and finds the busy stores.
+//!
+//! The counts come from the chosen log entries. So they include the writes that clients have sent
+//! to other members.
+
+use std::{
+    collections::HashMap,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use conclave_consensus::GroupId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Length of a counting period. A write counts in its own period and in the next period.
+const PERIOD: Duration = Duration::from_millis(500);
+/// A store is busy if it has at least this many times as many writes as another store. Stores with
+/// a similar load delay each other equally, so pacing would only lower their throughput.
+const BUSY_FACTOR: usize = 8;
+
+/// The recent writes of the stores that have a replica on this node.
+#[derive(Debug)]
+pub(crate) struct Activity {
+    /// Whether several stores have recent writes. If not, a write does not need to lock `counts`.
+    is_shared: AtomicBool,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Debug)]
+struct Counts {
+    began: Instant,
+    /// Contains only stores with recent writes.
+    stores: HashMap<GroupId, Writes>,
+    /// The store with the fewest recent writes. `None` if `stores` is empty. This store can get
+    /// more writes than another store, but only until the next write of the other store.
+    quietest: Option<GroupId>,
+}
+
+#[derive(Debug, Default)]
+struct Writes {
+    last_period: usize,
+    this_period: usize,
+}
+
+impl Activity {
+    pub(crate) fn new() -> Self {
+        let counts = Counts { began: Instant::now(), stores: HashMap::new(), quietest: None };
+        Self { is_shared: AtomicBool::new(false), counts: Mutex::new(counts) }
+    }
+
+    /// Records that writes of a store are chosen.
+    pub(crate) fn record(&self, store: GroupId, writes: usize) {
+        if writes == 0 {
+            return;
+        }
+        let mut counts = self.counts.lock();
+        counts.end_periods(Instant::now());
+        counts.stores.entry(store).or_default().this_period += writes;
+        if counts.fewest().is_none_or(|fewest| counts.recent(store) < fewest) {
+            counts.quietest = Some(store);
+        }
+        self.is_shared.store(counts.stores.len() > 1, Ordering::Relaxed);
+    }
+
+    /// Whether the store has many more recent writes than another store.
+    pub(crate) fn is_busy(&self, store: GroupId) -> bool {
+        if !self.is_shared.load(Ordering::Relaxed) {
+            return false;
+        }
+        let mut counts = self.counts.lock();
+        counts.end_periods(Instant::now());
+        counts.fewest().is_some_and(|fewest| counts.recent(store) / BUSY_FACTOR >= fewest)
+    }
+}
+
+impl Counts {
+    /// The writes of a store in this period or in the last period, whichever are more.
+    fn recent(&self, store: GroupId) -> usize {
+        self.stores.get(&store).map_or(0, |of| of.last_period.max(of.this_period))
+    }
+
+    fn fewest(&self) -> Option<usize> {
+        self.quietest.map(|store| self.recent(store))
+    }
+
+    fn end_periods(&mut self, now: Instant) {
+        let elapsed = now - self.began;
+        if elapsed < PERIOD {
+            return;
+        }
+        self.stores.retain(|_, writes| {
+            writes.last_period = std::mem::take(&mut writes.this_period);
+            writes.last_period > 0 && elapsed < 2 * PERIOD
+        });
+        let quietest = self.stores.iter().min_by_key(|(_, writes)| writes.last_period);
+        (self.began, self.quietest) = (now, quietest.map(|(store, _)| *store));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Records writes for three periods. The store with the id `n` gets `rates[n]` writes in each
+    /// tenth of a period. Returns the ids of the busy stores.
+    async fn busy_after(activity: &Activity, rates: &[usize]) -> Vec<u64> {
+        for _ in 0..=30 {
+            (0..).zip(rates).for_each(|(id, writes)| activity.record(GroupId(id), *writes));
+            advance(PERIOD / 10).await;
+        }
+        (0..rates.len() as u64).filter(|id| activity.is_busy(GroupId(*id))).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_is_busy_only_beside_a_much_quieter_store() {
+        let activity = Activity::new();
+        assert_eq!(busy_after(&activity, &[1_000, 0, 0]).await, [0; 0]);
+        assert_eq!(busy_after(&activity, &[1_000, 300, 700]).await, [0; 0]);
+        assert_eq!(busy_after(&activity, &[1_000, 1, 700, 3]).await, [0, 2]);
+        assert_eq!(busy_after(&activity, &[1_000, 0, 700, 0]).await, [0; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_write_of_a_quiet_store_has_an_immediate_effect() {
+        let activity = Activity::new();
+        busy_after(&activity, &[1_000]).await;
+        activity.record(GroupId(1), 1);
+        assert!(activity.is_busy(GroupId(0)) && !activity.is_busy(GroupId(1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_writes_are_forgotten_after_a_pause() {
+        let activity = Activity::new();
+        busy_after(&activity, &[1_000, 1]).await;
+        advance(2 * PERIOD).await;
+        assert!(!activity.is_busy(GroupId(0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stores_that_begin_the_same_load_are_not_busy() {
+        let activity = Activity::new();
+        for batch in [1, 4, 16, 64, 256] {
+            (0..2).for_each(|id| activity.record(GroupId(id), batch));
+            assert!(!activity.is_busy(GroupId(0)) && !activity.is_busy(GroupId(1)));
+        }
+    }
+}

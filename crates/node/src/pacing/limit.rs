@@ -1,0 +1,72 @@
+//! Decides how many writes of a busy store can be in flight.
+//!
+//! No fixed number is right for all clusters: a slow network needs many writes in flight, and a
+//! small machine needs few. So the limit follows the duration of the writes. The fastest write
+//! shows how long a write takes without a queue. The limit rises while writes take at most
+//! [`SLOWDOWN_MAX`] times as long, and falls while they take longer.
+//!
+//! The duration without a queue can change, for example if the leader moves to a distant node. So
+//! the limit regularly restarts at its lowest value, and measures the fastest write again.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+/// Lowest limit, and also the initial limit.
+pub(super) const IN_FLIGHT_MIN: usize = 8;
+/// Time between two restarts of the limit.
+pub(super) const RESTART_EVERY: Duration = Duration::from_secs(20);
+/// Maximum duration of a write that still raises the limit, as a multiple of the fastest write.
+const SLOWDOWN_MAX: u32 = 3;
+/// Number of writes that change the limit by one. The effect of a change shows only in later
+/// writes, so larger steps would make the limit oscillate.
+const WRITES_PER_STEP: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct Limit {
+    /// The distance from [`IN_FLIGHT_MIN`], multiplied by [`WRITES_PER_STEP`].
+    raised: usize,
+    /// The duration of the fastest write since the last restart.
+    fastest: Duration,
+    next_restart: Instant,
+}
+
+/// The time of the next restart. It comes from the wall clock, so that all members restart together.
+/// Otherwise, one member would measure its fastest write behind the writes of the other members.
+pub(super) fn next_restart() -> Instant {
+    Instant::now() + until_restart(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// The time until the next restart. `elapsed` is the time since any earlier restart.
+fn until_restart(elapsed: Duration) -> Duration {
+    RESTART_EVERY - Duration::from_nanos((elapsed.as_nanos() % RESTART_EVERY.as_nanos()) as u64)
+}
+
+impl Limit {
+    pub(super) fn new(next_restart: Instant) -> Self {
+        Self { raised: 0, fastest: Duration::MAX, next_restart }
+    }
+
+    /// Maximum number of writes in flight.
+    pub(super) fn get(&self) -> usize {
+        IN_FLIGHT_MIN + self.raised / WRITES_PER_STEP
+    }
+
+    /// Records a successful write. `has_queue` says whether other writes are waiting because of the
+    /// limit.
+    pub(super) fn adjust(&mut self, now: Instant, took: Duration, has_queue: bool) {
+        if now >= self.next_restart {
+            *self = Self::new(now + until_restart(now - self.next_restart));
+        }
+        // A write that began before the last restart says nothing about the new limit.
+        if took + (self.next_restart - now) > RESTART_EVERY {
+            return;
+        }
+        self.fastest = self.fastest.min(took);
+        if took <= self.fastest * SLOWDOWN_MAX {
+            self.raised += usize::from(has_queue);
+        } else {
+            self.raised = self.raised.saturating_sub(1);
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Tests when the members pace the writes of a busy store. The module `crate::pacing` tests how the
+//! pacing works.
+
+use super::*;
+
+/// Sends 256 writes to a store at the same time.
+async fn flood(store: &Arc<dyn Backend>) {
+    join_all((0..256).map(|_| put(store, "k", "v"))).await;
+}
+
+async fn paced_writes(cluster: &Cluster, at: usize) -> u64 {
+    cluster.stores(at).collect_metrics().await.paced_writes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_store_is_paced_while_a_quiet_store_has_writes_at_another_member() {
+    let cluster =
+        Cluster::start_with(3, |config| config.pace_busy_stores = config.name != "n2").await;
+    cluster.create(0, "busy").await;
+    let busy = [cluster.open(0, "busy").await, cluster.open(2, "busy").await];
+    let quiet = cluster.open(1, "default").await;
+    let paced = async {
+        while paced_writes(&cluster, 0).await < 1_000 {
+            put(&quiet, "k", "v").await;
+            join_all(busy.iter().map(flood)).await;
+        }
+    };
+    within("the busy store is paced", paced).await;
+    assert_eq!(paced_writes(&cluster, 1).await, 0, "the quiet store is paced");
+    assert_eq!(paced_writes(&cluster, 2).await, 0, "the member ignores its flag");
+
+    let free = async {
+        let mut before = 0;
+        while before != paced_writes(&cluster, 0).await {
+            before = paced_writes(&cluster, 0).await;
+            flood(&busy[0]).await;
+        }
+    };
+    within("the pacing ends after the last write of the quiet store", free).await;
+}
