@@ -148,6 +148,11 @@ impl World {
     ///
     /// * It has at least three voters. A joint configuration also has at least three old voters.
     /// * All its members still have their disks.
+    /// * The catalog does not plan fewer than three replicas for it. Otherwise, the change to these
+    ///   replicas could already be in the group's log.
+    ///
+    /// At least three nodes must also accept replicas. Otherwise, the catalog soon reduces the
+    /// number of replicas, and may keep the replica on the lost disk as the only one.
     ///
     /// Until a membership change is complete, the previous membership must also meet the
     /// conditions. The reason is that perhaps only the leader knows that the change was chosen. If
@@ -164,10 +169,12 @@ impl World {
             Some(mut needed) => needed.all(affords),
             None => affords(&store.first_membership()),
         };
-        let members = &self.context.members;
-        if !members.at(members.newest()).values().all(|member| member.votes)
+        let keeps_data = |store: &Store| store.place_count > 2 && can_lose(store);
+        let (members, nodes) = (&self.context.members, self.context.facts.catalog.nodes());
+        if nodes.iter().filter(|node| node.is_usable()).count() < 3
+            || !members.at(members.newest()).values().all(|member| member.votes)
             || !self.context.facts.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
-            || !self.context.facts.catalog.stores().iter().all(|store| can_lose(store))
+            || !self.context.facts.catalog.stores().iter().all(|store| keeps_data(store))
         {
             return;
         }

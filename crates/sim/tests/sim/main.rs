@@ -100,6 +100,14 @@ fn the_final_checks_wait_for_the_last_request_of_an_operator() {
     assert_eq!(stores::run(&run).violation, None);
 }
 
+/// In this seed, the operator drains four of five nodes, so a store shrinks to one replica. The
+/// simulator must not destroy the disk of this replica shortly before the change.
+#[test]
+fn a_store_that_shrinks_to_one_replica_keeps_its_disk() {
+    let run = stores::Run { teams: 8, ..stores::Run::of(1_000_822) };
+    assert_eq!(stores::run(&run).violation, None);
+}
+
 #[cfg(feature = "mutants")]
 mod mutants {
     use conclave_consensus::Mutant;

@@ -78,7 +78,7 @@ impl World {
         while let Some(why) = self.unfinished() {
             let now = self.context.now;
             if now >= until {
-                return Err(Violation::new("nothing stays locked", why));
+                return Err(Violation::new("nothing stays locked", why + &self.leaderless()));
             }
             led_since = led_since.filter(|_| self.all_led()).or(self.all_led().then_some(now));
             if let (Some(since), Some(part)) = (led_since, self.prepared()) {
@@ -108,6 +108,16 @@ impl World {
             self.groups().any(|(group, running)| group.0 == store.group && running.serving)
         };
         self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
+    }
+
+    /// Describes each replica of a store that has no leader. Empty if all stores have a leader.
+    fn leaderless(&self) -> String {
+        let Some(store) = self.store_without_leader() else { return String::new() };
+        let replicas = self.nodes.iter().filter_map(|node| {
+            let status = node.life.as_ref()?.host.status(GroupId(store.group))?;
+            Some(format!("\n  on node {}: {status:?}", node.id()))
+        });
+        replicas.fold(format!("\n  the catalog has {store:?}"), |text, line| text + &line)
     }
 
     /// Describes a transaction part that is in the prepared state on the leader of a store. Returns
