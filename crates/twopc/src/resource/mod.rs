@@ -206,8 +206,8 @@ pub enum ResourceRecord {
         /// participant.
         alone: Vec<(u64, Result<OnePhase, Refusal>)>,
     },
-    /// The participant refuses transactions of all epochs that are older than this epoch and come
-    /// from the same log.
+    /// The participant refuses a transaction if its epoch is an older epoch of the same decision
+    /// log.
     EpochsFrom(Epoch),
 }
 

@@ -357,8 +357,9 @@ fn last_agent() -> (Coordinator, TxnId) {
     (coordinator, txn)
 }
 
-/// The log refuses its part after a long wait for locks. The coordinator sent only one request, so
-/// no earlier request can have recorded a commit. So the caller gets the reason immediately.
+/// The decision log is also a participant. It waits a long time for locks, and then refuses its own
+/// part of the transaction. The coordinator sent only one request, so no earlier request can have
+/// recorded a commit. So the caller gets the reason immediately.
 #[test]
 fn a_log_that_waits_for_locks_is_not_asked_again() {
     let (mut coordinator, txn) = last_agent();
