@@ -25,6 +25,7 @@
 //! console                          the page for operators, and its API
 //! service                          clients: etcd's services
 //! across                           transactions across stores
+//! pacing                           a limit for the writes of busy stores
 //! backend                          the traits behind the services
 //! auth                             clients: their users, by token or certificate
 //! load                             the requests of clients, as the console shows them
@@ -35,7 +36,7 @@
 //! tokens                           text and signatures of users' tokens
 //! dns, refusals                    queries to name servers; log lines about refused connections
 //! arriving, memory                 memory of the process: for arriving requests, in total
-//! turns, pacing                    limits for long work, and for the writes of busy stores
+//! turns                            long work, a limited number at a time
 //! open_files, thread, utc          other resources of the process; the clock, and times as text
 //! ```
 

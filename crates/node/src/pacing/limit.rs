@@ -31,8 +31,9 @@ pub(super) struct Limit {
     next_restart: Instant,
 }
 
-/// The time of the next restart. It comes from the wall clock, so that all members restart together.
-/// Otherwise, one member would measure its fastest write behind the writes of the other members.
+/// The time of the next restart. It comes from the wall clock, so that all members restart their
+/// limits together. Otherwise, one member would measure its fastest write behind the writes of the
+/// other members.
 pub(super) fn next_restart() -> Instant {
     Instant::now() + until_restart(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
