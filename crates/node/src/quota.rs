@@ -95,8 +95,9 @@ impl Enforcement {
 
     /// Enforces the quota during one ballot, which is the period in which this member leads.
     async fn lead(&self, ballot: Ballot, quota_bytes: u64, started_bytes: Option<u64>) {
-        let is_default = self.quota == Quota::Default && !self.is_default_quota_remembered().await;
-        let mut keeper = QuotaKeeper::new(quota_bytes, is_default, started_bytes);
+        // Do not wait for anything before the first check. The keeper assumes that an earlier
+        // leader has accepted all data that this check finds, and may then exempt the store.
+        let mut keeper = QuotaKeeper::new(quota_bytes, self.quota == Quota::Default, started_bytes);
         let advances = Arc::new(Advances::default());
         self.group.reader.observe(&(Arc::clone(&advances) as Arc<dyn RevisionObserver>));
         let (mut last, mut quiet_checks) = (None, 0);
@@ -104,6 +105,13 @@ impl Enforcement {
             let usage = self.group.reader.usage();
             let size_bytes = usage.size_bytes;
             let duty = keeper.next(&usage);
+            // Ask the members before an exemption has any effect, and again before it is final. The
+            // members with the record may have been down at the first check.
+            let must_ask = last.is_none() || duty == QuotaDuty::Exempt;
+            if must_ask && keeper.is_exemption(&usage) && self.is_default_quota_remembered().await {
+                keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
+                continue;
+            }
             let is_busy = usage.is_full || usage.is_removing || usage.is_merging;
             let is_quiet = duty == QuotaDuty::Rest && !is_busy && last == Some(usage);
             (last, quiet_checks) = (Some(usage), if is_quiet { quiet_checks + 1 } else { 0 });
@@ -113,8 +121,7 @@ impl Enforcement {
             }
             let is_done = match duty {
                 QuotaDuty::Rest if self.must_prepare(size_bytes, quota_bytes) => self
-                    .features
-                    .require(Feature::Alarms)
+                    .allow_alarms(!keeper.is_exemption(&usage))
                     .await
                     .inspect_err(|error| tracing::debug!(%error, "the quota is not ready yet"))
                     .is_ok(),
@@ -143,12 +150,6 @@ impl Enforcement {
                         tracing::info!(size_bytes, quota_bytes, "the store has room again");
                     }
                     is_ended
-                }
-                // Ask the members again whether they have recorded the default quota. The members
-                // with this record may have been down when this ballot began.
-                QuotaDuty::Exempt if self.is_default_quota_remembered().await => {
-                    keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
-                    true
                 }
                 QuotaDuty::Exempt => {
                     tracing::warn!(
@@ -183,8 +184,8 @@ impl Enforcement {
         self.is_default_quota_of_default() && self.features.has_default_quota().await
     }
 
-    /// Makes the members record that the default quota applies, although the store now exceeds it.
-    /// Without this record, a restarted node would assume that the large store comes from a version
+    /// Makes the members record that the default quota applies, even if the store exceeds it.
+    /// Without this record, a later leader would assume that a large store comes from a version
     /// without quotas, and would exempt it.
     async fn remember_default_quota(&self) {
         if self.is_default_quota_of_default() {
@@ -192,12 +193,19 @@ impl Enforcement {
         }
     }
 
+    /// Raises the feature level so that alarms are allowed. If a member does not answer, the store
+    /// can outgrow its quota. So the other members then record the quota, if it applies.
+    async fn allow_alarms(&self, quota_applies: bool) -> Result<(), FeatureError> {
+        let allowed = self.features.require(Feature::Alarms).await;
+        if quota_applies && matches!(allowed, Err(FeatureError::NoAnswer(_))) {
+            self.remember_default_quota().await;
+        }
+        allowed
+    }
+
     /// Raises the alarm. Returns whether the alarm is active.
     async fn raise(&self, ballot: Ballot) -> bool {
-        if let Err(error) = self.features.require(Feature::Alarms).await {
-            if matches!(error, FeatureError::NoAnswer(_)) {
-                self.remember_default_quota().await;
-            }
+        if let Err(error) = self.allow_alarms(true).await {
             tracing::warn!(%error, "the quota has no effect yet, because it needs all members");
             return false;
         }

@@ -1,5 +1,7 @@
 //! Tests the quota: a full store refuses new data, and accepts new data again after a compaction.
 
+use std::{fs, time::Instant};
+
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, StatusRequest, StatusResponse,
@@ -8,7 +10,7 @@ use conclave_api::etcdserverpb::{
 use conclave_client::{Client, EtcdError, Revision};
 use conclave_kv::feature::Feature;
 
-use crate::servers::{Servers, until};
+use crate::servers::{PATIENCE, Servers, until};
 
 const QUOTA_BYTES: i64 = 16 << 20;
 const VALUE_BYTES: usize = 1 << 20;
@@ -115,33 +117,87 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
     Ok(())
 }
 
-/// A large store from a version without quotas is exempt from the default quota. This test checks
-/// that a new store is not mistaken for such an old store:
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_quota_has_an_effect_as_soon_as_a_missing_follower_returns() -> Result<()> {
+    outgrow_the_default_quota_without(Missing::Follower).await
+}
+
+/// The store grows quickly just after an election, while the new leader gets no answer from the old
+/// one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -> Result<()> {
+    outgrow_the_default_quota_without(Missing::Leader).await
+}
+
+/// The store can exceed the quota at any time now, and the leader can crash before its next check.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_almost_full_store_records_the_default_quota_if_a_member_is_down() -> Result<()> {
+    let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;
+    if !servers.is_conclave {
+        return Ok(());
+    }
+    let missing = kill(&mut servers, Missing::Follower).await?;
+    let client = servers.client()?;
+    for put in 0..14 {
+        client.put("k", vec![put; VALUE_BYTES]).await?;
+    }
+    for server in (0..3).filter(|&server| server != missing) {
+        let identity = servers.data_dir(server).join("IDENTITY");
+        until(async || Ok(fs::read_to_string(&identity)?.contains("default_quota"))).await?;
+    }
+    Ok(())
+}
+
+/// The role of the member that a test kills.
+#[derive(Clone, Copy, PartialEq)]
+enum Missing {
+    Leader,
+    Follower,
+}
+
+/// Kills a member with this role, and returns its number.
+async fn kill(servers: &mut Servers, missing: Missing) -> Result<usize> {
+    let began = Instant::now();
+    loop {
+        for server in 0..3 {
+            let status = status(servers, server).await?;
+            let is_leader = status.header.context("no header")?.member_id == status.leader;
+            if is_leader == (missing == Missing::Leader) {
+                servers.cluster.servers_mut()[server].kill()?;
+                return Ok(server);
+            }
+        }
+        ensure!(began.elapsed() < PATIENCE, "the cluster has no leader");
+    }
+}
+
+/// A large store from a version without quotas is exempt from the default quota. This function
+/// checks that a new store is not mistaken for such an old store:
 ///
 /// 1. One member is down, so the leader cannot raise the alarm.
 /// 2. The store grows far above the default quota.
 /// 3. The other members restart.
 /// 4. The missing member returns, and the quota must take effect.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_default_quota_has_an_effect_as_soon_as_the_missing_member_returns() -> Result<()> {
+async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
     let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;
     if !servers.is_conclave {
         return Ok(());
     }
-    servers.cluster.servers_mut()[2].kill()?;
+    let missing = kill(&mut servers, missing).await?;
+    let others = || (0..3).filter(|&server| server != missing);
     let client = servers.client()?;
     for put in 0..28 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
     until(async || Ok(servers.count_logged("the quota has no effect yet")? > 0)).await?;
-    for server in 0..2 {
+    for server in others() {
         servers.cluster.servers_mut()[server].kill()?;
     }
-    for server in 0..2 {
+    for server in others() {
         servers.cluster.servers_mut()[server].restart()?;
     }
     client.put("small", "1").await?;
-    servers.cluster.servers_mut()[2].restart()?;
+    servers.cluster.servers_mut()[missing].restart()?;
     until(async || match client.put("small", "1").await {
         Ok(_) => Ok(false),
         Err(error) if error.is(EtcdError::NoSpace) => Ok(true),
