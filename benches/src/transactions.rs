@@ -24,7 +24,8 @@ use crate::workload::{SECOND_STORE, Workload};
 const CLIENTS_BESIDE: usize = 1;
 
 const ACROSS: &str = "txn, two stores";
-const SINGLE: &str = "txn, one store";
+const TWO_KEYS: &str = "txn, two keys";
+const ONE_KEY: &str = "txn, one key";
 const ALONE: &str = "put alone";
 const BESIDE: &str = "put beside txns";
 
@@ -60,7 +61,8 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
             points.push(Point { subject, what, clients, measured, note });
         };
         add(ACROSS, load(Workload::TxnAcross, clients).await.context(ACROSS)?, None);
-        add(SINGLE, load(Workload::Txn, clients).await.context(SINGLE)?, None);
+        add(TWO_KEYS, load(Workload::TxnTwoKeys, clients).await.context(TWO_KEYS)?, None);
+        add(ONE_KEY, load(Workload::Txn, clients).await.context(ONE_KEY)?, None);
         add(ALONE, load(Workload::Put, clients).await.context(ALONE)?, None);
         let (puts, txns) =
             tokio::join!(load(Workload::Put, clients), load(Workload::TxnAcross, CLIENTS_BESIDE));
@@ -78,12 +80,17 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     // Write `2 * keys` keys. The transactions over two stores use the second half, and all other
     // workloads use the first half.
     let keys = keys * 2;
-    running.fill(keys, &Arc::default()).await?;
     let mut connections = running.connect(1).await?;
     let request = CreateRequest { name: SECOND_STORE.to_owned(), ..CreateRequest::default() };
     connections[0].ask::<Store>(Call::StoreCreate, &request).await.context("creating a store")?;
     let second = connections.iter().map(|connection| connection.in_store(SECOND_STORE));
-    fill(&second.collect::<Result<Vec<_>>>()?, keys, &Arc::default()).await
+    let second = second.collect::<Result<Vec<_>>>()?;
+    // Write each key twice, because the first change of a key costs more than later changes. A slow
+    // workload changes few keys twice, so it would pay this cost more often than a fast workload.
+    for store in [&connections, &second, &connections, &second] {
+        fill(store, keys, &Arc::default()).await?;
+    }
+    Ok(())
 }
 
 /// Compares transactions over two stores with transactions over one store. Prints the ratios of the
@@ -95,12 +102,14 @@ fn print_ratios(points: &[Point], clients: usize) {
             let median = |what| median(&select(points, subject, what, clients), figure);
             median(what) / median(to)
         };
-        let p50 = ratio(ACROSS, SINGLE, |of| of.latencies_us.value_at_quantile(0.5) as f64);
-        let cpu = ratio(ACROSS, SINGLE, |of| of.server_cpu_us);
+        for (single, keys) in [(TWO_KEYS, "both keys"), (ONE_KEY, "one key")] {
+            let p50 = ratio(ACROSS, single, |of| of.latencies_us.value_at_quantile(0.5) as f64);
+            let cpu = ratio(ACROSS, single, |of| of.server_cpu_us);
+            let what = format!("{subject}: two stores, compared with {keys} in one store");
+            row(&format!("{what}: p50"), format!("{p50:.2} times"), "at most 2.2 times");
+            row(&format!("{what}: CPU time"), format!("{cpu:.2} times"), "at most 2.5 times");
+        }
         let lost = 1.0 - ratio(BESIDE, ALONE, |of| of.operations_per_second);
-        let across = format!("{subject}: a transaction over two stores, compared with one store");
-        row(&format!("{across}: p50"), format!("{p50:.2} times"), "at most 2.2 times");
-        row(&format!("{across}: CPU time"), format!("{cpu:.2} times"), "at most 2.5 times");
         let what = format!("{subject}: loss of puts per second beside such transactions");
         row(&what, format!("{:.1} %", lost * 1e2), "at most 5 %");
     }

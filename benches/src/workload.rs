@@ -64,6 +64,10 @@ pub enum Workload {
     /// `n` keys, this workload uses the next `n` keys.
     #[value(skip)]
     TxnAcross,
+    /// Does the same as `Txn` for two keys, in one transaction. So this workload has the same
+    /// comparisons and puts as `TxnAcross`, but in one store.
+    #[value(skip)]
+    TxnTwoKeys,
 }
 
 impl Workload {
@@ -93,7 +97,7 @@ impl Workload {
             | Workload::WatchFanOut
             | Workload::WatchEach
             | Workload::WatchHistory => Call::Put,
-            Workload::Txn => Call::Txn,
+            Workload::Txn | Workload::TxnTwoKeys => Call::Txn,
             Workload::Get | Workload::SerializableGet | Workload::Range => Call::Range,
             Workload::Lock | Workload::LockContended => Call::Lock,
             Workload::LeaseGrant => Call::LeaseGrant,
@@ -151,6 +155,15 @@ impl Workload {
                 success: vec![put_op(index, 0, random)],
                 failure: Vec::new(),
             }),
+            Workload::TxnTwoKeys => {
+                // The keys differ, because a transaction must not write the same key twice.
+                let indices = [index, (index + 1 + random.below(keys.saturating_sub(1))) % keys];
+                Framed::new(&TxnRequest {
+                    compare: indices.map(exists).into(),
+                    success: indices.map(|index| put_op(index, 0, random)).into(),
+                    failure: Vec::new(),
+                })
+            }
             Workload::TxnAcross => {
                 let index = keys + index;
                 let parts = ["default", SECOND_STORE].map(|store| v1::Part {
@@ -215,6 +228,7 @@ impl fmt::Display for Workload {
             Workload::WatchEach => "put, watched",
             Workload::WatchHistory => "put, history read",
             Workload::TxnAcross => "txn, two stores",
+            Workload::TxnTwoKeys => "txn, two keys",
         })
     }
 }
