@@ -65,7 +65,7 @@ fn transactions_over_two_stores_succeed_and_are_compared_with_one_store() {
             result.split(' ').next().unwrap().parse().unwrap()
         })
         .collect();
-    assert_eq!(results.len(), 3, "{text}");
+    assert_eq!(results.len(), 5, "{text}");
     assert!(results.iter().all(|result| result.is_finite()), "{text}");
 }
 
