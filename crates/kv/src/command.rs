@@ -41,22 +41,32 @@ pub enum Revision {
     At(i64),
 }
 
+/// Numbers of the fields of a [`Command`] that [`is_ordinary_write`] must recognize.
+mod field {
+    pub(super) const REVISION: u32 = 1;
+    pub(super) const PUT: u32 = 2;
+    pub(super) const DELETE_RANGE: u32 = 3;
+    pub(super) const TXN: u32 = 4;
+    pub(super) const LEASE_GRANT: u32 = 9;
+    pub(super) const LEASE_REVOKE: u32 = 10;
+}
+
 /// Encodes a put as a command.
 #[must_use]
 pub fn put(revision: Revision, request: &PutRequest) -> Bytes {
-    encode(revision, 2, request)
+    encode(revision, field::PUT, request)
 }
 
 /// Encodes a deletion as a command.
 #[must_use]
 pub fn delete_range(revision: Revision, request: &DeleteRangeRequest) -> Bytes {
-    encode(revision, 3, request)
+    encode(revision, field::DELETE_RANGE, request)
 }
 
 /// Encodes a transaction as a command.
 #[must_use]
 pub fn txn(revision: Revision, request: &TxnRequest) -> Bytes {
-    encode(revision, 4, request)
+    encode(revision, field::TXN, request)
 }
 
 /// Encodes a compaction as a command. The command creates no revision.
@@ -93,13 +103,13 @@ pub fn raise_feature_level(level: u32) -> Bytes {
 /// a time to live of at least one second. The command creates no revision.
 #[must_use]
 pub fn lease_grant(request: &LeaseGrantRequest) -> Bytes {
-    encode(Revision::Next, 9, request)
+    encode(Revision::Next, field::LEASE_GRANT, request)
 }
 
 /// Encodes the revocation of a lease as a command. The command also deletes the lease's keys.
 #[must_use]
 pub fn lease_revoke(revision: Revision, request: &LeaseRevokeRequest) -> Bytes {
-    encode(revision, 10, request)
+    encode(revision, field::LEASE_REVOKE, request)
 }
 
 /// Encodes a command that ends expired leases. The keys of all these leases are deleted at one
@@ -215,12 +225,14 @@ fn extended(command: &[u8], fields: &Command) -> Bytes {
 /// first bytes. A function of this crate must have encoded the command.
 #[must_use]
 pub fn is_ordinary_write(mut command: &[u8]) -> bool {
-    let mut field = decode_key(&mut command);
+    use field::{DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, REVISION, TXN};
+
+    let mut key = decode_key(&mut command);
     // A chosen revision precedes the operation.
-    if matches!(field, Ok((1, _))) && decode_varint(&mut command).is_ok() {
-        field = decode_key(&mut command);
+    if matches!(key, Ok((REVISION, _))) && decode_varint(&mut command).is_ok() {
+        key = decode_key(&mut command);
     }
-    matches!(field, Ok((2..=4 | 9 | 10, _)))
+    matches!(key, Ok((PUT | DELETE_RANGE | TXN | LEASE_GRANT | LEASE_REVOKE, _)))
 }
 
 /// Encodes a [`Command`] with a borrowed request. The generated type would need an owned request.
@@ -229,7 +241,7 @@ pub(crate) fn encode(revision: Revision, field: u32, request: &impl Message) -> 
     let mut out =
         BytesMut::with_capacity(16 + encoded_len_varint(request_bytes as u64) + request_bytes);
     if let Revision::At(at) = revision {
-        prost::encoding::int64::encode(1, &at, &mut out);
+        prost::encoding::int64::encode(field::REVISION, &at, &mut out);
     }
     encode_key(field, WireType::LengthDelimited, &mut out);
     encode_varint(request_bytes as u64, &mut out);
