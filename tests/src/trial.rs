@@ -207,6 +207,21 @@ impl Trial {
         Ok(self.maintenance(node)?.status(StatusRequest::default()).await?.into_inner())
     }
 
+    /// The number of elections that ended without a winner since `term`, which is the term of the
+    /// previous leader. Under Raft, this happens if two candidates start at the same moment and
+    /// split the votes. Under Multi-Paxos, the higher ballot always wins.
+    ///
+    /// # Errors
+    /// Fails if no node becomes the leader in time.
+    pub async fn split_votes_since(&mut self, term: u64) -> Result<u32> {
+        let leader = self.leader().await?;
+        let elections = self.status(leader).await?.raft_term.saturating_sub(term);
+        Ok(match self.engine {
+            Engine::Raft => elections.saturating_sub(1).try_into()?,
+            Engine::Paxos => 0,
+        })
+    }
+
     fn maintenance(&self, node: usize) -> Result<MaintenanceClient<Channel>> {
         Ok(MaintenanceClient::new(self.channel(node, Duration::from_secs(3))?))
     }

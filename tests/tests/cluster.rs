@@ -61,17 +61,25 @@ fn small_steps() -> Vec<String> {
     ["--snapshot-count=400", "--snapshot-catchup-entries=100"].map(str::to_owned).to_vec()
 }
 
+/// Maximum time from the death of a leader to the next write. Each election begins after at most
+/// two election timeouts. One more timeout is for the work of the members.
+fn failover_max(split_votes: u32) -> Duration {
+    (3 + 2 * split_votes) * ELECTION
+}
+
 async fn kill_leader(setup: &Setup) -> Result<()> {
     let mut trial = Trial::start(setup).await?;
     let load = start_load(&trial, 1)?;
     pause(1.5).await;
     let leader = trial.leader().await?;
+    let term = trial.status(leader).await?.raft_term;
     trial.cluster.servers_mut()[leader].kill()?;
     let took = load.next_write(10 * ELECTION).await?;
     println!("first new write {took:?} after the leader was killed");
+    let split_votes = trial.split_votes_since(term).await?;
     ensure!(
-        took <= 3 * ELECTION,
-        "the first new write took {took:?}, more than three election timeouts"
+        split_votes <= 1 && took <= failover_max(split_votes),
+        "the first new write took {took:?}, after {split_votes} split votes"
     );
     pause(1.0).await;
     trial.restart_ended()?;
@@ -252,8 +260,8 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let mut trial = Trial::start(&setup).await?;
     let load = start_load(&trial, 8)?;
     pause(1.0).await;
-    let leader = trial.leader().await?;
-    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let others_than = |leader: usize| [(leader + 1) % 3, (leader + 2) % 3];
+    let others = others_than(trial.leader().await?);
     let mut asked = ClusterClient::new(trial.channel(others[0], 10 * ELECTION)?);
     let doubt = "--elect-quorum and --commit-quorum of this cluster do not fit the number of voters it would have";
     let add =
@@ -274,6 +282,10 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
         asked.member_add(MemberAddRequest { is_learner: true, ..add }).await?.into_inner();
     let id = learner.member.map(|member| member.id).unwrap_or_default();
     asked.member_remove(MemberRemoveRequest { id }).await?;
+    // Find the leader again. Under Multi-Paxos, a membership change ends with an election.
+    load.next_write(10 * ELECTION).await?;
+    let leader = trial.leader().await?;
+    let others = others_than(leader);
     for node in others {
         trial.cluster.servers_mut()[node].kill()?;
     }
@@ -599,10 +611,9 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     }
     trial.cluster.servers()[away].resume()?;
     pause(2.0).await;
-    let text = trial.log_text(away);
     check_watchers(&mut trial, load, watchers).await?;
     ensure!(
-        text.contains("snapshot installed"),
+        trial.log_text(away).contains("snapshot installed"),
         "it caught up without a snapshot, so the trial proves nothing"
     );
     Ok(())

@@ -13,9 +13,11 @@ use conclave_api::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 use conclave_tests::trial::{ELECTION, Setup, Trial};
 use tonic::transport::Channel;
 
-use super::pause;
+use super::{failover_max, pause};
 
 const KILLS: usize = 10;
+/// Maximum number of elections without a winner, for all kills together. They must be rare.
+const SPLIT_VOTES_MAX: u32 = 2;
 /// Number of writers on each follower.
 const WRITERS: usize = 16;
 const PREFIX: &[u8] = b"forwarded/";
@@ -48,8 +50,10 @@ async fn write(way: Channel, name: String, ends: Arc<AtomicBool>) -> Vec<Written
 async fn writes_at_followers_outlive_their_leader() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let (mut longest, mut under_way, mut answered) = (Duration::ZERO, 0, 0);
+    let mut all_split_votes = 0;
     for kill in 0..KILLS {
         let leader = trial.leader().await?;
+        let term = trial.status(leader).await?.raft_term;
         let ends = Arc::new(AtomicBool::new(false));
         let mut writers = Vec::new();
         for follower in (0..3).filter(|node| *node != leader) {
@@ -66,6 +70,7 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
         trial.cluster.servers_mut()[leader].kill()?;
         let killed = Instant::now();
         ends.store(true, Ordering::Relaxed);
+        let mut took = Duration::ZERO;
         for writer in writers {
             for write in writer.await? {
                 ensure!(
@@ -77,17 +82,24 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
                 answered += 1;
                 if write.began < killed && write.ended > killed {
                     under_way += 1;
-                    longest = longest.max(write.ended - killed);
+                    took = took.max(write.ended - killed);
                 }
             }
         }
+        let split_votes = trial.split_votes_since(term).await?;
+        ensure!(
+            took <= failover_max(split_votes),
+            "a write was answered only {took:?} after the kill and {split_votes} split votes"
+        );
+        longest = longest.max(took);
+        all_split_votes += split_votes;
         trial.restart_ended()?;
     }
     println!(
         "{KILLS} kills, {under_way} writes in progress: the last was answered {longest:?} after the kill"
     );
     ensure!(under_way > KILLS, "hardly any write was in progress, so the trial proves nothing");
-    ensure!(longest <= 3 * ELECTION, "a write was answered only {longest:?} after the kill");
+    ensure!(all_split_votes <= SPLIT_VOTES_MAX, "{all_split_votes} elections had no winner");
     // If a put was applied twice, its key has version 2.
     let mut kv = KvClient::new(trial.channel(0, 20 * ELECTION)?);
     let all = RangeRequest {

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{
-    AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest, DowngradeRequest,
+    AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest, DowngradeRequest, MoveLeaderRequest,
     auth_client::AuthClient, downgrade_request::DowngradeAction,
     maintenance_client::MaintenanceClient,
 };
@@ -119,8 +119,7 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     let role = || AuthRoleAddRequest { name: "reader".to_owned() };
     for node in 0..3 {
         // Do not give this flag to the last node. That node later returns to the released version,
-        // which refuses the flag. The quota still applies: only the leader enforces it, and the
-        // last node has just restarted, so it is not the leader.
+        // which refuses the flag. Only the leader enforces the quota.
         if node < 2 {
             mixed.trial.cluster.servers_mut()[node].add_flag("--quota-backend-bytes=16777216");
         }
@@ -135,6 +134,11 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     mixed.auth(2)?.role_add(role()).await?;
     mixed.check_format(4)?;
 
+    // The last node has no quota, so it must not lead.
+    if mixed.trial.leader().await? == 2 {
+        let request = MoveLeaderRequest { target_id: mixed.trial.member_id(0).await? };
+        MaintenanceClient::new(mixed.trial.channel(2, 10 * ELECTION)?).move_leader(request).await?;
+    }
     let endpoints = mixed.trial.endpoints();
     let (written, refused) =
         Written::until_refused(&mut connect(&endpoints[0])?, 1_000, 1 << 20).await;
