@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use conclave_api::etcdserverpb::AlarmType;
 use conclave_consensus::{Ballot, NodeId};
 use conclave_kv::{
-    QuotaDuty, QuotaKeeper, RevisionObserver, alarms::Alarm, command, feature::Feature,
+    QuotaDuty, QuotaKeeper, RevisionObserver, Usage, alarms::Alarm, command, feature::Feature,
 };
 use tokio::{
     sync::Notify,
@@ -63,6 +63,10 @@ fn default_bytes() -> u64 {
     DEFAULT_BYTES
 }
 
+fn is_almost_full(size_bytes: u64, quota_bytes: u64) -> bool {
+    size_bytes > quota_bytes / 100 * ALMOST_FULL_PERCENT
+}
+
 /// Tells the task [`Enforcement`] that the store has changed.
 #[derive(Debug, Default)]
 struct Advances(Notify);
@@ -97,20 +101,25 @@ impl Enforcement {
     async fn lead(&self, ballot: Ballot, quota_bytes: u64, started_bytes: Option<u64>) {
         // Do not wait for anything before the first check. The keeper assumes that an earlier
         // leader has accepted all data that this check finds, and may then exempt the store.
-        let mut keeper = QuotaKeeper::new(quota_bytes, self.quota == Quota::Default, started_bytes);
+        let mut keeper = QuotaKeeper::new(quota_bytes, self.allows_exemption(), started_bytes);
         let advances = Arc::new(Advances::default());
         self.group.reader.observe(&(Arc::clone(&advances) as Arc<dyn RevisionObserver>));
         let (mut last, mut quiet_checks) = (None, 0);
+        let mut has_recorded = false;
         loop {
             let usage = self.group.reader.usage();
-            let size_bytes = usage.size_bytes;
             let duty = keeper.next(&usage);
+            let is_exemption = keeper.is_exemption(&usage);
             // Ask the members before an exemption has any effect, and again before it is final. The
             // members with the record may have been down at the first check.
-            let must_ask = last.is_none() || duty == QuotaDuty::Exempt;
-            if must_ask && keeper.is_exemption(&usage) && self.is_default_quota_remembered().await {
+            let must_ask = is_exemption && (last.is_none() || duty == QuotaDuty::Exempt);
+            if must_ask && self.features.has_default_quota().await {
                 keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
                 continue;
+            }
+            if !has_recorded && !is_exemption && self.must_record(&usage, quota_bytes) {
+                self.record_default_quota().await;
+                has_recorded = true;
             }
             let is_busy = usage.is_full || usage.is_removing || usage.is_merging;
             let is_quiet = duty == QuotaDuty::Rest && !is_busy && last == Some(usage);
@@ -119,48 +128,52 @@ impl Enforcement {
                 let _ = timeout(QUIET_MAX, advances.0.notified()).await;
                 continue;
             }
-            let is_done = match duty {
-                QuotaDuty::Rest if self.must_prepare(size_bytes, quota_bytes) => self
-                    .allow_alarms(!keeper.is_exemption(&usage))
-                    .await
+            let size_bytes = usage.size_bytes;
+            let is_done = if duty == QuotaDuty::Rest && self.must_prepare(size_bytes, quota_bytes) {
+                let allowed = self.allow_alarms(!is_exemption).await;
+                allowed
                     .inspect_err(|error| tracing::debug!(%error, "the quota is not ready yet"))
-                    .is_ok(),
-                QuotaDuty::Rest => true,
-                QuotaDuty::Reclaim => {
-                    self.group.reader.reclaim();
-                    if !usage.quota_in_force && !keeper.is_exemption(&usage) {
-                        self.remember_default_quota().await;
-                    }
-                    true
-                }
-                QuotaDuty::Raise => {
-                    let is_raised = self.raise(ballot).await;
-                    if is_raised {
-                        tracing::warn!(
-                            size_bytes,
-                            quota_bytes,
-                            "the store has reached its quota: new data is refused until there is room; compact the history, delete keys, or raise --quota-backend-bytes"
-                        );
-                    }
-                    is_raised
-                }
-                QuotaDuty::End => {
-                    let is_ended = self.end(ballot).await;
-                    if is_ended {
-                        tracing::info!(size_bytes, quota_bytes, "the store has room again");
-                    }
-                    is_ended
-                }
-                QuotaDuty::Exempt => {
-                    tracing::warn!(
-                        size_bytes,
-                        "the store is larger than the default quota, so it has no quota; set --quota-backend-bytes to limit it"
-                    );
-                    true
-                }
+                    .is_ok()
+            } else {
+                self.perform(duty, ballot, size_bytes, quota_bytes).await
             };
             sleep(if is_done { TICK } else { PAUSE }).await;
         }
+    }
+
+    /// Performs a duty. Returns false if it has failed.
+    async fn perform(
+        &self,
+        duty: QuotaDuty,
+        ballot: Ballot,
+        size_bytes: u64,
+        quota_bytes: u64,
+    ) -> bool {
+        match duty {
+            QuotaDuty::Rest => {}
+            QuotaDuty::Reclaim => self.group.reader.reclaim(),
+            QuotaDuty::Raise => {
+                if !self.raise(ballot).await {
+                    return false;
+                }
+                tracing::warn!(
+                    size_bytes,
+                    quota_bytes,
+                    "the store has reached its quota: new data is refused until there is room; compact the history, delete keys, or raise --quota-backend-bytes"
+                );
+            }
+            QuotaDuty::End => {
+                if !self.end(ballot).await {
+                    return false;
+                }
+                tracing::info!(size_bytes, quota_bytes, "the store has room again");
+            }
+            QuotaDuty::Exempt => tracing::warn!(
+                size_bytes,
+                "the store is larger than the default quota, so it has no quota; set --quota-backend-bytes to limit it"
+            ),
+        }
+        true
     }
 
     /// Whether the leader must now raise the feature level to allow alarms, because the store is
@@ -169,26 +182,34 @@ impl Enforcement {
     fn must_prepare(&self, size_bytes: u64, quota_bytes: u64) -> bool {
         // A store above the quota needs no preparation. Either the leader raises the alarm soon, or
         // the store is exempt from the quota.
-        let is_almost_full =
-            size_bytes <= quota_bytes && size_bytes > quota_bytes / 100 * ALMOST_FULL_PERCENT;
-        is_almost_full && self.group.reader.feature_level() < Feature::Alarms.level()
+        size_bytes <= quota_bytes && is_almost_full(size_bytes, quota_bytes) && !self.has_alarms()
     }
 
-    /// Whether this task enforces the default quota for the store `default`.
-    fn is_default_quota_of_default(&self) -> bool {
+    /// Whether the feature level of the store allows alarms.
+    fn has_alarms(&self) -> bool {
+        self.group.reader.feature_level() >= Feature::Alarms.level()
+    }
+
+    /// Whether a large store can be exempt from this quota. Only the store `default` can come from
+    /// a version without quotas, and a quota that the operator has set always applies.
+    fn allows_exemption(&self) -> bool {
         self.quota == Quota::Default && self.group.id() == DATA
     }
 
-    /// Whether the members have recorded that the default quota applies to the store.
-    async fn is_default_quota_remembered(&self) -> bool {
-        self.is_default_quota_of_default() && self.features.has_default_quota().await
+    /// Whether the members must now record the default quota. They do this before the store exceeds
+    /// the quota, because the leader can change at any time. But they do not do it early while the
+    /// cluster can still return to a version without quotas.
+    fn must_record(&self, usage: &Usage, quota_bytes: u64) -> bool {
+        let is_due = usage.size_bytes > quota_bytes
+            || (is_almost_full(usage.size_bytes, quota_bytes) && self.has_alarms());
+        is_due && !usage.quota_in_force
     }
 
     /// Makes the members record that the default quota applies, even if the store exceeds it.
     /// Without this record, a later leader would assume that a large store comes from a version
     /// without quotas, and would exempt it.
-    async fn remember_default_quota(&self) {
-        if self.is_default_quota_of_default() {
+    async fn record_default_quota(&self) {
+        if self.allows_exemption() {
             self.features.apply_default_quota().await;
         }
     }
@@ -198,7 +219,7 @@ impl Enforcement {
     async fn allow_alarms(&self, quota_applies: bool) -> Result<(), FeatureError> {
         let allowed = self.features.require(Feature::Alarms).await;
         if quota_applies && matches!(allowed, Err(FeatureError::NoAnswer(_))) {
-            self.remember_default_quota().await;
+            self.record_default_quota().await;
         }
         allowed
     }

@@ -3,6 +3,7 @@
 use std::{fs, time::Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use conclave_api::conclave::v1::{CreateRequest, SetRequest, stores_client::StoresClient};
 use conclave_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, StatusRequest, StatusResponse,
     alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
@@ -129,23 +130,56 @@ async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -
     outgrow_the_default_quota_without(Missing::Leader).await
 }
 
-/// The store can exceed the quota at any time now, and the leader can crash before its next check.
+/// The store can exceed the quota at any time now, and the leader can change before its next check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_almost_full_store_records_the_default_quota_if_a_member_is_down() -> Result<()> {
-    let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;
+async fn the_members_record_the_default_quota_when_the_store_is_almost_full() -> Result<()> {
+    for is_one_down in [false, true] {
+        let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;
+        if !servers.is_conclave {
+            return Ok(());
+        }
+        let missing = match is_one_down {
+            true => Some(kill(&mut servers, Missing::Follower).await?),
+            false => None,
+        };
+        let client = servers.client()?;
+        for put in 0..14 {
+            client.put("k", vec![put; VALUE_BYTES]).await?;
+        }
+        for server in (0..3).filter(|&server| Some(server) != missing) {
+            let identity = servers.data_dir(server).join("IDENTITY");
+            until(async || Ok(fs::read_to_string(&identity)?.contains("default_quota"))).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Only the store `default` can come from a version without quotas.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_store_is_never_exempt_from_the_default_quota() -> Result<()> {
+    let servers = Servers::with_default_quota(1, QUOTA_BYTES)?;
     if !servers.is_conclave {
         return Ok(());
     }
-    let missing = kill(&mut servers, Missing::Follower).await?;
-    let client = servers.client()?;
-    for put in 0..14 {
+    let (mut stores, name) = (StoresClient::new(servers.way(0)?), "large".to_owned());
+    let quota_bytes = 4 * QUOTA_BYTES.unsigned_abs();
+    let create = CreateRequest { name: name.clone(), quota_bytes, ..CreateRequest::default() };
+    stores.create(create).await?;
+    let client = servers.client()?.in_store(&name)?;
+    for put in 0..20 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
-    for server in (0..3).filter(|&server| server != missing) {
-        let identity = servers.data_dir(server).join("IDENTITY");
-        until(async || Ok(fs::read_to_string(&identity)?.contains("default_quota"))).await?;
-    }
-    Ok(())
+    stores.set(SetRequest { name, quota_bytes: Some(0), ..SetRequest::default() }).await?;
+    until_full(&client).await
+}
+
+async fn until_full(client: &Client) -> Result<()> {
+    until(async || match client.put("small", "1").await {
+        Ok(_) => Ok(false),
+        Err(error) if error.is(EtcdError::NoSpace) => Ok(true),
+        Err(error) => Err(error.into()),
+    })
+    .await
 }
 
 /// The role of the member that a test kills.
@@ -196,14 +230,9 @@ async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
     for server in others() {
         servers.cluster.servers_mut()[server].restart()?;
     }
-    client.put("small", "1").await?;
+    client.with_timeout(PATIENCE).put("small", "1").await?;
     servers.cluster.servers_mut()[missing].restart()?;
-    until(async || match client.put("small", "1").await {
-        Ok(_) => Ok(false),
-        Err(error) if error.is(EtcdError::NoSpace) => Ok(true),
-        Err(error) => Err(error.into()),
-    })
-    .await
+    until_full(&client).await
 }
 
 /// Follows the steps that etcd's documentation recommends to operators.

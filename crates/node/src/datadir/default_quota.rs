@@ -3,9 +3,9 @@
 //! Usually a store is exempt from the default quota if it already exceeds the quota when the member
 //! starts. Such a store probably comes from a version without quotas.
 //!
-//! But a store can also outgrow the quota while a member is down. The leader cannot raise the first
-//! alarm at that time, because this needs an answer from every member. In this case, the members
-//! record that the quota applies, so that a restart does not exempt the store.
+//! But a store can also outgrow the quota before the leader raises the first alarm, for example
+//! because this needs an answer from every member. So the members record that the quota applies
+//! when the store is almost full. A restart or a new leader then does not exempt the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
