@@ -20,7 +20,7 @@ pub use absence::{Contact, next_lost};
 pub use catalog::{NODES_MAX, STORES_MAX};
 pub use command::{Changed, Command, Refusal};
 pub use machine::Machine;
-pub use moves::{Move, Share, due, plan, shares};
+pub use moves::{Move, Share, due, plan, reduced_by_drains, shares};
 pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};

@@ -133,6 +133,17 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     Ok(moves)
 }
 
+/// Counts the stores to which [`plan`] gives fewer replicas because nodes are draining.
+#[must_use]
+pub fn reduced_by_drains(stores: &[Arc<Store>], nodes: &[Node]) -> usize {
+    let usable = nodes.iter().filter(|node| node.is_usable()).count();
+    // If no node is usable, all replicas stay where they are.
+    if usable == 0 || nodes.iter().all(|node| node.lost || !node.draining) {
+        return 0;
+    }
+    stores.iter().filter(|store| store.wanted_replicas() > usable).count()
+}
+
 /// Converts the nodes to the planner's form.
 fn cluster(nodes: &[Node]) -> Cluster {
     let member = |node: &Node| Member {

@@ -1635,6 +1635,10 @@ pub struct ListNodesResponse {
     /// Whether the moves of replicas are stopped.
     #[prost(bool, tag = "2")]
     pub moves_stopped: bool,
+    /// The number of stores that end up with fewer replicas than they should have, because too few
+    /// nodes remain besides the draining nodes.
+    #[prost(uint32, tag = "3")]
+    pub reduced_stores: u32,
 }
 /// Changes the settings of a node. A missing field changes nothing.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

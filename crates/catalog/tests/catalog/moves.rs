@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use conclave_catalog::{
-    Command, Contact, Move, Node, Refusal, Share, Store, due, next_lost, plan, shares,
+    Command, Contact, Move, Node, Refusal, Share, Store, due, next_lost, plan, reduced_by_drains,
+    shares,
 };
 
 use crate::{
@@ -181,6 +182,24 @@ fn the_last_replicas_stay_on_draining_nodes() {
     assert_eq!(planned(&catalog), []);
     change(&mut catalog, 2, |node| node.draining = false);
     assert_eq!(wanted(&catalog, "a"), Some(vec![2]));
+}
+
+#[test]
+fn only_a_drain_that_leaves_too_few_nodes_reduces_stores() {
+    let reduced =
+        |catalog: &Catalog| reduced_by_drains(&catalog.reader.stores(), &catalog.reader.nodes());
+    let mut small = Catalog::with_nodes(2);
+    small.create("a", 2);
+    assert_eq!(reduced(&small), 0, "the cluster is too small even without a drain");
+
+    let mut catalog = Catalog::with_nodes(4);
+    catalog.create("a", 3);
+    catalog.create("b", 3);
+    let counts = [1, 2, 3, 4].map(|id| {
+        change(&mut catalog, id, |node| node.draining = true);
+        reduced(&catalog)
+    });
+    assert_eq!(counts, [0, 2, 2, 0]);
 }
 
 #[test]

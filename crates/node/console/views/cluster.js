@@ -9,7 +9,7 @@ import { problem } from '../parts/problem.js';
 import { call, now, repeat } from '../parts/request.js';
 import { table, tableText, update } from '../parts/table.js';
 import { byName, count, moment, some, span } from '../parts/units.js';
-import { addNode, changeMoves, drain, resume } from './nodes.js';
+import { addNode, changeMoves, drain, reducedWarning, resume } from './nodes.js';
 
 const SECONDS = 3;
 
@@ -237,7 +237,7 @@ export function open({ main, signal }) {
       ? `▲ The moves are stopped. ${some(moving, 'replica')} would move.`
       : moving
         ? `${some(moving, 'replica')} must still move.`
-        : 'All replicas are in their places.';
+        : reducedWarning(listed) || 'All replicas are in their places.';
     known.nodes = byName(listed.nodes);
     nodes.show(known.nodes);
     draw();

@@ -4,7 +4,7 @@ import { openDialog } from '../parts/dialog.js';
 import { button, el } from '../parts/dom.js';
 import { call } from '../parts/request.js';
 import { table } from '../parts/table.js';
-import { byName, count } from '../parts/units.js';
+import { byName, count, some } from '../parts/units.js';
 
 /** Opens a dialog whose button runs `action`, and waits until the dialog is closed. */
 async function ask(title, label, content, action) {
@@ -42,10 +42,15 @@ const previewTable = (nodes) => {
   return view.element;
 };
 
+/** A warning if the draining nodes in a list of nodes cost some stores a part of their replicas. */
+export const reducedWarning = ({ reduced_stores: stores }) =>
+  stores ? `▲ Too few nodes remain for all replicas of ${some(stores, 'store')}.` : '';
+
 async function setDraining(node, draining, title, explanation) {
   const request = { node: BigInt(node.id).toString(16), draining };
   const preview = await call('nodes/preview', request);
   const content = [el('p', null, explanation), previewTable(preview.nodes)];
+  if (preview.reduced_stores) content.push(el('p', { class: 'warn' }, reducedWarning(preview)));
   await ask(title, draining ? 'Drain' : 'Use again', content, async (dialog) => {
     await call('nodes/set', request, { signal: dialog.signal });
     dialog.close();

@@ -230,6 +230,8 @@ pub struct NodeList {
     pub nodes: Vec<NodeState>,
     /// Whether an operator has stopped the moves of replicas.
     pub moves_are_stopped: bool,
+    /// The number of stores that end up with fewer replicas because nodes are draining.
+    pub reduced_stores: u32,
 }
 
 /// A node with its replicas.

@@ -24,11 +24,10 @@ mod txn;
 use std::error::Error;
 use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use arguments::{Arguments, Flag, UsageError};
-use output::{first_cause, print};
+use output::{first_cause, notice, print};
 
 /// All commands, in the order of the help text.
 const COMMANDS: &[Command] = &[
@@ -176,7 +175,7 @@ fn fail(error: &(dyn Error + 'static)) -> ExitCode {
     let (text, cause) = (error.to_string(), first_cause(error));
     // Do not repeat the cause if the text of the error already contains it.
     let cause = if text.contains(&cause) { String::new() } else { format!(": {cause}") };
-    let _ = writeln!(std::io::stderr(), "conclave: {text}{cause}");
+    notice(&format!("{text}{cause}"));
     ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::block_on;
-use super::output::{Format, table};
+use super::output::{Format, notice, table};
 use super::store::client;
 use super::{Command, Failure};
 
@@ -98,6 +98,8 @@ struct Node {
 struct List {
     nodes: Vec<Node>,
     moves_stopped: bool,
+    /// The number of stores that end up with fewer replicas because nodes are draining.
+    reduced_stores: u32,
 }
 
 impl From<pb::Node> for Node {
@@ -157,8 +159,9 @@ fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 fn show(found: pb::ListNodesResponse, format: Format) -> Result<ExitCode, Failure> {
-    let pb::ListNodesResponse { nodes, moves_stopped } = found;
-    let list = List { nodes: nodes.into_iter().map(Node::from).collect(), moves_stopped };
+    let pb::ListNodesResponse { nodes, moves_stopped, reduced_stores } = found;
+    let nodes = nodes.into_iter().map(Node::from).collect();
+    let list = List { nodes, moves_stopped, reduced_stores };
     format.print(&list, || {
         let hint = match moves_stopped {
             true => "The moves are stopped. To resume them: conclave node resume-moves\n",
@@ -166,7 +169,20 @@ fn show(found: pb::ListNodesResponse, format: Format) -> Result<ExitCode, Failur
         };
         text(&list.nodes) + hint
     })?;
+    warn_of_reduced(reduced_stores);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns the operator if the draining nodes cost some stores a part of their replicas.
+fn warn_of_reduced(stores: u32) {
+    let stores = match stores {
+        0 => return,
+        1 => "1 store".to_owned(),
+        _ => format!("{stores} stores"),
+    };
+    notice(&format!(
+        "warning: too few nodes remain for all replicas of {stores}; add a member, or run: conclave node undrain NODE"
+    ));
 }
 
 /// Stops or resumes all moves of replicas, and prints the nodes.
@@ -185,13 +201,15 @@ fn set_moves(arguments: &Arguments, stopped: bool) -> Result<ExitCode, Failure> 
 fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let request = pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change };
+    // The warning needs this preview. If the command asked after the change, a failure would make
+    // the operator think that the change had failed.
+    let preview = block_on(async {
+        let ask =
+            |channel, request| async move { NodesClient::new(channel).preview(request).await };
+        Ok(client(arguments).await?.ask(request.clone(), ask).await?)
+    })?;
     if arguments.is_on(PREVIEW.name) {
-        let found = block_on(async {
-            let ask =
-                |channel, request| async move { NodesClient::new(channel).preview(request).await };
-            Ok(client(arguments).await?.ask(request, ask).await?)
-        })?;
-        return show(found, format);
+        return show(preview, format);
     }
     let node: Node = block_on(async {
         let set = |channel, request| async move { NodesClient::new(channel).set(request).await };
@@ -199,6 +217,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     })?
     .into();
     format.print(&node, || text(std::slice::from_ref(&node)))?;
+    warn_of_reduced(preview.reduced_stores);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -62,6 +62,11 @@ impl FromStr for Format {
     }
 }
 
+/// Prints a message to standard error.
+pub(super) fn notice(text: &str) {
+    let _ = writeln!(io::stderr(), "conclave: {text}");
+}
+
 /// Writes to standard output.
 ///
 /// # Errors

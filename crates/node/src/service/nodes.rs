@@ -63,7 +63,11 @@ impl NodesService {
     fn show(&self, list: &NodeList) -> pb::ListNodesResponse {
         let members = self.serving.backend.members().into_iter();
         let nodes = members.map(|member| shown(member, list)).collect();
-        pb::ListNodesResponse { nodes, moves_stopped: list.moves_are_stopped }
+        pb::ListNodesResponse {
+            nodes,
+            moves_stopped: list.moves_are_stopped,
+            reduced_stores: list.reduced_stores,
+        }
     }
 }
 

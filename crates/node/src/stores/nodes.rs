@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use conclave_api::errors::EtcdError;
-use conclave_catalog::{Command, Node, Reader, Refusal, Share, shares};
+use conclave_catalog::{Command, Node, Reader, Refusal, Share, reduced_by_drains, shares};
 use conclave_kv::feature::Feature;
 use tokio::time::timeout;
 
@@ -68,7 +68,9 @@ impl NodeStores {
             node,
         };
         let moves_are_stopped = catalog.reader.moves_are_stopped();
-        Ok(NodeList { nodes: nodes.into_iter().map(state).collect(), moves_are_stopped })
+        let reduced_stores = reduced_by_drains(&catalog.reader.stores(), &nodes) as u32;
+        let nodes = nodes.into_iter().map(state).collect();
+        Ok(NodeList { nodes, moves_are_stopped, reduced_stores })
     }
 
     /// Changes the settings of a member, which must not be a learner. Returns the member's new

@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, LIMIT, conclave};
 use crate::store::shown;
 
+const TOO_FEW: &str = "too few nodes remain for all replicas of 1 store;";
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_are_listed_changed_and_drained() {
     let cluster = Cluster::start(2, |_| {}).await;
@@ -27,7 +29,11 @@ async fn nodes_are_listed_changed_and_drained() {
         shown(&run("node list --json").await)["nodes"].as_array().unwrap().iter().find_map(
             |node| (node["name"] == "n0").then(|| node["id"].as_str().unwrap().to_owned()),
         );
-    let preview = shown(&run("node drain n0 --dry-run --json").await);
+    assert_eq!(run("node list").await.errors, "");
+    let preview = run("node drain n0 --dry-run --json").await;
+    assert!(preview.errors.contains(TOO_FEW), "{preview:?}");
+    let preview = shown(&preview);
+    assert_eq!(preview["reduced_stores"], json!(1));
     let leaving = |name: &str| {
         let mut nodes = preview["nodes"].as_array().unwrap().iter();
         nodes.find(|node| node["name"] == name).unwrap()["leaving"].as_u64()
@@ -40,9 +46,12 @@ async fn nodes_are_listed_changed_and_drained() {
     }
     let drained = run(&format!("node drain {}", id.unwrap())).await;
     assert!(drained.output.starts_with("NAME  ID  "), "{drained:?}");
+    assert!(drained.code == 0 && drained.errors.contains(TOO_FEW), "{drained:?}");
     let empty = async {
         loop {
-            let list = shown(&run("node list --json").await);
+            let list = run("node list --json").await;
+            assert!(list.errors.contains(TOO_FEW), "{list:?}");
+            let list = shown(&list);
             let counts = |name: &str| {
                 let mut nodes = list["nodes"].as_array().unwrap().iter();
                 let node: &Value = nodes.find(|node| node["name"] == name).unwrap();

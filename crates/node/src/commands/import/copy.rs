@@ -18,8 +18,8 @@ use super::changes::Changes;
 use super::events::Events;
 use super::follow::Following;
 use super::pages::{Page, Pages};
-use super::progress::notice;
 use super::stop::{SOURCE, Stop, TARGET};
+use crate::commands::output::notice;
 
 /// The value of `consistent_at` during the copy: a revision that no cluster reaches. So the target
 /// never counts as consistent before the copy ends.

@@ -1,7 +1,6 @@
 //! Shows the progress of the import.
 
 use std::cell::Cell;
-use std::io::Write as _;
 use std::time::Duration;
 
 use conclave_client::Revision;
@@ -11,7 +10,7 @@ use tokio::time::timeout;
 
 use super::Import;
 use super::stop::{CONTINUE, Stop};
-use crate::commands::output::Format;
+use crate::commands::output::{Format, notice};
 
 /// Time between two lines of the output.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -139,11 +138,6 @@ impl Progress {
             .print(&self.line.get(), || format!("{text}\n"))
             .map_err(|error| Stop::Final(format!("cannot show the progress: {error}; {CONTINUE}")))
     }
-}
-
-/// Prints a message to standard error.
-pub(super) fn notice(text: &str) {
-    let _ = writeln!(std::io::stderr(), "conclave: {text}");
 }
 
 impl Import {

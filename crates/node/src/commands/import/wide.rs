@@ -15,9 +15,9 @@ use conclave_client::{Delete, Get, Keys, Op, Revision};
 use super::Import;
 use super::changes::{Changes, put};
 use super::pages::after;
-use super::progress::notice;
 use super::start::shown;
 use super::stop::{Stop, TARGET};
+use crate::commands::output::notice;
 
 /// Maximum number of operations in a transaction that deletes ranges of keys.
 const OPERATIONS_MAX: usize = 128;

@@ -205,7 +205,7 @@ impl Stores for Cluster {
         let share = Share { replicas: 2, arriving: 1, leaving: if node.draining { 2 } else { 0 } };
         let moves_are_stopped = self.moves_are_stopped.load(Ordering::Relaxed);
         let nodes = vec![NodeState { node, share, leads: Some(1) }];
-        ready(Ok(NodeList { nodes, moves_are_stopped }))
+        ready(Ok(NodeList { nodes, moves_are_stopped, ..NodeList::default() }))
     }
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
