@@ -133,15 +133,17 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     Ok(moves)
 }
 
-/// Counts the stores to which [`plan`] gives fewer replicas because nodes are draining.
+/// Counts the stores that end up with fewer replicas than they should have, because nodes are
+/// draining.
 #[must_use]
 pub fn reduced_by_drains(stores: &[Arc<Store>], nodes: &[Node]) -> usize {
-    let usable = nodes.iter().filter(|node| node.is_usable()).count();
-    // If no node is usable, all replicas stay where they are.
-    if usable == 0 || nodes.iter().all(|node| node.lost || !node.draining) {
+    if nodes.iter().all(|node| !node.draining) {
         return 0;
     }
-    stores.iter().filter(|store| store.wanted_replicas() > usable).count()
+    let usable = nodes.iter().filter(|node| node.is_usable()).count();
+    // If no node is usable, all replicas stay where they are.
+    let remaining = |store: &Store| if usable == 0 { store.replicas.len() } else { usable };
+    stores.iter().filter(|store| remaining(store) < store.wanted_replicas()).count()
 }
 
 /// Converts the nodes to the planner's form.

@@ -99,8 +99,8 @@ impl Enforcement {
 
     /// Enforces the quota during one ballot, which is the period in which this member leads.
     async fn lead(&self, ballot: Ballot, quota_bytes: u64, started_bytes: Option<u64>) {
-        // Do not wait for anything before the first check. The keeper assumes that an earlier
-        // leader has accepted all data that this check finds, and may then exempt the store.
+        // Do not wait for anything before the first check. The keeper treats all data at this
+        // check as old data, and exempts the store if there is too much of it.
         let mut keeper = QuotaKeeper::new(quota_bytes, self.allows_exemption(), started_bytes);
         let advances = Arc::new(Advances::default());
         self.group.reader.observe(&(Arc::clone(&advances) as Arc<dyn RevisionObserver>));
@@ -197,8 +197,9 @@ impl Enforcement {
     }
 
     /// Whether the members must now record the default quota. They do this before the store exceeds
-    /// the quota, because the leader can change at any time. But they do not do it early while the
-    /// cluster can still return to a version without quotas.
+    /// the quota, because the leader can change at any time. Until alarms are allowed, the cluster
+    /// can return to a version without quotas. So only [`allow_alarms`](Self::allow_alarms) records
+    /// the quota early in that case.
     fn must_record(&self, usage: &Usage, quota_bytes: u64) -> bool {
         let is_due = usage.size_bytes > quota_bytes
             || (is_almost_full(usage.size_bytes, quota_bytes) && self.has_alarms());
@@ -215,7 +216,7 @@ impl Enforcement {
     }
 
     /// Raises the feature level so that alarms are allowed. If a member does not answer, the store
-    /// can outgrow its quota. So the other members then record the quota, if it applies.
+    /// can outgrow its quota. So the other members then record the quota, if `quota_applies`.
     async fn allow_alarms(&self, quota_applies: bool) -> Result<(), FeatureError> {
         let allowed = self.features.require(Feature::Alarms).await;
         if quota_applies && matches!(allowed, Err(FeatureError::NoAnswer(_))) {

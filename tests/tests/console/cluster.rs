@@ -48,7 +48,7 @@ fn a_node_is_drained_after_a_preview() -> Result<()> {
     site.page.until("pick('.picture tbody').innerText.includes('★')")?;
     site.page.click("td button", "Drain… n3")?;
     site.page.until("pick('dialog tr', 'n3')?.innerText.trim().endsWith('1')")?;
-    let warning = "'▲ Too few nodes remain for all replicas of 1 store.'";
+    let warning = "'▲ Too few nodes remain, so the drain reduces the replicas of 1 store.'";
     site.page.until(&format!("pick('dialog p', {warning})"))?;
     let nodes = site.node.call("nodes/list", &json!({}))?;
     ensure!(!nodes.to_string().contains("draining"), "drained without a confirmation");

@@ -1635,8 +1635,8 @@ pub struct ListNodesResponse {
     /// Whether the moves of replicas are stopped.
     #[prost(bool, tag = "2")]
     pub moves_stopped: bool,
-    /// The number of stores that end up with fewer replicas than they should have, because too few
-    /// nodes remain besides the draining nodes.
+    /// The number of stores that end up with fewer replicas than they should have, because too many
+    /// nodes are draining.
     #[prost(uint32, tag = "3")]
     pub reduced_stores: u32,
 }

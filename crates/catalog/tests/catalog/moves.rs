@@ -197,9 +197,17 @@ fn only_a_drain_that_leaves_too_few_nodes_reduces_stores() {
     catalog.create("b", 3);
     let counts = [1, 2, 3, 4].map(|id| {
         change(&mut catalog, id, |node| node.draining = true);
+        complete_moves(&mut catalog);
         reduced(&catalog)
     });
-    assert_eq!(counts, [0, 2, 2, 0]);
+    assert_eq!(counts, [0, 2, 2, 2]);
+
+    let mut catalog = Catalog::with_nodes(3);
+    catalog.create("a", 3);
+    change(&mut catalog, 3, |node| node.lost = true);
+    assert_eq!(reduced(&catalog), 0, "the replica stays on the lost node");
+    change(&mut catalog, 3, |node| node.draining = true);
+    assert_eq!(reduced(&catalog), 1);
 }
 
 #[test]

@@ -233,11 +233,13 @@ export function open({ main, signal }) {
     isStopped = Boolean(listed.moves_stopped);
     toggle.textContent = isStopped ? 'Resume the moves' : 'Stop the moves';
     const moving = listed.nodes.reduce((sum, node) => sum + (node.arriving ?? 0), 0);
-    moves.textContent = isStopped
+    const progress = isStopped
       ? `▲ The moves are stopped. ${some(moving, 'replica')} would move.`
       : moving
         ? `${some(moving, 'replica')} must still move.`
-        : reducedWarning(listed) || 'All replicas are in their places.';
+        : '';
+    moves.textContent =
+      `${progress} ${reducedWarning(listed)}`.trim() || 'All replicas are in their places.';
     known.nodes = byName(listed.nodes);
     nodes.show(known.nodes);
     draw();

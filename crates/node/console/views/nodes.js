@@ -42,9 +42,11 @@ const previewTable = (nodes) => {
   return view.element;
 };
 
-/** A warning if the draining nodes in a list of nodes cost some stores a part of their replicas. */
+/** A warning if some stores lose replicas because nodes are draining. Otherwise, an empty text. */
 export const reducedWarning = ({ reduced_stores: stores }) =>
-  stores ? `▲ Too few nodes remain for all replicas of ${some(stores, 'store')}.` : '';
+  stores
+    ? `▲ Too few nodes remain, so the drain reduces the replicas of ${some(stores, 'store')}.`
+    : '';
 
 async function setDraining(node, draining, title, explanation) {
   const request = { node: BigInt(node.id).toString(16), draining };

@@ -173,7 +173,7 @@ fn show(found: pb::ListNodesResponse, format: Format) -> Result<ExitCode, Failur
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns the operator if the draining nodes cost some stores a part of their replicas.
+/// Warns the operator if some stores lose replicas because nodes are draining.
 fn warn_of_reduced(stores: u32) {
     let stores = match stores {
         0 => return,
@@ -181,7 +181,7 @@ fn warn_of_reduced(stores: u32) {
         _ => format!("{stores} stores"),
     };
     notice(&format!(
-        "warning: too few nodes remain for all replicas of {stores}; add a member, or run: conclave node undrain NODE"
+        "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a member, or run: conclave node undrain NODE"
     ));
 }
 

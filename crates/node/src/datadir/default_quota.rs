@@ -4,8 +4,8 @@
 //! starts. Such a store probably comes from a version without quotas.
 //!
 //! But a store can also outgrow the quota before the leader raises the first alarm, for example
-//! because this needs an answer from every member. So the members record that the quota applies
-//! when the store is almost full. A restart or a new leader then does not exempt the store.
+//! because the alarm needs an answer from every member. So the members record that the quota
+//! applies when the store is almost full. A restart or a new leader then does not exempt the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, LIMIT, conclave};
 use crate::store::shown;
 
-const TOO_FEW: &str = "too few nodes remain for all replicas of 1 store;";
+const TOO_FEW: &str = "the drain reduces the replicas of 1 store;";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_are_listed_changed_and_drained() {
