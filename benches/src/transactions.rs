@@ -37,6 +37,7 @@ pub async fn run(subjects: &[Subject], course: &Course) -> Result<()> {
     let has_stores = |subject: &&Subject| subject.name.starts_with("conclave");
     let subjects: Vec<&Subject> = subjects.iter().filter(has_stores).collect();
     ensure!(!subjects.is_empty(), "--transactions measures only Conclave");
+    ensure!(course.keys >= 2, "--transactions needs at least two keys");
     let mut points = Vec::new();
     for subject in subjects {
         let measured = measure(subject, course, &mut points).await;

@@ -163,6 +163,15 @@ impl Solo {
         connect(&self.cluster.servers()[0].endpoint())
     }
 
+    /// A client for writing many megabytes. It waits long for each answer, because parallel tests
+    /// can keep the disk busy for seconds.
+    ///
+    /// # Errors
+    /// Fails if the node's address is not a valid URL.
+    pub fn bulk_client(&self) -> Result<Client> {
+        Ok(Client::new(self.channel(PATIENCE)?))
+    }
+
     /// Connects to the node. `limit` is the maximum duration of each request.
     ///
     /// # Errors

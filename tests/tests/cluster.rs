@@ -189,10 +189,9 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     }
     trial.restart_ended()?;
     pause(1.5).await;
-    let text = trial.log_text(away);
     trial.check(load).await?;
     ensure!(
-        text.contains("snapshot installed"),
+        trial.log_text(away).contains("snapshot installed"),
         "the follower caught up without a snapshot, so the trial proves nothing"
     );
     Ok(())

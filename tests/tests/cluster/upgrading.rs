@@ -134,7 +134,7 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     mixed.auth(2)?.role_add(role()).await?;
     mixed.check_format(4)?;
 
-    // The last node has no quota, so it must not lead.
+    // The last node lacks the small quota, so it must not lead.
     if mixed.trial.leader().await? == 2 {
         let request = MoveLeaderRequest { target_id: mixed.trial.member_id(0).await? };
         MaintenanceClient::new(mixed.trial.channel(2, 10 * ELECTION)?).move_leader(request).await?;

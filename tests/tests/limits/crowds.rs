@@ -88,7 +88,7 @@ async fn serves_on(hard: u64, says: &[Says]) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let limits = Limits { open_files: Some((SOFT, hard)), ..Limits::default() };
     let mut solo = Solo::start_limited(directory.path(), limits)?;
-    let mut kv = solo.client()?;
+    let mut kv = solo.bulk_client()?;
     Written::keys(&mut kv, 5).await?;
     let crowd = crowd(solo.ports().client, says).await;
     ensure!(crowd.len() > SOFT as usize, "only {} of the crowd could connect", crowd.len());

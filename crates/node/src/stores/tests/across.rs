@@ -113,7 +113,7 @@ struct Lost {
     vote: Vote,
 }
 
-/// Sets very long timeouts, so that no leader recovers an abandoned transaction during the test.
+/// Sets a long election timeout, so that a leader recovers an abandoned transaction only after 2 s.
 fn patient(config: &mut Config) {
     config.election_timeout = Duration::from_secs(4);
 }
@@ -154,13 +154,27 @@ impl Lost {
         assert_eq!(finished, across::Answer::Finished(None));
     }
 
-    /// Records the decision to commit in the log of `b`.
-    async fn decide(&self) {
-        self.decide_for(&[self.a.store_id()]).await;
+    /// Prepares a part in the store `a`, and records the decision to commit in the log of `b`.
+    /// `others` are the ids of further participants, which have prepared nothing.
+    ///
+    /// On a busy machine, the leader of `a` can abort the transaction between these two steps,
+    /// because no coordinator runs it. The function then begins a new transaction.
+    async fn commit(cluster: &Cluster, at: usize, others: &[u64]) -> Self {
+        let committed = async {
+            loop {
+                let lost = Self::prepare(cluster, at).await;
+                if lost.decide(others).await != Outcome::Abort {
+                    return lost;
+                }
+                lost.abort().await;
+            }
+        };
+        within("the anchor records a commit", committed).await
     }
 
-    /// Like [`decide`](Self::decide), but with other participants.
-    async fn decide_for(&self, stores: &[u64]) {
+    /// Asks `b` to commit the transaction. Returns the outcome that its log has recorded.
+    async fn decide(&self, others: &[u64]) -> Outcome {
+        let stores = [&[self.a.store_id()], others].concat();
         let part = part_of(write("b", "k", "committed"));
         let proposal = Proposal {
             txn: self.txn,
@@ -173,7 +187,7 @@ impl Lost {
             },
         };
         match step(&self.b, across::decide(&proposal, Some(&part))).await {
-            across::Answer::Decided(decision) => assert_ne!(decision.outcome, Outcome::Abort),
+            across::Answer::Decided(decision) => decision.outcome,
             answer => panic!("{answer:?}"),
         }
     }
@@ -237,9 +251,7 @@ async fn the_stores_abort_a_transaction_whose_coordinator_is_lost_before_the_dec
 async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_has_failed() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_both().await;
-    let lost = Lost::prepare(&cluster, 0).await;
-    lost.decide().await;
-    drop(lost);
+    Lost::commit(&cluster, 0, &[]).await;
     let leader = cluster.open(0, "a").await.raft().leader.unwrap();
     let failed = (0..3).find(|at| cluster.stores(*at).place.node == leader).unwrap();
     // Dropping a node has the same effect as a crash.
@@ -290,9 +302,7 @@ async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
 async fn a_restart_of_all_nodes_loses_neither_parts_nor_decisions() {
     let mut cluster = Cluster::start(1).await;
     cluster.create_both().await;
-    let lost = Lost::prepare(&cluster, 0).await;
-    lost.decide().await;
-    drop(lost);
+    Lost::commit(&cluster, 0, &[]).await;
     cluster.stop(0).await;
     cluster.start_all().await;
     for store in BOTH {
@@ -310,8 +320,7 @@ async fn a_restart_of_all_nodes_loses_neither_parts_nor_decisions() {
 async fn a_deleted_store_still_settles_its_transactions() {
     let cluster = Cluster::start(1).await;
     cluster.create_both().await;
-    let lost = Lost::prepare(&cluster, 0).await;
-    lost.decide().await;
+    Lost::commit(&cluster, 0, &[]).await;
     // `b` has decided the outcome, and `a` does not know it yet.
     for store in BOTH {
         cluster.stores(0).delete(store).await.unwrap();
@@ -332,8 +341,7 @@ async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions
     cluster.create_on("b", Engine::Paxos, 1).await;
     let replica = cluster.stores(0).catalog().await.reader.named("b").unwrap().replicas[0].node;
     let at = (0..3).find(|at| cluster.stores(*at).place.node == replica).unwrap();
-    let lost = Lost::prepare(&cluster, at).await;
-    lost.decide().await;
+    Lost::commit(&cluster, at, &[]).await;
     within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
     let other = (at + 1) % 3;
     // Listing the stores waits until this member's catalog has the deletion.
@@ -343,7 +351,6 @@ async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions
         let b = catalog.reader.stores().into_iter().find(|store| store.name == "b").unwrap();
         cluster.stores(other).is_settled(&b, &catalog.reader.nodes()).await
     };
-    drop(lost);
     cluster.stop(at).await;
     assert!(!is_settled(&cluster).await, "`b` does not answer");
     cluster.start_all().await;
@@ -357,8 +364,7 @@ async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions
 async fn a_commit_ends_even_if_a_store_has_lost_its_part() {
     let cluster = Cluster::start(1).await;
     cluster.create_both().await;
-    let lost = Lost::prepare(&cluster, 0).await;
-    lost.decide_for(&[lost.a.store_id(), DEFAULT.0]).await;
+    Lost::commit(&cluster, 0, &[DEFAULT.0]).await;
     cluster.settled().await;
     assert_eq!(cluster.value(0, "a", "k").await.as_deref(), Some("committed"));
 }

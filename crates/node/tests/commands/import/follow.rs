@@ -259,7 +259,7 @@ async fn compactions_of_the_source_lose_nothing() {
 async fn without_the_source_an_import_is_not_complete() {
     let (mut from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
-    let lease = source.lease(Duration::from_secs(2)).await.unwrap();
+    let lease = source.lease(Duration::from_secs(3)).await.unwrap();
     source.write(Put::new("leased", "1").with_lease(lease.id())).await.unwrap();
     // An unreachable source must not count as idle. So the import must keep running after the three
     // seconds of `--until-idle`.

@@ -62,11 +62,13 @@ async fn a_prefix_limits_the_copy() {
     for key in ["a", "b/1", "b/2", "c"] {
         source.put(key, "1").await.unwrap();
     }
-    let mut running = Running::start(&from, &to, "--prefix b/ --follow --until-idle 1s");
+    let mut running = Running::start(&from, &to, "--prefix b/ --follow");
     running.until(|line| line["state"] == "following").await;
     for key in ["b", "b/3", "b0"] {
         source.put(key, "1").await.unwrap();
     }
+    // The import copies all earlier changes before it ends.
+    running.interrupt();
     assert_eq!(running.end().await, (0, String::new()));
     let copied: Vec<_> = keys(&target).await.into_iter().map(|kv| kv.key).collect();
     assert_eq!(copied, ["b/1", "b/2", "b/3", "own"]);
