@@ -84,7 +84,7 @@ impl Backups {
         self.counts.metrics()
     }
 
-    /// Saves the store at regular times until the task is aborted.
+    /// Saves the store at regular intervals until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>, group: Group) {
         loop {
             let this = Arc::clone(&self);
@@ -164,8 +164,8 @@ impl Files {
         Ok(self.find(self.ending)?.pop().map(|(saved_at, _)| saved_at))
     }
 
-    /// Sets the modification time of the newest file to now, to record that its data is still
-    /// current. Returns false if there is no file.
+    /// Sets the modification time of the newest file to now, to record that the data in the file is
+    /// still up to date. Returns false if there is no file.
     pub(crate) fn renew(&self) -> Result<bool, BackupError> {
         let Some((_, path)) = self.find(self.ending)?.pop() else { return Ok(false) };
         let renewed = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
@@ -231,8 +231,8 @@ impl Files {
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
         older.retain(|(_, path)| *path != file);
-        // First delete the files that have a later date in their name than the new file. They exist
-        // only if the clock was set back.
+        // If the clock was set back, some older files have a later date in their name than the new
+        // file. Delete these files first.
         older.sort_by_key(|(_, path)| *path < file);
         let surplus = (older.len() + 1).saturating_sub(self.keep as usize);
         for (_, old) in &older[..surplus] {

@@ -41,7 +41,7 @@ pub(crate) enum DiscoveryError {
     NotListed {
         /// The name of this member.
         name: String,
-        /// The addresses of the records.
+        /// The addresses that the service records contain.
         found: String,
         /// The peer addresses that this member advertises.
         advertised: String,

@@ -87,7 +87,7 @@ impl NameServers {
         Self(servers)
     }
 
-    /// The services under a name such as `_etcd-server._tcp.example.com`.
+    /// Looks up the service records (SRV) of a name such as `_etcd-server._tcp.example.com`.
     ///
     /// # Errors
     /// No server answers, or the name does not exist.

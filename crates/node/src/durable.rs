@@ -45,7 +45,7 @@ pub(crate) struct Durable {
     /// The states of all groups that this node has opened. An open state keeps the data directory
     /// in use, even after the log is closed.
     states: Mutex<Vec<Weak<dyn StateStore>>>,
-    /// Number of groups that were opened since the start of the node.
+    /// Number of times that the node has opened a group since its start.
     opened: AtomicU64,
 }
 

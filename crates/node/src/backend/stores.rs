@@ -27,16 +27,17 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// Do not return a backend whose [`Backend::stopped`] has completed.
     fn running(&self, name: &str) -> Option<Arc<dyn Backend>>;
 
-    /// Finds a store after a read barrier on the catalog, and waits until this node serves the
-    /// store. The server limits the time of this call.
+    /// Waits for a read barrier on the catalog, finds the store there, and waits until this node
+    /// serves the store. The server sets the timeout of this call.
     ///
     /// # Errors
     /// See [`StoreError`]. The error is [`StoreError::NotFound`] only if the barrier succeeded and
     /// the catalog has no such store.
     fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>>;
 
-    /// Returns the id of a store that clients can use. If this node does not know the store, waits
-    /// for a read barrier on the catalog. By default, this [opens](Self::open) the store.
+    /// Returns the id of the store with this name, if clients can use the store. If this node does
+    /// not know the store, waits for a read barrier on the catalog. The default implementation
+    /// [opens](Self::open) the store.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -118,8 +119,9 @@ pub trait Stores: Send + Sync + fmt::Debug {
     fn create(&self, request: NewStore) -> BoxFuture<'_, Result<Store, StoreError>>;
 
     /// Creates a store from a snapshot in etcd's format. The file ends with its SHA-256. If
-    /// `revision_bump` is not 0, the revision increases by this number, and all earlier revisions
-    /// count as compacted. Returns the entry in the catalog. By default, this is not supported.
+    /// `revision_bump` is not 0, the store's revision increases by this number, and all earlier
+    /// revisions count as compacted. Returns the entry in the catalog. By default, this is not
+    /// supported.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -138,7 +140,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// See [`StoreError`].
     fn set(&self, name: &str, change: StoreChange) -> BoxFuture<'_, Result<Store, StoreError>>;
 
-    /// Deletes a store. Its data stays for some time. Returns the store's new entry in the catalog.
+    /// Deletes a store. The nodes keep its data for some time. Returns the store's new entry in the
+    /// catalog.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -162,8 +165,9 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// See [`StoreError`].
     fn set_domain(&self, domain: &str) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// The nodes in the catalog with their replicas. If `preview` contains a change of a node, the
-    /// result shows the nodes as they would be after this change. By default, there are none.
+    /// The nodes in the catalog, each with the number of its replicas. If `preview` contains a
+    /// change of a node, the result shows the nodes as they would be after this change. By default,
+    /// the list is empty.
     ///
     /// # Errors
     /// See [`StoreError`].

@@ -47,7 +47,7 @@ impl Flag {
     /// Trims invisible characters around a value, with two exceptions:
     ///
     /// - A key prefix stays unchanged, because keys can contain any characters.
-    /// - A password loses only its line break, because it can begin or end with spaces.
+    /// - A password can begin or end with spaces, so only the line break at its end is removed.
     fn clean<'a>(&self, value: &'a str) -> &'a str {
         match self.value {
             "PREFIX" => value,

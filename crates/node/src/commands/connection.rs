@@ -130,7 +130,7 @@ impl Connection {
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
         let defaults = Config::of(endpoints);
-        // Give each member at least a third of the request's time to answer.
+        // Wait at least a third of the request's timeout for the answer of each member.
         let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
         let config = Config { request_timeout, attempt_timeout, ..defaults };
         let mut client = Client::secured(config, &self.tls)?;

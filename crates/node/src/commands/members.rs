@@ -106,8 +106,8 @@ pub(super) type Answer = (MetadataMap, StatusResponse);
 /// Fails if no endpoint answers.
 pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     let client = connection.client().await?;
-    // A member can send this list without a leader. So the command also works for a cluster that
-    // has lost its quorum.
+    // A member can send this list even if the cluster has no leader. So the command also works for
+    // a cluster that has lost its quorum.
     let mut list = client
         .ask(MemberListRequest { linearizable: false }, |channel, request| async move {
             ClusterClient::new(channel).member_list(request).await
@@ -150,7 +150,7 @@ pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     })
 }
 
-/// Asks a member at its own URLs.
+/// Asks a member for its status, at the URLs that the member advertises.
 async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answer, String> {
     if member.client_ur_ls.is_empty() {
         return Err("has not started yet".to_owned());

@@ -201,8 +201,9 @@ fn set_moves(arguments: &Arguments, stopped: bool) -> Result<ExitCode, Failure> 
 fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let request = pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change };
-    // The warning needs this preview. If the command asked after the change, a failure would make
-    // the operator think that the change had failed.
+    // The warning about stores that lose replicas needs this preview. Request the preview before
+    // the change. If the request came afterwards and failed, the operator would think that the
+    // change had failed.
     let preview = block_on(async {
         let ask =
             |channel, request| async move { NodesClient::new(channel).preview(request).await };

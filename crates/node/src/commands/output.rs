@@ -96,8 +96,8 @@ pub(super) fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String 
     text
 }
 
-/// Returns only the root cause of an error, without the internal names and context of the full
-/// text.
+/// Returns only the root cause of an error. The full text of the error also contains internal names
+/// and context.
 pub(super) fn first_cause(error: &(dyn Error + 'static)) -> String {
     if let Some(error) = error.downcast_ref::<conclave_client::Error>() {
         return error.reason();

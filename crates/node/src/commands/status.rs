@@ -55,7 +55,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Converts a member to `pb::MemberNow`, the input for detecting problems.
+/// Converts a member to `pb::MemberNow`, because the code that detects problems takes this type.
 fn judged(member: &Member) -> pb::MemberNow {
     let id = |text: &str| u64::from_str_radix(text, 16).unwrap_or_default();
     let state = member.state.as_ref().map(|state| pb::MemberState {

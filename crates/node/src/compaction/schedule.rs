@@ -19,7 +19,7 @@ const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// One member's schedule for automatic compactions. Followers run their schedules too, and record
 /// the store's revision at each tick. So a new leader can compact immediately if its schedule has
-/// already run for a whole period.
+/// already run for the whole retention period.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     retention: AutoCompaction,
@@ -77,8 +77,8 @@ impl Schedule {
         Some(due)
     }
 
-    /// Records that a compaction is complete. Do not call this after a failed compaction, so that
-    /// the next tick returns a revision to compact again.
+    /// Records that a compaction is complete. Do not call this after a failed compaction. Without
+    /// this call, the next tick again returns a revision to compact.
     pub(crate) fn completed(&mut self, revision: i64) {
         (self.compacted, self.ticks) = (revision, 0);
     }

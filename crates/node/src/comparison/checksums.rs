@@ -2,7 +2,7 @@
 //!
 //! The calculation pauses after each step, so writes, checkpoints and other reads can continue. But
 //! while it runs, the state engine cannot free the space of replaced values and merged files. So
-//! each calculation reads only a part of the data, which takes some seconds.
+//! each calculation reads only a part of the data, and ends after a few seconds.
 //!
 //! The calculation stops early if the disk fills up, if the store approaches its quota, or if the
 //! engine begins to free space.
@@ -186,9 +186,9 @@ async fn calculate(
         match outcome {
             Ok(None) => {
                 let before = std::mem::replace(&mut last, space());
-                // Stop if a merge has just begun, because it cannot free the replaced data that
-                // this calculation keeps alive. A merge that began before the calculation is not
-                // affected: it frees only older data.
+                // Stop if a merge has just begun. While this calculation runs, the merge cannot
+                // free the replaced data that the calculation still reads. A merge that began
+                // before the calculation is not affected: it frees only older data.
                 let begins_merge = last.is_merging && !before.is_merging;
                 if begins_merge || last.free_bytes < free_bytes_min {
                     return None;

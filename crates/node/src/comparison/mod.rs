@@ -137,7 +137,7 @@ impl Comparison {
         while self.group.lead_once(|ballot| self.lead(ballot)).await {}
     }
 
-    /// Compares the data of the members at regular times, as long as this member leads in this
+    /// Compares the data of the members at regular intervals, as long as this member leads in this
     /// ballot.
     async fn lead(&self, ballot: Ballot) {
         if let Some(status) = self.group.status().await {
@@ -336,7 +336,7 @@ pub(crate) fn answer_without_replica(respond: Responder) {
     respond.send(Answer { progress: None }.encode());
 }
 
-/// Returns when the other members have proved that the data of this member is wrong.
+/// Waits until the other members have proved that the data of this member is wrong.
 pub(crate) async fn fenced(group: &Group, own: NodeId) {
     let is_ours = |alarm: &Alarm| alarm.fences && alarm.member == own.0;
     let has_alarm = || group.reader.alarms().iter().any(is_ours);

@@ -54,15 +54,15 @@ impl Round {
     }
 
     /// Adds the findings of one attempt to compare the current part. `last_key` is the last key of
-    /// this part, or `None` if no keys follow. Moves to the next part, and returns the findings by
-    /// which the caller must update the alarms. After the last part, the next comparison begins at
-    /// the first part.
+    /// this part, or `None` if no keys follow. Moves to the next part, and returns the findings
+    /// that the caller must use to update the alarms. After the last part, the next comparison
+    /// begins at the first part.
     ///
     /// Returns `None` if the members must compare this part again, for one of two reasons:
     ///
     /// - A member differs, but no previous attempt confirms this result.
-    /// - A member has no checksum, although it agreed in all earlier parts. It gets a second
-    ///   attempt.
+    /// - A member has no checksum, although it agreed in all earlier parts. This member gets a
+    ///   second chance to send its checksum.
     pub(super) fn add(
         &mut self,
         mut findings: Findings,

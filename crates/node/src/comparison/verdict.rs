@@ -17,13 +17,14 @@ pub(super) enum Finding {
     Wrong,
 }
 
-/// The findings of one comparison. Members without a checksum are missing.
+/// The findings of one comparison. There is no entry for a member without a checksum.
 pub(super) type Findings = BTreeMap<NodeId, Finding>;
 
 /// Judges the members by the checksums of their states at the same log position.
 ///
-/// A set of voters with the same checksum counts as right if it can elect a leader and commit
-/// writes alone. The cluster can then continue even if all other members must stop.
+/// A set of voters with the same checksum counts as right if these voters can elect a leader and
+/// commit writes without the others. The cluster can then continue even if all other members must
+/// stop.
 ///
 /// To prove another member wrong, at least two voters must agree. If a single voter differs from a
 /// learner, either of them can be wrong.
@@ -65,8 +66,8 @@ pub(super) fn judge(
 }
 
 /// Whether the previous comparison (`before`) confirms every difference in `findings`. An
-/// unconfirmed difference must not raise an alarm, because a memory error during the calculation
-/// can cause it.
+/// unconfirmed difference must not raise an alarm, because its cause may be only a memory error
+/// during the calculation of a checksum.
 pub(super) fn is_confirmed(findings: &Findings, before: &Findings) -> bool {
     findings
         .iter()

@@ -1,8 +1,9 @@
 //! Compares lists of addresses.
 //!
-//! One address has several spellings: `db1`, its full name, its IP address, and several notations
-//! of IPv6. As in etcd, two addresses are the same if their names resolve to the same machine. The
-//! node resolves names only if it cannot decide by comparing the texts.
+//! One address can have several spellings: a short host name such as `db1`, the full host name, or
+//! the IP address. An IPv6 address also has several notations. As in etcd, two addresses are the
+//! same if their names resolve to the same machine. The node resolves names only if it cannot
+//! decide by comparing the texts.
 
 use std::{
     collections::BTreeMap,

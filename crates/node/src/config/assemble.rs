@@ -30,8 +30,8 @@ const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Value of `warning_unary_request_duration` if the flag is 0.
 const WARNING_DEFAULT: Duration = Duration::from_millis(300);
 
-/// Value of `unload_after`. A store is loaded again within a few milliseconds, so this time can be
-/// short.
+/// Value of `unload_after`. Loading an unloaded store takes only a few milliseconds, so this time
+/// can be short.
 const UNLOAD_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum of `max_txn_ops`. A larger transaction could block the state machine for seconds.

@@ -101,7 +101,7 @@ pub enum ConfigError {
         /// The problem, with its position if the parser knows it.
         reason: String,
     },
-    /// A list of addresses cannot be parsed or used for listening.
+    /// A list of addresses cannot be parsed, or the node cannot use an address for listening.
     #[error("invalid --{flag}: {source}")]
     Url {
         /// The name of the flag that contains the list.
@@ -133,8 +133,8 @@ pub enum ConfigError {
         /// The configured heartbeat interval in milliseconds.
         heartbeat_ms: u128,
     },
-    /// The election timeout is too long. If a leader failed, the cluster would have no leader until
-    /// this time has passed.
+    /// The election timeout is too long. If a leader failed, the cluster would have no leader for
+    /// this whole time.
     #[error(
         "--election-timeout[{election_ms}ms] is too long, and should be set less than {bound_ms}ms"
     )]

@@ -56,7 +56,8 @@ impl Group {
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Any text. If the text is a list, the code that reads the list checks its items later.
+    /// Any text. If the text is a list, its items are checked later, by the code that reads the
+    /// list.
     Text,
     /// `true` or `false`. On the command line, a flag without a value means `true`.
     Bool,

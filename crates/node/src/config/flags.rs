@@ -3,7 +3,7 @@
 //! The command line, the environment, the configuration file and `--help` all use the table
 //! [`FLAGS`], so that they always agree. The table contains every flag of etcd 3.4 to 3.7. If a
 //! flag needs a feature that conclave lacks, the node does not start, and its error message names
-//! the feature. The node accepts flags that have no effect in conclave.
+//! the feature. But if a flag only has no effect in conclave, the node accepts it.
 
 pub(super) use super::flag::variable;
 pub use super::flag::{Flag, Group, Kind, Served};

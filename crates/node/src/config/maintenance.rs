@@ -47,7 +47,8 @@ pub struct Backup {
     pub dir: PathBuf,
     /// Time between two back-ups. At least 1 s.
     pub interval: Duration,
-    /// Number of files to keep, at least 1. Above this number, the member deletes the oldest file.
+    /// Number of files to keep, at least 1. If there are more files, the member deletes the oldest
+    /// one.
     pub keep: u32,
 }
 

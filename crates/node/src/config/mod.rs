@@ -184,9 +184,9 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// Maximum number of learners. Default: 1.
     pub max_learners: u32,
-    /// Time after which the cluster replaces the store replicas of a member that does not answer.
-    /// With `None`, the cluster never replaces replicas. Only the leader of the catalog uses this
-    /// setting. Default: 15 min.
+    /// If a member does not answer for this time, the cluster replaces the member's replicas of
+    /// stores. With `None`, the cluster never replaces replicas. Only the leader of the catalog
+    /// uses this setting. Default: 15 min.
     pub repair_after: Option<Duration>,
     /// Time between two heartbeats of a leader. Default: 100 ms.
     pub heartbeat_interval: Duration,
@@ -219,7 +219,8 @@ pub struct Config {
     pub grpc_keepalive_timeout: Duration,
     /// Whether to serve the JSON gateway. Default: true.
     pub enable_grpc_gateway: bool,
-    /// Whether to serve the console, which is a page for operators, and its API. Default: true.
+    /// Whether to serve the console (a web page for operators) and the console's API. Default:
+    /// true.
     pub console: bool,
     /// Whether to limit the writes of a busy store while a much quieter store also has writes.
     /// Default: true.
@@ -244,8 +245,8 @@ pub struct Config {
     pub auth_tokens: AuthTokens,
     /// Time after which an unused simple token expires. Default: 5 min.
     pub auth_token_ttl: Duration,
-    /// Cost of hashing a password with bcrypt, from 4 to 31. Default: 10. Each step doubles the
-    /// time.
+    /// Cost of hashing a password with bcrypt, from 4 to 31. Default: 10. Each increase by 1
+    /// doubles the time to compute a hash.
     pub bcrypt_cost: u32,
     /// Whether listeners use SO_REUSEPORT. Default: false.
     pub socket_reuse_port: bool,

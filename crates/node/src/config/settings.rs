@@ -1,4 +1,4 @@
-//! Stores the given values of all flags, with their sources and the warnings about them.
+//! Stores the value of each flag that is set, the source of the value, and any warnings about it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

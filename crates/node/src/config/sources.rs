@@ -130,8 +130,8 @@ fn read_arguments(
     Ok(None)
 }
 
-/// Converts an argument to text. An argument that is not valid Unicode is an error, because a path
-/// with replaced characters would name another file.
+/// Converts an argument to text. An argument that is not valid Unicode is an error. Replacing the
+/// invalid characters is not safe, because a path would then name a different file.
 fn unicode(argument: OsString) -> Result<String, ConfigError> {
     argument
         .into_string()

@@ -13,20 +13,20 @@ const MAX_SNAPSHOTS: &str =
 const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. \
                               The default value is enforced, ignoring user input.";
 const PROXY: &str = "etcd has removed the v2 proxy";
-/// Why conclave needs no certificate for connections to itself.
+/// Why a member needs no certificate for connections to itself.
 const OWN_CLIENT: &str = "a member never connects to its own client port";
-/// Total size of the changes, in MiB, at which a checkpoint begins. This is a macro, because
-/// `concat!` accepts only literals.
+/// A checkpoint begins when the changes since the last checkpoint reach this size, in MiB. This is
+/// a macro, because `concat!` accepts only literals.
 macro_rules! checkpoint_mib {
     () => {
         6
     };
 }
-/// Total size of the changes, in bytes, at which a checkpoint begins.
+/// A checkpoint begins when the changes since the last checkpoint reach this size, in bytes.
 pub(crate) const CHECKPOINT_BYTES: usize = checkpoint_mib!() << 20;
 /// Why conclave lacks etcd's option to compare the members' data after each compaction.
 const COMPARISONS: &str = "members compare all their data at the interval --corrupt-check-time";
-/// Why conclave needs no corruption check at the start.
+/// Why conclave needs no corruption check when a node starts.
 const CHECKSUMS: &str = "conclave always checks the data that it reads";
 
 const fn served(
@@ -39,7 +39,7 @@ const fn served(
     Flag { name, group, kind, default, served: Served::Yes, help }
 }
 
-/// Creates a flag whose feature conclave does not support.
+/// Creates a flag for a feature that conclave does not support.
 const fn not_yet(
     name: &'static str,
     group: Group,
@@ -704,7 +704,7 @@ pub static FLAGS: &[Flag] = &[
     ignored("experimental-wait-cluster-ready-timeout", Maintenance, Span, "5s"),
 ];
 
-/// Older names of flags, and the current names.
+/// Pairs of a flag's older name and its current name.
 pub(super) static RENAMED: &[(&str, &str)] = &[
     ("log-output", "log-outputs"),
     ("experimental-backend-bbolt-freelist-type", "backend-bbolt-freelist-type"),

@@ -32,7 +32,8 @@ pub struct Tls {
     pub crl_file: Option<PathBuf>,
     /// The allowed names in the certificates of clients or of other members. Default: any.
     pub allowed_names: Names,
-    /// Whether to make a certificate if `cert_file` is not set. Default: false.
+    /// Whether the member creates a self-signed certificate if `cert_file` is not set. Default:
+    /// false.
     pub auto: bool,
     /// Whether to accept a connecting member even if its certificate does not name its address. Has
     /// no effect on clients. Default: false.
@@ -52,8 +53,8 @@ impl Tls {
         self.auto && self.cert_file.is_none()
     }
 
-    /// Whether the settings name a certificate file, either this member's own or that of trusted
-    /// authorities.
+    /// Whether the settings name a certificate file, either with this member's certificate or with
+    /// the certificates of trusted authorities.
     pub(crate) fn has_files(&self) -> bool {
         [&self.cert_file, &self.client_cert_file, &self.trusted_ca_file]
             .into_iter()
@@ -128,7 +129,8 @@ pub(super) fn protocol(settings: &Settings) -> Result<Protocol, ConfigError> {
     Ok(Protocol::parse(&suites, min, max).map_err(Conflict::Tls)?)
 }
 
-/// Returns the first flag that is set and needs certificates from a certificate authority.
+/// Some flags need certificates from a certificate authority. Returns the first such flag that is
+/// set.
 fn certificate_setting(peers: &Tls) -> Option<&'static str> {
     let settings = [
         (peers.client_cert_auth, "peer-client-cert-auth"),
@@ -144,7 +146,7 @@ fn certificate_setting(peers: &Tls) -> Option<&'static str> {
 ///
 /// - Each address with TLS has a certificate.
 /// - Each certificate has a private key.
-/// - With self-signed peer certificates, no flag asks to verify them.
+/// - If the peer certificates are self-signed, no flag asks to verify them.
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
     // A self-signed certificate cannot be verified. So if the members sign their own certificates,

@@ -16,7 +16,8 @@ const JWT_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// The tokens that members issue and accept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthTokens {
-    /// Random texts. The members keep each token in memory until the token expires.
+    /// Tokens that are random strings. The members keep each token in memory until the token
+    /// expires.
     Simple,
     /// JSON web tokens, which the members sign and verify.
     Jwt(Arc<Jwt>),

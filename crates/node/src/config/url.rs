@@ -222,8 +222,8 @@ impl Url {
         }
     }
 
-    /// The address on which a member listens for others: `host:port` or `unix://path`. The address
-    /// is the same with and without TLS.
+    /// The address on which a member listens for other members: `host:port` or `unix://path`. The
+    /// address is the same with and without TLS.
     pub(crate) fn listen_address(&self) -> String {
         if self.scheme.is_socket() { format!("unix://{}", self.host) } else { self.authority() }
     }

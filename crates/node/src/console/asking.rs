@@ -1,5 +1,5 @@
-//! The questions that members ask each other for the console. Each question and each answer
-//! contains a message of the public API.
+//! Defines *questions*: the requests with which a member gets data for the console from other
+//! members. Each question and each answer contains a message of the public API.
 //!
 //! The answering member does not check permissions. Instead, the asking member removes from the
 //! answer whatever its client is not allowed to see.
@@ -41,7 +41,7 @@ pub(crate) enum Topic {
     LeaseClients = 5,
 }
 
-/// A question of another member.
+/// A request from another member for data that the console shows.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Question {
     #[prost(enumeration = "Topic", tag = "1")]
@@ -72,7 +72,7 @@ pub(crate) trait Peers: Send + Sync {
     /// Asks another member.
     fn ask(&self, member: u64, question: Question) -> BoxFuture<'_, Result<Reply, Status>>;
 
-    /// The stores other than `default` that clients use on this member.
+    /// The stores that clients use on this member, except `default`.
     fn in_use(&self) -> Vec<Arc<Serving>>;
 }
 

@@ -1,4 +1,4 @@
-//! Finds the busiest prefixes, clients and stores. Adds up the measurements of all members.
+//! Finds the busiest key prefixes, clients and stores. Adds up the measurements of all members.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -89,7 +89,8 @@ impl ConsoleService {
         let (answers, silent_members) = self.node.ask_all(ask).await;
         let reader = self.serving.backend.reader();
         let is_readable = |prefix: &Bytes| {
-            // A prefix that does not end with `/` is usually a whole key, so check only that key.
+            // A prefix that does not end with `/` is usually a whole key, so check the permission
+            // only for that key.
             let range_end =
                 if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()

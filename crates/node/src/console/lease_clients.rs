@@ -14,7 +14,7 @@ use super::{Console, ConsoleService};
 /// the maximum size. For further leases, the console shows no client.
 const LEASES_MAX: usize = 5_000;
 
-/// A question about the clients of these leases.
+/// Asks another member which clients it has seen for these leases.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct LeaseIds {
     #[prost(sfixed64, repeated, tag = "1")]
@@ -49,7 +49,7 @@ impl Console {
 }
 
 impl ConsoleService {
-    /// The clients of these leases, as the members that answer have seen them.
+    /// Asks all members which clients they have seen for these leases, and combines the answers.
     pub(super) async fn find_lease_clients(
         &self,
         caller: Option<&Caller>,

@@ -20,7 +20,7 @@ use crate::utc::now_ms;
 /// Maximum number of bytes that the list shows of a candidate's value.
 const VALUE_BYTES_MAX: usize = 256;
 
-/// Whether the caller is allowed to read all keys of a queue.
+/// Whether the caller is allowed to read all keys in the queue of a lock or an election.
 fn may_read(reader: &Reader, caller: Option<&Caller>, folder: &Bytes) -> bool {
     let RangeRequest { key, range_end, .. } = &keys_of(folder);
     reader.authorize(caller, Access::Read { key, range_end }).is_ok()
@@ -70,8 +70,8 @@ impl ConsoleService {
             Ok((queues, folders.next().cloned()))
         };
         let (queues, next) = self.serving.blocking(search).await?;
-        // Add the current revision to the timeline now. Without this, the newest changes would have
-        // no timestamp for up to a second.
+        // Add the current revision now to the timeline, which records when revisions were created.
+        // Without this, the newest changes would have no timestamp for up to a second.
         self.serving.timeline.record(now_ms(), self.serving.backend.reader().revision());
         let entries = queues.iter().flat_map(|(_, queue, _)| &queue.kvs);
         let leases: Vec<i64> = entries.map(|kv| kv.lease).collect();

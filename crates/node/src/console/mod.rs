@@ -1,5 +1,5 @@
-//! The console: a page for people who operate a cluster, and the API `conclave.v1.Console` behind
-//! it.
+//! The console: a web page for people who operate a cluster, and the API `conclave.v1.Console`
+//! behind it.
 //!
 //! ```text
 //! browser ──GET /console/──────> page      files that are part of the binary
@@ -9,7 +9,7 @@
 //!                     default, stores, load, series
 //! ```
 //! The console reads data that the node has anyway. In addition, the node measures its load
-//! ([`Load`]), and [`series`] keeps the last minutes in memory.
+//! ([`Load`]), and [`series`] keeps the measurements of the last minutes in memory.
 //!
 //! # Limits
 //! - A request returns at most 1,000 rows ([`paging`]).

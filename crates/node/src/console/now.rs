@@ -17,8 +17,8 @@ use crate::config::CONCLAVE_VERSION;
 use crate::metrics::{BackupMetrics, StoresMetrics};
 use crate::service::DISK_FULL;
 
-/// Time for which a member caches its own state. The cache saves collecting the state again for
-/// each open console page.
+/// Time for which a member caches its own state. With the cache, the member does not have to
+/// collect its state again for each open console page.
 const CACHED_FOR: Duration = Duration::from_millis(500);
 
 /// The last state of this member, and the time at which the member collected it.
@@ -78,9 +78,9 @@ impl Console {
             _ if self.is_connected(member.id) => format!("is connected, but {UNREPORTED}"),
             _ => status.message().trim_start_matches("etcdserver: ").to_owned(),
         })?;
-        // `clock_ahead_ms` arrives as the other member's absolute time, read about half a round
-        // trip ago. Subtract this member's time at that moment, to get the difference between the
-        // clocks.
+        // In the answer, `clock_ahead_ms` holds the absolute time of the other member's clock. That
+        // member read its clock about half a round trip ago. Subtract this member's time at that
+        // moment, to get the difference between the clocks.
         let here = i64::try_from(now_ms().saturating_sub(millis(asked.elapsed() / 2)));
         state.clock_ahead_ms -= here.unwrap_or_default();
         Ok(state)
@@ -152,7 +152,7 @@ impl Console {
         }
     }
 
-    /// The back-ups of all stores on this member.
+    /// A summary of the back-ups of all stores on this member.
     fn backups(&self, stores: &StoresMetrics) -> Option<pb::Backups> {
         let interval = self.backup_interval?;
         let of_default = self.default.backend.newer_metrics().backups;

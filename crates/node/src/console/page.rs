@@ -19,7 +19,7 @@ use tonic::body::Body;
 
 /// The path of the console. All its files are below this path.
 const FOLDER: &str = "/console/";
-/// The file for the path [`FOLDER`] itself.
+/// The file that is served for the path [`FOLDER`] itself.
 const INDEX: &str = "index.html";
 
 /// Embeds files of the folder `crates/node/console` in the binary.
@@ -101,7 +101,7 @@ const HEADERS: [(HeaderName, HeaderValue); 4] = [
     (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
 ];
 
-/// The type of a file, by the end of its name.
+/// The content type of a file, according to the extension of its name.
 fn content_type(name: &str) -> &'static str {
     match name.rsplit_once('.').map_or("", |(_, end)| end) {
         "html" => "text/html; charset=utf-8",

@@ -25,8 +25,8 @@ pub(super) fn rows_max(limit: u32) -> Result<usize, Status> {
     checked("limit", if limit == 0 { ROWS_DEFAULT } else { limit }, ROWS_MAX)
 }
 
-/// Returns the maximum number of details that the answer contains for each row. By default, there
-/// are none.
+/// Returns the maximum number of details in each row of the answer, such as the keys of a lease. By
+/// default, a row has no details.
 pub(super) fn details_max(name: &str, limit: u32) -> Result<usize, Status> {
     checked(name, limit, ROWS_MAX)
 }

@@ -20,7 +20,8 @@ impl Console {
         StoreIds { ids }
     }
 
-    /// Returns the leader of each store in `ids`. Stores without a known leader are missing.
+    /// Returns the leader of each store in `ids`. The result has no entry for a store without a
+    /// known leader.
     async fn leaders(&self, ids: &[u64]) -> HashMap<u64, u64> {
         let ask = |member: Member| async move {
             let asked = StoreIds { ids: ids.to_vec() };

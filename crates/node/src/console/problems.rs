@@ -106,8 +106,8 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
             name => name.to_owned(),
         };
         let names: Vec<_> = silent.iter().map(name).collect();
-        // The message mentions only the members that answer. In a network partition, the other
-        // members may still have a leader.
+        // The message mentions only the members that answer, because in a network partition the
+        // other members may still have a leader.
         (
             "The members that answer have no leader, so they accept no writes.",
             format!(

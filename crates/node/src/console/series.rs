@@ -1,4 +1,4 @@
-//! Measures the node once a second, and keeps the last minutes in memory.
+//! Measures the node once a second, and keeps the measurements of the last minutes in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ fn micros(duration: Option<Duration>) -> u32 {
 }
 
 impl Series {
-    /// The median and the 99th percentile of the log's syncs in the last minute, in microseconds.
+    /// The median and the 99th percentile of the durations of log syncs in the last minute, in
+    /// microseconds.
     pub(super) fn syncs_us(&self) -> [u32; 2] {
         let syncs = self.syncs.lock();
         let (Some(first), Some(last)) = (syncs.front(), syncs.back()) else { return [0, 0] };

@@ -25,7 +25,8 @@ impl ConsoleService {
         Self { serving, node }
     }
 
-    /// Returns the user who sent the request. Every member can answer, even a learner.
+    /// Returns the user who sent the request. Every member accepts requests of the console, even a
+    /// learner.
     fn admit<T>(&self, request: &Request<T>) -> Result<Option<Caller>, Status> {
         self.serving.admit(request.metadata(), true)?;
         Ok(self.serving.auth.caller(&Credentials::of(request))?)

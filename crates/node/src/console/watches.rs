@@ -46,7 +46,7 @@ impl Console {
 }
 
 impl ConsoleService {
-    /// Asks one member after the other, until the page is full.
+    /// Asks the members for their watches, one member after the other, until the page is full.
     pub(super) async fn find_watches(
         &self,
         caller: Option<&Caller>,

@@ -4,8 +4,9 @@
 //! starts. Such a store probably comes from a version without quotas.
 //!
 //! But a store can also outgrow the quota before the leader raises the first alarm, for example
-//! because the alarm needs an answer from every member. So the members record that the quota
-//! applies when the store is almost full. A restart or a new leader then does not exempt the store.
+//! because the alarm needs an answer from every member. So when the store is almost full, the
+//! members record that the quota applies. With this record, the store does not become exempt after
+//! a restart or a change of the leader.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -45,7 +45,7 @@ pub enum DataDirError {
     Foreign {
         /// The path of the data directory.
         path: PathBuf,
-        /// The name of a foreign file in the directory.
+        /// The name of one of the files that no node wrote.
         found: String,
     },
     /// The identity file cannot be read.
@@ -56,7 +56,7 @@ pub enum DataDirError {
         /// Why the file cannot be read.
         reason: String,
     },
-    /// The directory was written by a version with another layout.
+    /// The directory was written by a version of Conclave that uses a different format.
     #[error(
         "the data directory {} has format {found}; this version of conclave reads formats {FORMAT} to {FORMAT_MAX}{}",
         .path.display(), advice(*.found)
@@ -140,7 +140,7 @@ pub(crate) enum Unusable {
         .path.display()
     )]
     LogInUse { path: PathBuf, found: String },
-    /// The log and the data have the same directory.
+    /// The log's directory is the data directory itself.
     #[error("it is also the --data-dir: give the log a separate directory")]
     LogIsDataDir,
     /// The log is not in the expected directory.
@@ -186,7 +186,7 @@ impl Unusable {
         DataDirError::Io { action: "use the log directory", path, source }
     }
 
-    /// The error for a data directory.
+    /// Wraps this error in a `DataDirError` about the data directory `path`.
     pub(crate) fn for_data_dir(self, path: &Path) -> DataDirError {
         failed("use the data directory", path)(io::Error::other(self))
     }

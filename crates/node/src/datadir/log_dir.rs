@@ -1,9 +1,9 @@
 //! Finds the log's directory. The log is inside the data directory, unless `--wal-dir` names
 //! another directory for the log.
 //!
-//! The data directory records the location, so later starts do not need the flag. The node never
-//! creates a new log while the old one exists elsewhere, because the old log contains the votes of
-//! this member.
+//! The data directory records the log's location, so later starts do not need the flag. The node
+//! never creates a new log while the old one exists elsewhere, because the old log contains the
+//! votes of this member.
 
 use std::{
     fs, io,

@@ -68,8 +68,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// The temporary name of a subdirectory that [`DataDir::clear`] is about to delete.
 const REMOVED: &str = "removed";
 /// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
-/// the node crashes halfway. From the remaining files, the next start must recognise a member
-/// without data.
+/// the node crashes halfway. At its next start, the node must see from the remaining files that the
+/// member has no data.
 const CONTENTS: [&str; 8] =
     [REMOVED, PEERS, PEERS_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
 
@@ -112,8 +112,8 @@ pub(crate) struct StoredMember {
 }
 
 impl StoredMember {
-    /// Reads the data directory of a member, without changes. Returns `None` if no member has used
-    /// this directory yet. See [`stored_bootstrap`].
+    /// Reads the data directory of a member, and does not change it. Returns `None` if no member
+    /// has used this directory yet. See [`stored_bootstrap`].
     pub(crate) fn find(path: &Path, config: &Config) -> Result<Option<Self>, DataDirError> {
         refuse_etcd(path)?;
         if !path.is_dir() {
@@ -191,8 +191,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// [Claims](Self::claim) the directory, and checks that it belongs to this member. In a new
-    /// directory, records the member instead. The record is durable when this method returns.
+    /// [Claims](Self::claim) the directory, and checks that it belongs to this member. If the
+    /// directory is new, writes the member's identity into it instead. The identity is durable when
+    /// this method returns.
     ///
     /// # Errors
     /// See [`DataDirError`]. An error leaves the contents of the directory unchanged.
@@ -226,8 +227,8 @@ impl DataDir {
     /// Updates the identity file after the member has started:
     ///
     /// - Stores the current directory of the log.
-    /// - If `--force-new-cluster` is not set, clears the mark of its last completed use. The flag
-    ///   is ignored while that mark exists.
+    /// - If `--force-new-cluster` is not set, removes the note that this flag has already taken
+    ///   effect. The node ignores the flag as long as this note exists.
     pub(crate) fn record_start(&mut self, config: &Config) -> Result<(), DataDirError> {
         let Some(mut record) = self.record.as_ref().map(|record| record.lock()) else {
             return Ok(());
@@ -284,7 +285,8 @@ impl DataDir {
         self.shared_record().map(RequiredLevel::new)
     }
 
-    /// `None` if the directory was [claimed](Self::claim) but not [opened](Self::open).
+    /// A handle to the stored flag that says whether the default quota applies. `None` if the
+    /// directory was [claimed](Self::claim) but not [opened](Self::open).
     pub(crate) fn default_quota(&self) -> Option<DefaultQuota> {
         self.shared_record().map(DefaultQuota::new)
     }
@@ -298,8 +300,8 @@ impl DataDir {
         self.wal_dir.clone().unwrap_or_else(|| log_dir::default_dir(&self.path))
     }
 
-    /// Removes all files of the node. Use this only for a member without data, or if other members
-    /// have the data.
+    /// Removes all files of the node. Use this only if this member has no data, or if other members
+    /// also have its data.
     ///
     /// # Errors
     /// Fails if the operating system refuses to remove a file.

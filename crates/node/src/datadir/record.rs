@@ -268,7 +268,7 @@ impl Record {
 
     /// Writes the record. After a crash, the file has either its old or its new contents.
     pub(super) fn write(&mut self, path: &Path) -> Result<(), DataDirError> {
-        // Use a newer format to lock out older versions in two cases:
+        // In two cases, use a newer format, so that older versions refuse the directory:
         //
         // - The log is in another directory, where older versions would not find it.
         // - The member has left its cluster, and older versions would return to that cluster.
@@ -283,7 +283,8 @@ impl Record {
     }
 }
 
-/// The record of an open data directory, for parts of the node that change a single value in it.
+/// A shared handle to the `Record` of an open data directory. Other parts of the node use it to
+/// change single values in the record.
 #[derive(Debug)]
 pub(super) struct SharedRecord {
     pub(super) record: Arc<Mutex<Record>>,

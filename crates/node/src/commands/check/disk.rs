@@ -1,5 +1,5 @@
-//! Measures how long the disk needs to make a write durable. Each write of a client waits until it
-//! is durable.
+//! Measures how long the disk needs to make a write durable. This time matters, because a client
+//! gets the answer to a write only after the write is durable.
 
 use std::fs;
 use std::io;
@@ -22,8 +22,8 @@ const WRITE_BYTES: usize = 2300;
 /// Maximum number of writes. The measurement can end earlier, after [`TIME_MAX`].
 const WRITES_MAX: usize = 500;
 const TIME_MAX: Duration = Duration::from_secs(5);
-/// Maximum duration of a sync. At least 99% of the syncs must be this fast. etcd recommends the
-/// same limit. On slower disks, leaders can lose their leadership.
+/// At least 99% of the syncs must finish within this time. etcd recommends the same limit. On
+/// slower disks, leaders can lose their leadership.
 const SYNC_MAX: Duration = Duration::from_millis(10);
 
 const REMEDY: &str =

@@ -17,8 +17,8 @@ use crate::utc::{self, CLOCK_DIFFERENCE_MAX};
 
 /// Number of requests to each member.
 const REQUESTS: usize = 10;
-/// Maximum round-trip time, which is the default heartbeat interval. With a longer round-trip time,
-/// a leader can lose its followers.
+/// The longest acceptable round-trip time. It equals the default heartbeat interval. With a longer
+/// round-trip time, a leader can lose its leadership.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 
 /// The difference between the clocks of this machine and of a member.

@@ -14,8 +14,8 @@ const BYTES_MAX: usize = (3 << 19) - (8 << 10);
 /// Maximum number of bytes that an encoded operation needs in addition to its key and value.
 const OPERATION_BYTES: usize = 48;
 
-/// Changes that the import writes to the target. If a key changes several times, this contains only
-/// the last change of the key.
+/// Changes that the import writes to the target. If a key changes several times, only its last
+/// change is kept.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// The new state of each key. `None` means that the key is deleted.

@@ -3,7 +3,8 @@
 //! The import reads the keys in pages, each at the source's newest revision. So the pages have
 //! different revisions, and keys can change during the copy:
 //!
-//! - If the import has already compared the key, it applies the change separately.
+//! - If the import has already compared the key, it gets the change from its watch on the source,
+//!   and applies the change between two pages.
 //! - If not, a later page contains the change.
 //!
 //! The target is consistent as soon as it has all changes up to the revision of the last page.
@@ -41,8 +42,8 @@ impl Import {
             self.progress.remaining(page.count);
             consistent_at = page.revision;
             self.correct(&page).await?;
-            // Apply changes only up to `page.revision`. Without this limit, a busy source could
-            // keep the copy from ever reaching the next page.
+            // Stop applying changes once `position` has reached `page.revision`. Otherwise, with a
+            // busy source, the copy might never reach the next page.
             while position < page.revision
                 && let Some(mut batch) = events.ready().map_err(|error| self.lost(&error))?
             {

@@ -73,8 +73,8 @@ impl Import {
                     })?);
                 }
                 // No change has arrived for some time, so try to end at the newest revision of the
-                // source. If the source does not answer, continue to follow it, because it can have
-                // new changes.
+                // source. If the source does not answer, continue to follow it, because it may have
+                // changes that have not arrived yet.
                 () = idle, if end.is_none() => end = self.source_revision().await.ok(),
             }
         }
@@ -89,8 +89,8 @@ impl Import {
         Stop::of_watch(error)
     }
 
-    /// Applies a batch of changes. Records the position only once it has reached `consistent_at`,
-    /// because the target is not consistent before that revision.
+    /// Applies a batch of changes. Records the import's position only when the position is at least
+    /// `consistent_at`, because the target is not consistent before that revision.
     ///
     /// To catch up with a busy source, the import combines several source revisions in one
     /// transaction. It splits a revision only if the revision is too large for one transaction.

@@ -78,8 +78,8 @@ impl Leases {
         self.held.borrow_mut().insert(lease, held);
     }
 
-    /// Creates those of the given leases that the target lacks. `seen` is a revision at which the
-    /// source had these leases.
+    /// Creates each of the given leases at the target, unless the target already has it. `seen` is
+    /// a revision at which the source had these leases.
     pub(super) async fn ensure(
         &self,
         leases: impl Iterator<Item = LeaseId>,
@@ -188,7 +188,7 @@ impl Leases {
         }
     }
 
-    /// Gives all leases their full TTL.
+    /// Renews all leases, so that each one has its full TTL again.
     pub(super) async fn renew_all(&self) -> Result<(), Stop> {
         match self.renew_if(|_| true).await? {
             None => Ok(()),

@@ -1,5 +1,6 @@
-//! `conclave import`: copies a running etcd or Conclave to a running Conclave, and then applies the
-//! source's changes until the clients use the copy.
+//! `conclave import`: copies the data of a running etcd or Conclave cluster (the source) to a
+//! running Conclave cluster (the target). Then it applies the source's changes until the clients
+//! have moved to the target.
 //!
 //! 1. *Copy.* The import reads the source's keys in order, in pages, and corrects the target where
 //!    it differs. Meanwhile, if the source changes a key that is already copied, the import applies
@@ -7,9 +8,10 @@
 //!    (`copy`).
 //! 2. *Follow.* The import applies each later transaction as a whole (`follow`). If the target has
 //!    fallen behind, one transaction of the target can contain several transactions of the source.
-//! 3. *Position.* Each transaction also writes a record. The record contains the last revision of
-//!    the source that the target has applied. If the import is interrupted, the next import
-//!    continues after this revision (`target`, `start`). At its end, the import removes the record.
+//! 3. *Position.* Each transaction at the target also writes a position record. The record contains
+//!    the last revision of the source that the target has applied. If the import is interrupted,
+//!    the next import continues after this revision (`target`, `start`). At its end, the import
+//!    removes the record.
 //! 4. *Twins.* A twin is a target that was restored from a snapshot of the source. So the twin has
 //!    the same revisions as the source. To keep these revisions equal, the import writes no record
 //!    to a twin, and applies each transaction separately (`start`).
@@ -91,7 +93,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-/// Maximum time of a request. This is enough for the election of a new leader and a slow answer.
+/// The timeout of a request. This is enough for the election of a new leader and a slow answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a small answer, such as the newest revision.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -241,7 +243,8 @@ impl Import {
         }
     }
 
-    /// Continues from the target's position until the import is complete.
+    /// Resumes the import at the position that is recorded in the target, and continues until the
+    /// import is complete.
     async fn attempt(&self) -> Result<Revision, Stop> {
         let following = match self.start().await? {
             Start::Copy => self.unless_interrupted(self.copy()).await?,

@@ -53,7 +53,8 @@ impl<'a> Pages<'a> {
         Self { client, prefix, revision, next, to, keys_max: PAGE_KEYS_FIRST }
     }
 
-    /// Reads the key range of `page` from another cluster, in the newest state of that cluster.
+    /// Creates a reader for the key range of `page` in another cluster, at the newest revision of
+    /// that cluster.
     pub(super) fn beside(page: &Page, client: &'a Client, prefix: &'a str) -> Self {
         Self {
             client,

@@ -148,8 +148,8 @@ impl Import {
             let _ = timeout(INTERVAL, self.progress.has_news.notified()).await;
             let newest = self.source_revision().await;
             let applied = self.progress.line.get().applied_revision;
-            // Do not compare the leases while `Starting`. The comparison can change the target, and
-            // the import has not yet checked that it is allowed to change the target.
+            // Do not compare the leases in the phase `Starting`. The comparison can change the
+            // target, and the import has not yet checked that it is allowed to change the target.
             if newest.is_ok()
                 && self.progress.line.get().state != State::Starting
                 && let Err(stop @ Stop::Final(_)) = self.leases.compare(applied.map(Revision)).await

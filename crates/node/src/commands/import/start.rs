@@ -72,9 +72,10 @@ impl Import {
         self.copy_or_follow(None).await
     }
 
-    /// Whether the target's data comes from another source. An equal cluster id does not rule this
-    /// out, because all clusters with default addresses have the same id. So this function compares
-    /// the data: the number of keys and the first page of keys. It reads the source at `revision`.
+    /// Whether the target's data comes from another source. The cluster id is not enough to decide
+    /// this, because all clusters with default addresses have the same id. So this function
+    /// compares the data: the number of keys and the first page of keys. It reads the source at
+    /// `revision`.
     async fn is_other_source(&self, revision: Revision) -> Result<bool, Stop> {
         let prefix = &self.options.prefix;
         let there = match Pages::all(&self.source, prefix, revision).next().await {
@@ -116,7 +117,7 @@ impl Import {
     }
 
     /// Compares the target with the source at the same revision, and describes the first
-    /// difference. A key also differs if only its revisions differ. Returns `None` if the data is
+    /// difference. The comparison includes the revisions of each key. Returns `None` if the data is
     /// equal, for example because the target was restored from a snapshot of the source.
     async fn difference_from_twin(&self, seen: &Seen) -> Result<Option<String>, Stop> {
         if !self.options.follows || !self.options.prefix.is_empty() {

@@ -5,9 +5,11 @@
 //!    position.
 //! 2. Each transaction requires that the record is unchanged. So if two imports run, only one
 //!    continues. An import that has written the record stops when it finds a new record of another
-//!    process. Before its first write, it tolerates `FOREIGN_RECORDS_MAX` such records.
-//! 3. The record contains the revision that its transaction should create at the target. If the
-//!    target has any other revision, a lease has expired there or a client has written there.
+//!    process. An import that has not written the record yet tolerates up to `FOREIGN_RECORDS_MAX`
+//!    such records.
+//! 3. The record also contains the revision that the import expects the target to have after the
+//!    transaction. If the target is at a different revision, a lease has expired there or a client
+//!    has written there.
 //! 4. A very large transaction leaves no room for the record. So the import first updates the
 //!    record to announce this transaction.
 //!
@@ -44,7 +46,7 @@ pub(super) struct Record {
     /// The target has all changes up to this revision of the source. `None` until all keys are
     /// copied.
     pub(super) revision: Option<i64>,
-    /// The target revision that the import expected for the transaction that wrote this record.
+    /// The revision that the import expected the target to have after the write of this record.
     creates: i64,
     /// Whether the next transaction is so large that it is written without a record.
     announces: bool,
@@ -156,9 +158,9 @@ impl Target {
         record.creates == written.0 && seen.revision == written
     }
 
-    /// Finds a key that another client has put. The search begins at `record.creates`, which can be
-    /// earlier than the record's actual revision `written`. This also finds keys that a client put
-    /// just before the import wrote the record.
+    /// Finds a key that another client has put. The search begins at the revision `record.creates`,
+    /// which can be earlier than the record's actual revision `written`. So the search also finds
+    /// keys that a client put just before the import wrote the record.
     pub(super) async fn foreign_key(
         &self,
         record: &Record,
@@ -325,8 +327,9 @@ impl Target {
 }
 
 impl Record {
-    /// The highest target revision that the import itself may have created. This is `written`, the
-    /// revision of the record, or `written` + 1 if the record announces a transaction.
+    /// The highest target revision that the import itself may have created. `written` is the
+    /// revision of the record. The result is `written` + 1 if the record announces a transaction,
+    /// and `written` otherwise.
     fn last(&self, written: Revision) -> Revision {
         if self.announces { written.next() } else { written }
     }

@@ -25,8 +25,8 @@ const OPERATIONS_MAX: usize = 128;
 const KEYS_MAX: usize = 1_000;
 
 impl Import {
-    /// Writes the changes of whole revisions. `position` is the last of these revisions. It is
-    /// `None` while the import is still copying keys.
+    /// Writes all changes of one or more source revisions. `position` is the last of these
+    /// revisions, or `None` while the import is still copying keys.
     pub(super) async fn write(
         &self,
         changes: Changes,
@@ -52,8 +52,8 @@ impl Import {
         self.target.commit(&Changes::default(), position).await
     }
 
-    /// Checks that the target still has the same revision as the source. Only applies to a *twin*:
-    /// a target that began with the same data and revisions as the source.
+    /// Checks that the target still has the same revision as the source. The check applies only to
+    /// a *twin*: a target that began with the same data and revisions as the source.
     fn check_twin(
         &self,
         changes: &Changes,

@@ -65,7 +65,7 @@ struct Found {
     /// The newest back-up of the store. `None` if the list names the store, but there is no back-up
     /// of it.
     file: Option<PathBuf>,
-    /// Whether the list has the settings of the store.
+    /// Whether the list of stores (`catalog-*.json`) has the settings of this store.
     is_listed: bool,
 }
 

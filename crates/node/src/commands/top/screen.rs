@@ -1,4 +1,4 @@
-//! Shows the view in a terminal, and waits for keys.
+//! Shows the view in a terminal, and waits for key presses.
 
 use std::io::{self, Write as _};
 
@@ -47,11 +47,11 @@ impl Screen {
         write(&format!("\x1b[H{text}\x1b[J\x1b[{lines};1Hq: quit"))
     }
 
-    /// Returns when the user ends the command.
+    /// Waits until the user ends the command.
     pub(super) async fn ended(&mut self) {
         #[cfg(unix)]
         self.keys.ended().await;
-        // On other systems, Ctrl-C ends the process.
+        // On systems other than Unix, Ctrl-C ends the process.
         #[cfg(not(unix))]
         std::future::pending::<()>().await;
     }
@@ -96,7 +96,8 @@ mod keys {
 
     /// The keyboard. Dropping this value restores the settings of the terminal.
     pub(super) struct Keys {
-        /// The settings of the terminal before the command. `None` if the input is not a terminal.
+        /// The settings that the terminal had before the command started. `None` if the input is
+        /// not a terminal.
         before: Option<Termios>,
         pressed: Receiver<()>,
         signals: [Signal; 2],

@@ -19,7 +19,7 @@ pub(super) struct Style {
 }
 
 impl Style {
-    /// The style of output that is not a terminal.
+    /// The style of output that does not go to a terminal.
     pub(super) const PLAIN: Self =
         Self { columns: usize::MAX, lines: usize::MAX, has_colour: false };
 }
@@ -51,7 +51,7 @@ impl Colour {
 #[derive(Debug, Default)]
 pub(super) struct View(Vec<(Colour, String)>);
 
-/// Replaces bytes and characters that a terminal could interpret.
+/// Escapes control characters, which a terminal could interpret, and replaces invalid UTF-8.
 fn shown(text: &[u8]) -> String {
     let shown =
         |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
