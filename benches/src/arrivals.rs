@@ -22,8 +22,8 @@ use crate::workload::{Random, put};
 
 /// Time between two puts.
 const PUT_EVERY: Duration = Duration::from_millis(10);
-/// Maximum number of connections per thread that are still waiting for an answer. At this limit,
-/// the thread opens connections more slowly than requested.
+/// Maximum number of connections that wait for their first answer, per thread that opens
+/// connections. At this limit, the thread opens connections more slowly than requested.
 const VISITS_MAX: usize = 100;
 const KEYS: u64 = 1_000;
 /// Number of threads that open connections.

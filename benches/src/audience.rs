@@ -22,8 +22,8 @@ use crate::connection::{Call, Framed};
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Size of the header of an HTTP/2 frame in bytes: length (3), type, flags, stream (4).
 const HEAD_LEN: usize = 9;
-/// The maximum size of an HTTP/2 flow-control window, and the initial size of a connection's
-/// window, in bytes.
+/// The maximum size of an HTTP/2 flow-control window, in bytes. The next constant is the initial
+/// size of a connection's window.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 const WINDOW_FIRST: u32 = 65_535;
 /// Number of received bytes after which the client enlarges the connection's window again.

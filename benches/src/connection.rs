@@ -175,7 +175,7 @@ impl Answer {
         self.len() == 0
     }
 
-    /// Whether the complete message has arrived, according to its prefix.
+    /// Whether the complete message has arrived, according to the length in its prefix.
     fn is_whole(&self) -> bool {
         let mut prefix = self.chunks.iter().flatten().copied().skip(1).take(PREFIX_LEN - 1);
         let announced = (1..PREFIX_LEN)
@@ -198,7 +198,7 @@ impl Answer {
 pub struct Connection {
     sender: SendRequest<Bytes>,
     uris: Arc<[Uri]>,
-    /// The store that gets the requests. `None` means `default`.
+    /// The store that gets the requests. `None` means the store named `default`.
     store: Option<HeaderValue>,
     /// The consistency level of reads. `None` means the default.
     consistency: Option<HeaderValue>,

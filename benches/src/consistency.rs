@@ -1,5 +1,5 @@
 //! Compares the consistency levels of reads at followers. For each level, measures the rate, the
-//! latency, and how many messages the reads cause from the followers to the leader.
+//! latency, and how many messages the followers send to the leader because of the reads.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,7 +22,7 @@ const SENT: &str = "conclave_network_peer_sent_messages_total";
 /// the same nodes.
 ///
 /// # Errors
-/// A server fails, or no subject supports consistency levels.
+/// A server fails, or none of the `subjects` supports consistency levels.
 pub async fn run(subjects: &[Subject], course: &Course) -> Result<Vec<Point>> {
     // Leave out nodes with TLS, because this benchmark reads the metrics over plain HTTP.
     let has_levels = |subject: &&Subject| subject.name.starts_with("conclave") && !subject.tls;

@@ -2,7 +2,7 @@
 //!
 //! The benchmark uses three nodes with a lot of data. For each view, it sends the same calls as the
 //! console's page, at the same rate. Unlike a browser, it opens a new connection for each call, so
-//! the results are slightly too high.
+//! the measured CPU time is slightly too high.
 
 use std::time::{Duration, Instant};
 
@@ -126,7 +126,7 @@ fn show(node: &Gateway, view: &View, duration: Duration) -> Result<()> {
     Ok(())
 }
 
-/// The CPU time that each node uses during `work`, in percent of a core.
+/// The CPU time that each node uses during `work`, in percent of one CPU core.
 async fn percents(
     running: &Running,
     work: impl FnOnce() -> Result<()> + Send + 'static,
@@ -140,8 +140,9 @@ async fn percents(
     Ok(after.iter().zip(before).map(|(after, before)| (after - before) / micros * 1e2).collect())
 }
 
-/// Prints the additional CPU time of the nodes for each view. Each view is open for `duration`. The
-/// number of leases, locks, watches and stores grows with the number of `keys`.
+/// Prints for each view how much more CPU time the nodes use than without the console. Each view is
+/// open for `duration`. The number of leases, locks, watches and stores grows with the number of
+/// `keys`.
 ///
 /// # Errors
 /// A server or a request fails.
@@ -168,8 +169,8 @@ pub async fn run(subjects: &[Subject], keys: u64, duration: Duration) -> Result<
     let result = format!("{:.2} % of a core before the views, {:.2} % after", before[0], after[0]);
     row("CPU time of a node without an open page", result, "");
     for (name, used) in results {
-        // The baseline was measured twice: before and after the views. Subtract the lower baseline,
-        // so that the cost is not underestimated.
+        // The CPU time without the console was measured twice: before and after the views. Subtract
+        // the lower value, so that the cost of the view is not underestimated.
         let more = |node: usize| used[node] - before[node].min(after[node]);
         let others = (1..used.len()).map(more).fold(f64::MIN, f64::max);
         let result = format!("{:.2} % of a core, other nodes at most {others:.2} %", more(0));

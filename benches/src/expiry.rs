@@ -12,7 +12,7 @@ use crate::subject::Running;
 /// Time from the first grant until the leases end. Each lease ends at most half a second before or
 /// after this time.
 const END_AFTER: Duration = Duration::from_secs(35);
-/// Minimum pause between the first measurement and the end of the leases.
+/// Minimum time from the end of the first measurement until the leases end.
 const CALM: Duration = Duration::from_secs(2);
 
 /// Measures writes twice: before any lease expires, and while all leases expire together. There is

@@ -29,9 +29,9 @@ const PATIENCE: Duration = Duration::from_millis(10);
 /// Maximum pause after the last write, before the benchmark counts the bytes written to disk again.
 /// The pause lets the servers finish background work, such as merging their data files.
 const MERGE_PAUSE: Duration = Duration::from_secs(10);
-/// Distance between the indices of two consecutive writes, modulo the number of keys. It is a prime
-/// that is larger than the number of keys, so the two have no common factor. The writers therefore
-/// visit every key exactly once, in a scattered order.
+/// Distance between the key indices of two consecutive writes, modulo the number of keys. The
+/// stride is a prime and is larger than the number of keys, so these two numbers have no common
+/// factor. The writers therefore visit every key exactly once, in a scattered order.
 const STRIDE: u64 = 999_999_999_989;
 
 /// The load of a growth run.
@@ -152,7 +152,7 @@ impl Answers {
         }
     }
 
-    /// The rates in the first and in the last tenth, in puts per second.
+    /// The rates for the first and for the last tenth of the keys, in puts per second.
     fn first_and_last(&self, keys: u64) -> (f64, f64) {
         let tenth = keys as f64 / TENTHS as f64;
         let times: Vec<f64> = self.tenths.iter().map(Duration::as_secs_f64).collect();

@@ -50,8 +50,8 @@ pub struct Measured {
     pub latencies_us: Histogram<u32>,
     /// CPU time of all servers together, in microseconds per operation.
     pub server_cpu_us: f64,
-    /// For each kind of thread: its name, its CPU time in microseconds per operation, and its
-    /// number of waits per operation.
+    /// For each kind of thread: its name, its CPU time in microseconds per operation, and how often
+    /// per operation it gave up the CPU to wait.
     pub threads: Vec<(String, f64, f64)>,
     /// CPU time of the load generator, in microseconds per operation.
     pub client_cpu_us: f64,
@@ -206,8 +206,8 @@ impl Seen {
     }
 }
 
-/// One client. It uses all connections in turn, so that all clients send the same share of their
-/// requests to the leader.
+/// One client. It uses all connections in turn, so that the leader gets the same share of the
+/// requests from each client.
 struct Client {
     plan: Plan,
     index: usize,

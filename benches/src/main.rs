@@ -75,7 +75,7 @@ struct Cli {
     #[arg(long)]
     consistency: bool,
     /// Run no workloads. Instead, compare transactions over two stores with transactions in one
-    /// store, and measure puts beside them. Uses only the first number of `--clients`.
+    /// store, and measure puts while transactions run. Uses only the first number of `--clients`.
     #[arg(long)]
     transactions: bool,
     /// Run no workloads. Instead, create this many stores, and measure what they cost.
@@ -119,9 +119,9 @@ impl ValueEnum for Only {
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    // A single-threaded runtime lets a connection batch its requests. First, each client task with
-    // an answer queues its next request. Then the connection's task sends all these requests in one
-    // write. With several threads, the connection writes each request separately.
+    // A single-threaded runtime lets a connection batch its requests. First, each client task that
+    // has received an answer queues its next request. Then the connection's task sends all these
+    // requests in one write. With several threads, the connection writes each request separately.
     let mut runtime = match cli.threads {
         0 | 1 => Builder::new_current_thread(),
         threads => {

@@ -1,5 +1,5 @@
-//! Measures the costs of a large store: the memory after filling and after a restart, and the
-//! duration of the restart.
+//! Measures the costs of a large store: the memory usage after all keys are written and after a
+//! restart, and the duration of the restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -40,7 +40,7 @@ impl Row {
     }
 }
 
-/// The median of one figure.
+/// The median of the value that `figure` takes from each measurement.
 pub(crate) fn median(of: &[&Measured], figure: impl Fn(&Measured) -> f64) -> f64 {
     let mut figures: Vec<f64> = of.iter().map(|m| figure(m)).collect();
     figures.sort_by(f64::total_cmp);

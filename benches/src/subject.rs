@@ -23,7 +23,7 @@ const READY_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum wait for restarted nodes to become ready. The nodes can have a lot of data.
 const RESTART_LIMIT: Duration = Duration::from_secs(300);
 /// Number of puts in each transaction that fills the store before a measurement. etcd allows at
-/// most 128.
+/// most 128 operations in a transaction.
 const FILL_OPS: u64 = 100;
 /// Number of concurrent transactions that fill the store.
 const FILL_CLIENTS: u64 = 8;
@@ -65,7 +65,7 @@ impl Subject {
     }
 
     /// Starts three empty nodes with default settings and waits until they are ready. The data of
-    /// the nodes is below the target folder, on a real file system with synced writes.
+    /// the nodes is in Cargo's `target` folder, on a real file system with synced writes.
     ///
     /// # Errors
     /// A node does not start. The message contains the end of its log.

@@ -86,8 +86,9 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     connections[0].ask::<Store>(Call::StoreCreate, &request).await.context("creating a store")?;
     let second = connections.iter().map(|connection| connection.in_store(SECOND_STORE));
     let second = second.collect::<Result<Vec<_>>>()?;
-    // Write each key twice, because the first change of a key costs more than later changes. A slow
-    // workload changes few keys twice, so it would pay this cost more often than a fast workload.
+    // Write each key twice, because the first change of a key costs more than later changes.
+    // Otherwise the comparison would be unfair: a slow workload rarely changes a key twice, so a
+    // larger share of its writes would pay this cost than in a fast workload.
     for store in [&connections, &second, &connections, &second] {
         fill(store, keys, &Arc::default()).await?;
     }

@@ -18,7 +18,7 @@ use crate::workload::{Random, VALUE_BYTES, Workload, key};
 pub const WATCHERS: usize = 10_000;
 /// Number of streams per client connection.
 const STREAMS_A_CONNECTION: usize = 100;
-/// Number of streams that share the watches of [`Workload::WatchEach`].
+/// Number of streams over which the watches of [`Workload::WatchEach`] are distributed.
 const SHARED_STREAMS: usize = 60;
 /// Number of watches that read the history at the same time in [`Workload::WatchHistory`].
 const HISTORIANS: usize = 9;

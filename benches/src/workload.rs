@@ -43,9 +43,9 @@ pub enum Workload {
     Txn,
     /// Reads a thousand keys with a linearizable read.
     Range,
-    /// Locks and unlocks a name. Each client has a different name.
+    /// Acquires and releases a lock. Each client uses a different lock.
     Lock,
-    /// Locks and unlocks a name. All clients use the same name.
+    /// Acquires and releases a lock. All clients use the same lock.
     LockContended,
     /// Grants a lease.
     LeaseGrant,
@@ -71,8 +71,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// The workloads that all subjects support. `Put` and `Txn` run first, because their memory
-    /// figures would be too high after a read workload.
+    /// The workloads that all measured servers support. `Put` and `Txn` run first, because the
+    /// memory usage measured for them would be too high after a read workload.
     pub const ALL: [Workload; 13] = [
         Workload::Put,
         Workload::Txn,

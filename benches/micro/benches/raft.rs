@@ -2,8 +2,8 @@
 //! every entry.
 //!
 //! Each batch has 64 entries with payloads of 16 bytes. Messages arrive immediately and writes are
-//! durable immediately, so that only the cores are measured. Sixteen batches are in progress at a
-//! time, as on a busy node.
+//! durable immediately, so that only the Raft code is measured. Sixteen batches are in progress at
+//! a time, as on a busy node.
 
 #![forbid(unsafe_code)]
 

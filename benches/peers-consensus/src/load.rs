@@ -7,7 +7,7 @@ pub(crate) const PAYLOAD_BYTES: usize = 16;
 pub(crate) const WARM_UP: u64 = 20_000;
 /// Maximum number of entries in one message, and also the maximum of [`Load::window`].
 pub(crate) const BATCH_MAX: u64 = 64;
-/// Minimum number of applied entries that every log keeps. The maximum is about twice this number.
+/// Minimum number of applied entries that every log keeps. A log keeps at most about twice as many.
 /// So the logs stop growing, and every system reuses its memory during the measurement.
 pub(crate) const LOG_KEPT: u64 = 5_000;
 

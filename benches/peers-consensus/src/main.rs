@@ -1,5 +1,6 @@
-//! Compares consensus cores: three replicas in one process on one thread, all in memory. `raft`
-//! compares Raft libraries, `paxos` compares Multi-Paxos libraries.
+//! Compares consensus cores: three replicas in one process on one thread, all in memory. The
+//! argument `raft` compares Raft libraries, and the argument `paxos` compares Multi-Paxos
+//! libraries.
 //!
 //! Each system is used as its documentation recommends. Each system decides the same commands of 16
 //! bytes. All three replicas apply and check every command. The measurement covers only the

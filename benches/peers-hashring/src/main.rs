@@ -1,4 +1,5 @@
-//! Compares Conclave's lookups with published crates for the same algorithms, over the same keys.
+//! Compares Conclave's lookups with those of published crates that implement the same algorithms.
+//! All crates look up the same keys.
 //!
 //! - Each crate is used as its documentation recommends.
 //! - Keys are hashed in advance, so the time for hashing is not measured. If a crate insists on

@@ -18,7 +18,7 @@ use crate::connection::{Call, Connection, Framed};
 const CALL_LIMIT: Duration = Duration::from_millis(500);
 /// Pause of a writer after a call without an answer.
 const RETRY: Duration = Duration::from_millis(20);
-/// Maximum time to read all keys. A restarted node must first catch up.
+/// Maximum time to read all keys. This includes the time that a restarted node needs to catch up.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);
 const PAGE_KEYS: i64 = 1000;
 const PREFIX: &str = "demo/";
@@ -37,8 +37,8 @@ pub(super) struct Ledger {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning. Each change is a single insert, so a panic cannot leave the map half
-    // updated.
+    // Ignore poisoning of the mutex. Each change is a single insert, so a panic cannot leave the
+    // map half updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

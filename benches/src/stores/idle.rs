@@ -55,7 +55,8 @@ pub(super) async fn run(
     let running = subject.start()?;
     let (pids, stores) = (running.pids(), sizes.stores);
     let connections = running.connect(1).await?;
-    // The first store is not measured, because its creation also creates the catalog of all stores.
+    // The creation of the first store is not measured, because it also creates the catalog of all
+    // stores.
     create(&connections, 0..1).await?;
     let empty = Footprint::of(&running)?;
     let began = Instant::now();

@@ -34,8 +34,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const WRITE_LIMIT: Duration = Duration::from_secs(60);
 /// Interval at which the measurement reads the list of replicas.
 const POLL: Duration = Duration::from_millis(200);
-/// Maximum time without any replica move while the new node has less than its share of the
-/// replicas. After this time, the measurement fails.
+/// The measurement fails if no replica moves for this long, although the new node still has less
+/// than its share of the replicas.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
@@ -77,7 +77,8 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
     running.stop().await
 }
 
-/// Returns all replicas of the created stores. Each replica is a pair of a store id and a node id.
+/// Returns all replicas of the stores that the measurement has created. Each replica is a pair of a
+/// store id and a node id.
 async fn replicas(admin: &mut Connection) -> Result<BTreeSet<(u64, u64)>> {
     let list: ListResponse = admin.ask(Call::StoreList, &ListRequest {}).await?;
     let nodes = |store: Store| store.replicas.into_iter().map(move |at| (store.id, at.node_id));

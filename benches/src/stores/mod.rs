@@ -34,7 +34,7 @@ pub enum Figure {
     Spread,
     /// Needs `--stores`. Writes to a quiet store while another store is under full load.
     QuietStore,
-    /// Needs `--stores`. Moves stores to a node that joins five others.
+    /// Needs `--stores`. Measures how stores move to a node that joins a cluster of five nodes.
     Join,
 }
 
@@ -43,7 +43,8 @@ pub enum Figure {
 pub struct Sizes {
     /// Number of stores. Some measurements use fewer stores.
     pub stores: usize,
-    /// Time for which the stores are idle. The CPU time is measured in the second half.
+    /// Time for which the stores are idle. The CPU time is measured in the second half of this
+    /// time.
     pub idle: Duration,
     /// Number of clients under full load.
     pub clients: usize,

@@ -1,8 +1,8 @@
-//! The errors of etcd's servers. Clients identify an error by its code and its exact text, so both
-//! are the same as in etcd.
+//! The errors of etcd's servers. Clients identify an error by its code and its exact text, so
+//! Conclave uses the same codes and texts as etcd.
 //!
-//! The table is copied from the package `rpctypes` of etcd 3.7. Errors that etcd does not have are
-//! at the end of the table.
+//! The table of errors below is copied from the package `rpctypes` of etcd 3.7. Errors that etcd
+//! does not have are at the end of the table.
 //!
 //! For `TooManyRequests` and `MemberNotEnoughStarted`, etcd's servers set no gRPC status. So
 //! clients receive the code `Unknown`, not the code in the table. Conclave sends `Unknown` too,

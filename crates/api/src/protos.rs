@@ -25,7 +25,7 @@ pub(crate) fn read(folder: &Path) -> io::Result<BTreeMap<String, String>> {
 }
 
 /// The FNV-1a hash of these files. Line endings do not influence the hash, because git can convert
-/// them.
+/// line endings.
 pub(crate) fn hash(protos: &BTreeMap<String, String>) -> u64 {
     let lines =
         protos.iter().flat_map(|(path, text)| [path.as_str()].into_iter().chain(text.lines()));

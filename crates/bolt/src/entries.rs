@@ -1,7 +1,7 @@
 //! Walks through a tree in key order.
 //!
 //! The walk ends even if the file is damaged: it visits at most as many pages as the database has,
-//! and it requires ascending keys.
+//! and it fails if the keys are not in ascending order.
 
 use std::io::{Read, Seek};
 

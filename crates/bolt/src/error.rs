@@ -38,8 +38,8 @@ pub enum Error {
         /// The length of the value.
         value: usize,
     },
-    /// The second pass of a [`Writer`](crate::Writer) received different entries than the first
-    /// pass.
+    /// A [`Writer`](crate::Writer) needs the same entries twice, in two passes. The second pass
+    /// received different entries than the first pass.
     #[error("the entries have changed while the database was written")]
     Changed,
     /// The file cannot be read or written.

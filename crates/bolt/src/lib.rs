@@ -2,7 +2,8 @@
 //!
 //! # The format
 //!
-//! A file consists of *pages* of equal size. A large page continues in the pages after it.
+//! A file consists of *pages* of equal size. If the contents of a page do not fit into it, they
+//! continue in the following pages.
 //!
 //! ```text
 //! 0, 1    meta pages: the page size, the root page, the number of pages, a checksum. A transaction

@@ -5,8 +5,8 @@ pub(crate) const HEADER_BYTES: usize = 16;
 /// Length of an element of a branch or leaf. The elements follow the header, and the keys and
 /// values follow the elements.
 pub(crate) const ELEMENT_BYTES: usize = 16;
-/// Length of a bucket's record: root page and sequence. The record is the value of the bucket's
-/// entry in the root tree.
+/// Length of a bucket's record, which has the number of the root page and a sequence number. The
+/// record is the value of the bucket's entry in the root tree.
 pub(crate) const BUCKET_BYTES: usize = 16;
 /// Length of the used part of a meta page.
 pub(crate) const META_BYTES: usize = HEADER_BYTES + 64;

@@ -66,8 +66,8 @@ impl<R: Read + Seek> Database<R> {
         let mut second = None;
         for at in others {
             second = second.or(read_meta(&mut file, at)?.filter(|meta| {
-                // Accept the page only if its `page_bytes` equals its offset. This check rejects a
-                // copy of a meta page inside a stored value.
+                // The second meta page starts one page into the file, so its offset must equal its
+                // `page_bytes`. This check rejects a copy of a meta page inside a stored value.
                 u64::from(meta.page_bytes) == at
             }));
         }
@@ -133,8 +133,8 @@ impl<R: Read + Seek> Database<R> {
         Error::Damaged { page, offset: page.saturating_mul(u64::from(self.meta.page_bytes)), why }
     }
 
-    /// Reads page `id` of a tree. `parent` is the page that refers to it. If `id` is invalid, the
-    /// error reports `parent` as damaged.
+    /// Reads page `id` of a tree. `parent` is the page that refers to page `id`. If `id` is
+    /// invalid, the error reports `parent` as damaged.
     pub(crate) fn page(&mut self, id: u64, parent: u64) -> Result<Page, Error> {
         if !(2..self.meta.pages).contains(&id) {
             return Err(self.damaged(parent, "it refers to a page outside the database"));

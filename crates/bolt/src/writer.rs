@@ -193,7 +193,7 @@ struct Tree {
 /// The nodes of one level of a tree that are still in memory.
 #[derive(Debug)]
 struct Level {
-    /// The last full node. It stays in memory until `filling` is full too.
+    /// The last full node. It stays in memory until the next node, `filling`, is full too.
     ///
     /// bbolt needs at least two children in each branch. So if `filling` has only one child when
     /// the tree is finished, the writer moves that child into `full`.

@@ -21,7 +21,8 @@ pub struct Contact {
 /// cases:
 ///
 /// - `repair_after` is `None`.
-/// - At most half of the nodes answer. The cause is then probably the network, not the nodes.
+/// - At most half of the nodes answer. If so many nodes are silent, the cause is probably the
+///   network, not the nodes.
 #[must_use]
 pub fn next_lost(
     nodes: &[Node],

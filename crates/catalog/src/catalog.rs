@@ -226,8 +226,8 @@ impl Catalog {
     ) -> Result<Changed, Refusal> {
         let mut store = self.store(group)?;
         self.check_places(places)?;
-        // A place is not free while it still holds a removed replica of this store. The node must
-        // destroy that replica first.
+        // A place (a node's data directory) is not free while it still holds a removed replica of
+        // this store. The node must destroy that replica first.
         let is_free = |place: &Place| store.removed.iter().all(|removed| removed.place() != *place);
         if store.version != version || !places.iter().all(is_free) {
             return Err(Refusal::Outdated);
@@ -311,9 +311,9 @@ impl Catalog {
             }
         }
         store.version = self.touch(Key::Store(group));
-        // An arriving replica may be blocked by the trace of an earlier replica on the same node.
-        // The node can remove the trace only after this entry is in a checkpoint, so request a
-        // checkpoint.
+        // A new replica may be blocked by the trace of an earlier replica on the same node (see
+        // `has_traces`). The node can remove the trace only after this entry is in a checkpoint, so
+        // request a checkpoint.
         self.has_traces |= !store.arriving.is_empty();
         self.loads.add(&store);
         self.listed.add(&store);
@@ -330,8 +330,8 @@ impl Catalog {
         if self.names.contains(name) { Err(Refusal::Exists) } else { Ok(()) }
     }
 
-    /// Checks the places of a store: there is at least one, each node exists, and no node occurs
-    /// twice.
+    /// Checks the places for the replicas of a store: there is at least one, each node exists, and
+    /// no node occurs twice.
     fn check_places(&self, places: &[Place]) -> Result<(), Refusal> {
         if places.len() > REPLICAS_MAX {
             return Err(TOO_MANY_REPLICAS);

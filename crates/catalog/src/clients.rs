@@ -1,10 +1,10 @@
-//! Decides which stores a client can use, by the names in its certificate.
+//! Decides which stores a client can use, based on the names in the client's certificate.
 //!
 //! A store can list client names in its settings. Two rules apply:
 //!
 //! 1. A store with such a list serves only clients that have a listed name.
-//! 2. If any store lists a client's name, the client can use only the stores that list it. So a
-//!    tenant's client cannot use the store `default` or the stores of other tenants.
+//! 2. If any store lists a client's name, the client can use only the stores that list this name.
+//!    So a tenant's client cannot use the store `default` or the stores of other tenants.
 //!
 //! The list of a deleted store still applies until the store's data is removed.
 

@@ -31,7 +31,8 @@ pub enum Command {
         name: String,
         /// The consensus engine.
         engine: Engine,
-        /// The nodes of the first replicas. See [`Reader::place`](crate::Reader::place).
+        /// The nodes that get the store's first replicas. See
+        /// [`Reader::place`](crate::Reader::place).
         places: Vec<Place>,
         /// The maximum size of the store. See [`Store::quota_bytes`].
         quota_bytes: u64,
@@ -79,7 +80,7 @@ pub enum Command {
     Undelete {
         /// The store's group.
         group: u64,
-        /// The name after the restoration.
+        /// The name that the restored store gets.
         name: String,
     },
     /// Removes the entry of a deleted store. The nodes then remove the data.
@@ -98,7 +99,7 @@ pub enum Command {
         group: u64,
         /// The version of the store's entry that was used to compute `places`.
         version: u64,
-        /// The new places.
+        /// The nodes on which the store should have its replicas.
         places: Vec<Place>,
     },
     /// Reports which replicas joined the store's group or left it. Propose this command only after
@@ -177,8 +178,8 @@ pub enum Refusal {
     Invalid,
 }
 
-/// The encoded form of every command. Each kind of command uses some of the fields. Never change
-/// the meaning of a kind's number or of a field's number.
+/// The encoded form of every command. Each kind of command uses some of the fields. Each kind and
+/// each field has a number. Never change the meaning of these numbers.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
     #[prost(uint32, tag = "1")]

@@ -13,7 +13,7 @@ use crate::{
     check_domain, check_name, check_replicas,
 };
 
-/// The layout that this version writes.
+/// The number of the layout that this version of Conclave writes.
 pub(crate) const FORMAT: u32 = 1;
 
 const NODE: u8 = b'n';

@@ -57,8 +57,9 @@ pub const REPLICAS_DEFAULT: usize = 3;
 /// A group accepts new replicas only in ascending order of their ids. This has two consequences for
 /// the catalog's group:
 ///
-/// - Its first membership must contain all current members of `default`, including learners.
-/// - Its leader must add later members in ascending order of their ids.
+/// - The group's first membership must contain all current members of `default`, including
+///   learners.
+/// - The group's leader must add later members in ascending order of their ids.
 #[must_use]
 pub fn catalog_replica(of_default: ReplicaId) -> ReplicaId {
     ReplicaId(ReplicaId::ASSIGNED_MIN.0 | of_default.0)

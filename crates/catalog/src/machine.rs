@@ -18,8 +18,8 @@ use crate::{
     reply,
 };
 
-/// Maximum number of entries that the apply thread applies without releasing the lock. Readers can
-/// take the lock between two such batches.
+/// Maximum number of log entries that the apply thread applies without releasing the catalog's
+/// lock. Readers can take the lock between two such batches.
 const SLICE_ENTRIES: usize = 64;
 /// Estimated memory per changed entry, in bytes. Includes the key-value pair that a checkpoint
 /// writes for the entry.
@@ -164,7 +164,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// Writes the changed entries to the engine.
+/// Writes the changed entries of the catalog to the state engine.
 #[derive(Clone, Debug)]
 struct CheckpointJob {
     store: Arc<dyn StateStore>,

@@ -8,7 +8,7 @@
 //! 2. The replicas of a store are in different zones if there are enough zones. If there are fewer
 //!    zones than replicas, the replicas are spread over the zones as evenly as possible. A node
 //!    without a zone counts as its own zone.
-//! 3. Each node has its share of the replicas and of the leaders, in relation to its weight.
+//! 3. Each node has a share of the replicas and of the leaders that is proportional to its weight.
 //!
 //! [`due`] chooses the planned moves that begin now, so that no node receives too many replicas at
 //! the same time. Both functions depend only on their arguments. So a new leader of the catalog
@@ -24,8 +24,9 @@ use conclave_hashring::{Cluster, Member, NodeId, Plan, PlanError, Table, Throttl
 
 use crate::{Command, Node, Place, Replica, Store};
 
-/// Maximum number of steps in one plan that rebalance the leaders. Each step relieves an overloaded
-/// node of the leadership of one store. Any remaining steps are left to the next plan.
+/// Maximum number of steps in one plan that rebalance the leaders. In each step, a node that leads
+/// too many stores gives up the leadership of one store. Any remaining steps are left to the next
+/// plan.
 const LEADERS_MAX: usize = 16;
 
 /// New places for the replicas of a store.
@@ -109,8 +110,8 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
         for ((urgency, store, _), row) in stores.into_iter().zip(wanted) {
             let mut places: Vec<Place> =
                 row.iter().filter_map(|node| usable.get(node)).map(|node| node.place()).collect();
-            // Keep a replica on its lost node if no other node can take it. If the node returns,
-            // the replica still has its data.
+            // Keep a replica on its lost node if no other node can take it. If the lost node
+            // returns, the replica still has its data.
             let is_lost = |node: &&&Node| node.lost && !node.draining;
             let lost = store.replicas.iter().filter_map(|of| known.get(&of.place()));
             let lost = lost.filter(is_lost).map(|node| node.place());
@@ -124,7 +125,7 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     spread_leaders(&mut moves, &usable);
     // Drop the moves that change nothing, but keep a move that only lowers `place_count`. Such a
     // move occurs when no node can take a missing replica. Without the move, the store would keep
-    // waiting for that replica, and its other replicas could not move.
+    // waiting for that replica, and the store's other replicas could not move.
     let stays = |of: &Move| {
         of.places.len() == of.store.place_count as usize
             && of.places.iter().copied().eq(of.store.replicas.iter().map(Replica::place))
@@ -165,7 +166,8 @@ fn spread_leaders(moves: &mut [Move], usable: &BTreeMap<NodeId, &Node>) {
     for _ in 0..LEADERS_MAX {
         let mut leads: BTreeMap<u64, u64> = usable.keys().map(|node| (node.0, 0)).collect();
         // Maps `(from, to)` to one store whose leadership can move from node `from` to node `to`.
-        // The value is the store's index in `moves`, and the index of `to` in the store's `places`.
+        // The value is a pair: the store's index in `moves`, and the index of `to` in the store's
+        // `places`.
         let mut handovers: BTreeMap<(u64, u64), (usize, usize)> = BTreeMap::new();
         for (store, Move { places, .. }) in moves.iter().enumerate() {
             let Some(leader) = places.first() else { continue };
@@ -221,8 +223,8 @@ fn find_way(
 /// Selects the planned moves that can begin now. `room` maps each node to the number of replicas
 /// that it can receive now. `room` omits nodes that do not answer.
 ///
-/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, replicas move only
-/// away from members that are leaving the cluster.
+/// If an operator has [stopped](crate::Reader::moves_are_stopped) the moves, a move begins only if
+/// it takes a replica off a node that is leaving the cluster.
 #[must_use]
 pub fn due<'a>(
     plan: &'a [Move],

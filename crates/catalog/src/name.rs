@@ -48,7 +48,7 @@ pub fn check_name(name: &str) -> Result<(), NameError> {
 }
 
 /// Checks the domain of the stores. A client can choose a store with the host name `STORE.DOMAIN`.
-/// An empty text means that the stores have no domain.
+/// An empty string means that the stores have no domain.
 ///
 /// # Errors
 /// [`NameError::Domain`].

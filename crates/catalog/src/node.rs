@@ -36,8 +36,8 @@ pub struct Node {
     /// Whether it was an operator who set `draining`.
     ///
     /// - `true`: only an operator can clear `draining`.
-    /// - `false`: Conclave manages `draining`. It sets the flag when it starts to remove the node
-    ///   from the cluster, and clears the flag if the removal fails.
+    /// - `false`: Conclave manages `draining`. It sets `draining` when it starts to remove the node
+    ///   from the cluster, and clears `draining` if the removal fails.
     #[prost(bool, tag = "8")]
     pub drained: bool,
     /// Whether the node counts as lost, because it has not answered for too long. The replicas of a

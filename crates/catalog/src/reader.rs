@@ -52,7 +52,8 @@ pub enum Listing {
         /// bring back an older version.
         is_durable: bool,
     },
-    /// The group belonged to a store whose data must be removed.
+    /// The group belonged to a store that has been purged: its entry is gone, and its data must be
+    /// removed.
     Purged {
         /// Whether the last checkpoint contains the removal of the store's entry. If not, a restart
         /// can bring the entry back.
@@ -81,7 +82,8 @@ impl Reader {
     ///
     /// - A store that [lists names](Store::client_names) serves only clients with one of these
     ///   names.
-    /// - If any store lists a client's name, the client can use only the stores that list it.
+    /// - If any store lists a client's name, the client can use only the stores that list this
+    ///   name.
     /// - If this node does not know the store yet, the result is `true`. The caller must check
     ///   again when the store is known.
     #[must_use]
@@ -116,7 +118,7 @@ impl Reader {
         }
     }
 
-    /// The nodes, by id.
+    /// The nodes, ordered by id.
     #[must_use]
     pub fn nodes(&self) -> Vec<Node> {
         self.shared.read().catalog.nodes.values().cloned().collect()

@@ -6,8 +6,8 @@
 //!   replicas ───Move───▶ leaving ──ReportMembers──▶ removed ──ReportDestroyed──▶ (not listed)
 //!            ◀──Move────         (by the group's leader)    (by the replica's node)
 //! ```
-//! At any time, an entry lists at most one replica of each data directory. So a node always knows
-//! to which replica its log of the store belongs.
+//! At any time, a store's entry in the catalog lists at most one replica in each data directory. So
+//! if a node has a log of the store, the node knows to which replica this log belongs.
 
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 
@@ -29,7 +29,7 @@ pub struct Store {
     #[prost(enumeration = "State", tag = "4")]
     pub state: i32,
     /// The replicas with which the store was created. Empty until `replicas` changes for the first
-    /// time. Use [`first_replicas`](Self::first_replicas) to read them.
+    /// time. Use [`first_replicas`](Self::first_replicas) to read this field.
     #[prost(message, repeated, tag = "5")]
     pub founders: Vec<Replica>,
     /// The replicas that the store should have. The first replica in this list should lead the
@@ -54,8 +54,8 @@ pub struct Store {
     /// Replicas that the group has removed, but whose nodes may still have the data.
     #[prost(message, repeated, tag = "12")]
     pub removed: Vec<Replica>,
-    /// The number of replicas that the store got when it was created or last moved. `replicas` is
-    /// shorter if the group has lost replicas since then.
+    /// The number of replicas that the store got when it was created or last moved. The list
+    /// `replicas` is shorter than this number if the group has lost replicas since then.
     #[prost(uint32, tag = "13")]
     pub place_count: u32,
     /// The ids of new replicas that do not vote yet, because they are still catching up.

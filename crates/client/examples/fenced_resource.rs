@@ -20,7 +20,7 @@ struct Resource {
 }
 
 impl Resource {
-    /// Writes the line, unless a later holder has already written.
+    /// Writes the line, unless a later holder of the lock has already written.
     fn write(&self, token: Token, line: &str) -> Result<(), Stale> {
         let mut state = self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let (highest, lines) = &mut *state;
@@ -33,7 +33,7 @@ impl Resource {
     }
 }
 
-/// The error for a write by an earlier holder.
+/// The error for a write by an earlier holder of the lock.
 #[derive(Debug)]
 struct Stale {
     token: Token,

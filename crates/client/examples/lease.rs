@@ -1,4 +1,4 @@
-//! A lease: a registration that lasts as long as its program runs.
+//! A lease: a program registers itself with a key that exists as long as the program runs.
 //!
 //! `cargo run -p conclave-client --example lease [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

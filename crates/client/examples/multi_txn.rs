@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     Ok(())
 }
 
-/// A handle to a store. Creates the store if it does not exist.
+/// Returns a client for the store `name`. Creates the store if it does not exist.
 async fn store(client: &Client, name: &str) -> Result<Client, Box<dyn StdError>> {
     let request = CreateRequest { name: name.to_owned(), ..CreateRequest::default() };
     let created = client.ask_once(request, |channel, request| async move {

@@ -1,5 +1,5 @@
-//! A mutex: it has one holder at a time, and each holder gets a higher token. A client that stops
-//! waiting leaves no key in the queue.
+//! A mutex: it has one holder at a time, and each holder gets a higher fencing token than the
+//! holder before it. A client that stops waiting leaves no key in the queue.
 //!
 //! `cargo run -p conclave-client --example mutex [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

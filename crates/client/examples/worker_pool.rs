@@ -1,9 +1,9 @@
 //! Several workers share jobs. Each job has a lock, so that only one worker does the job.
 //!
 //! One worker hangs, and another worker takes over its job. When the first worker continues, it
-//! still believes that it holds the lock. To stop that worker, each result carries the fencing
-//! token of the worker's lock. The archive refuses a result if it has already stored a result with
-//! a higher token.
+//! still believes that it holds the lock. That worker must not overwrite a newer result, so each
+//! result carries the fencing token of the worker's lock. The archive refuses a result if it has
+//! already stored a result with a higher token.
 //!
 //! `cargo run -p conclave-client --example worker_pool [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

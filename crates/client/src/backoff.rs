@@ -22,7 +22,8 @@ impl Backoff {
     }
 
     /// Records another failure, and returns the pause before the next attempt. The pause is random,
-    /// between 50 % and 100 % of `min · 2^failures`. That product is capped at `max`.
+    /// between 50 % and 100 % of `min · 2^failures`. If `min · 2^failures` exceeds `max`, `max` is
+    /// used instead.
     pub(crate) fn pause(&mut self) -> Duration {
         let whole = self
             .min

@@ -88,18 +88,17 @@ impl Shared {
         Ok(Self::over(ways, config, Login::default(), Arc::new(ids_are_honoured)))
     }
 
-    /// Returns a new state for the requests of `user`. The new state shares the connections of
-    /// `self`.
+    /// Returns a new `Shared` for the requests of `user`. It uses the connections of `self`.
     pub(crate) fn of_user(&self, user: User) -> Arc<Self> {
         self.with_login(self.login.of_user(user))
     }
 
-    /// Returns a new state for requests to `store`. The new state shares the connections of `self`.
+    /// Returns a new `Shared` for requests to `store`. It uses the connections of `self`.
     pub(crate) fn in_store(&self, store: AsciiMetadataValue) -> Arc<Self> {
         self.with_login(self.login.in_store(store))
     }
 
-    /// Returns a new state with `login`. The new state starts with the current endpoint of `self`.
+    /// Returns a new `Shared` with `login`. It starts with the current endpoint of `self`.
     fn with_login(&self, login: Login) -> Arc<Self> {
         let ids_are_honoured = Arc::clone(&self.ids_are_honoured);
         let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
@@ -132,8 +131,9 @@ impl Shared {
         Arc::ptr_eq(&self.ids_are_honoured, &other.ids_are_honoured)
     }
 
-    /// Asks all endpoints at the same time, and continues with the one that answers first. If none
-    /// answers within `limit`, the client keeps its current endpoint.
+    /// Sends a request to all endpoints at the same time. The endpoint that answers first becomes
+    /// the client's current endpoint. If none answers within `limit`, the client keeps its current
+    /// endpoint.
     pub(crate) async fn find_endpoint(&self, limit: Duration) {
         if self.ways.len() < 2 {
             return;
@@ -360,7 +360,7 @@ impl Shared {
     ///
     /// The client finds out with a probe: an empty transaction with a malformed id. A server that
     /// supports ids complains about this id, and any other server accepts the probe. The client
-    /// caches either result. If the probe fails for another reason, nothing is cached.
+    /// caches the result in both cases. If the probe fails for another reason, nothing is cached.
     async fn honours_ids(&self, deadline: Instant) -> Result<bool, Error> {
         if let Some(honoured) = self.ids_are_honoured.get() {
             return Ok(*honoured);
@@ -410,9 +410,9 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the final error after a refusal that does not show whether an earlier attempt was
-    /// applied. This happens when the server rejects the password or token, or when its disk is
-    /// full.
+    /// Returns the final error of a refused request, if the refusal does not show whether an
+    /// earlier attempt was applied. Such a refusal occurs when the server rejects the password or
+    /// token, or when the server's disk is full.
     fn refuse_unseen(mut self, error: Error, status: Status, waited: Duration) -> Error {
         if !self.unknown || self.repeat == Repeat::Read {
             return error;

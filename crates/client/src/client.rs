@@ -26,8 +26,8 @@ use crate::{
 /// other endpoints until the request's timeout.
 ///
 /// A modifying request with an unknown outcome is safe to repeat only if the servers detect
-/// duplicates. Conclave detects them by the request id in the metadata, so the client repeats the
-/// request. With other servers, such a request ends with [`Error::OutcomeUnknown`].
+/// duplicates. Conclave detects duplicates by the request id in the metadata, so the client repeats
+/// the request. With other servers, such a request ends with [`Error::OutcomeUnknown`].
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -59,8 +59,8 @@ impl Client {
 
     /// A client with this configuration. Must be called within a tokio runtime.
     ///
-    /// `https://` endpoints need the feature `tls`. For them, the client trusts the certificate
-    /// authorities of the operating system, and presents no certificate of its own.
+    /// `https://` endpoints need the feature `tls`. For such endpoints, the client trusts the
+    /// certificate authorities of the operating system, and presents no certificate of its own.
     ///
     /// # Errors
     /// The first problem with the configuration.
@@ -83,7 +83,8 @@ impl Client {
         Ok(Self { shared: Shared::new(config, tls)?, timeout, reads: Reads::default() })
     }
 
-    /// Asks all endpoints at the same time, and continues with the one that answers first.
+    /// Sends a request to all endpoints at the same time. The client then uses the endpoint that
+    /// answers first.
     ///
     /// Without this call, a client begins with a random endpoint. That endpoint may accept
     /// connections but never answer. The first request then takes longer, or fails if it is not
@@ -128,8 +129,8 @@ impl Client {
     ///
     /// Any member can answer these reads, so they are usually as fast as stale reads.
     ///
-    /// To continue a session in another program, send it the result of [`seen`](Self::seen). That
-    /// program creates its handle with [`Consistency::Session`].
+    /// To continue a session in another program, send that program the result of
+    /// [`seen`](Self::seen). That program creates its handle with [`Consistency::Session`].
     ///
     /// ```no_run
     /// # async fn example(client: conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -166,8 +167,8 @@ impl Client {
 
     /// Returns a new handle that sends all its requests to this store of the cluster. The new
     /// handle uses the connections of this handle. Each store has its own keys, revisions, leases
-    /// and users. Without this method, the servers use the store `default`, unless the endpoint's
-    /// host name chooses another store.
+    /// and users. If a handle names no store, the servers use the store `default`, unless the
+    /// endpoint's host name chooses another store.
     ///
     /// If there is no such store, each request ends with [`Error::Answered`] and the code
     /// `NotFound`. Servers without stores, such as etcd, ignore the name and use their single key
@@ -182,7 +183,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`ConfigError::Store`] if no store can have this name.
+    /// [`ConfigError::Store`] if the name is not valid for a store.
     pub fn in_store(&self, name: &str) -> Result<Self, ConfigError> {
         let store = AsciiMetadataValue::try_from(name).ok().filter(|_| !name.is_empty());
         let store = store.ok_or_else(|| ConfigError::Store(name.to_owned()))?;

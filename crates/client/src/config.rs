@@ -17,11 +17,12 @@ const SECURE: &str = "https://";
 /// closes a connection if pings are less than five seconds apart, or if a ping arrives without an
 /// active stream.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
-/// Maximum time for the answer to a ping. After this time, the client closes the connection.
+/// Maximum time to wait for the answer to a ping. After this time, the client closes the
+/// connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum number of unread bytes of one answer or one watch. The server sends further bytes only
-/// after the program has read some.
+/// Maximum number of unread bytes of one answer or one watch. At this limit, the server sends more
+/// bytes only after the program has read some of them.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum number of unread bytes on one connection. This is the highest value that HTTP/2 allows.
 /// A lower value would have two risks:
@@ -112,7 +113,7 @@ impl Config {
         Ok(endpoints.into_iter().zip(&self.endpoints).map(channel).collect())
     }
 
-    /// Converts the endpoints for tonic.
+    /// Converts the configured addresses to tonic's type `Endpoint`.
     fn endpoints(&self) -> Result<Vec<Endpoint>, ConfigError> {
         for (time, name) in [
             (self.request_timeout, "request_timeout"),

@@ -16,8 +16,8 @@ use crate::kv::Revision;
 /// The metadata key for the consistency of a read.
 const CONSISTENCY: &str = "conclave-consistency";
 
-/// How recent the data of a read must be. A read with a weaker level is faster, because the member
-/// that answers it seldom or never asks the leader.
+/// How recent the data of a read must be. A read with a weaker level is faster, because the
+/// answering member seldom or never needs to ask the leader.
 ///
 /// etcd knows only `Linearizable` and `Stale`. It treats the other levels as `Linearizable`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,8 @@ pub enum Consistency {
     /// The data is at most this old: the read sees every write that was acknowledged at least this
     /// long before the read began. The duration is rounded down to whole milliseconds.
     Bounded(Duration),
-    /// The read sees some earlier state. A later read can see an older state.
+    /// The read can see a state of any age. A later read can even see an older state than this
+    /// read.
     Stale,
 }
 
@@ -79,7 +80,7 @@ impl Reads {
             // revision.
             Consistency::Session(_) => format!("session={}", self.seen().0.max(1)),
             Consistency::Bounded(age) => match age.as_millis() {
-                // A server refuses a bound of zero. So send no level, and the server reads
+                // A server refuses a maximum age of zero. So send no level, and the server reads
                 // linearizably.
                 0 => return request,
                 age => format!("bounded={}ms", u64::try_from(age).unwrap_or(u64::MAX)),
@@ -142,8 +143,8 @@ mod tests {
         session.note(Revision(3));
         assert_eq!(marked(&session).unwrap(), "session=9");
         assert_eq!(client.seen(), Revision(5), "the client's other users do not wait for it");
-        // Locks always read linearizably. If a lock has seen a revision, the session must see it
-        // too.
+        // Locks always read linearizably. If the read of a lock has seen a revision, the session
+        // must see that revision too.
         session.at(Consistency::Linearizable).note(Revision(12));
         assert_eq!(marked(&session).unwrap(), "session=12");
         assert_eq!(marked(&session.elsewhere()).unwrap(), "session=1");

@@ -1,4 +1,4 @@
-//! Leader elections: one of the candidates leads, and observers follow the current leader.
+//! Leader elections: one of the candidates leads, and observers learn who the current leader is.
 //!
 //! An election is a [`Mutex`](crate::Mutex) whose holder is the leader. The leader publishes a
 //! value under its key. This value is called the *proclamation*.
@@ -75,7 +75,8 @@ impl Election {
         self.read_leader().await.map(|(leader, _)| leader)
     }
 
-    /// Follows the current leader, all later leaders, and their proclamations.
+    /// Returns an observer that reports the current leader, all later leaders, and their
+    /// proclamations.
     #[must_use]
     pub fn observe(&self) -> Observer {
         Observer { election: self.clone(), told: None, following: None }
@@ -91,9 +92,9 @@ impl Election {
             else {
                 return Ok((None, revision));
             };
-            // Read the leader's value at the same revision as the queue, because the leader's key
-            // certainly existed then. If the server has compacted that revision, read the queue
-            // again.
+            // Read the leader's value at the revision at which the queue was read, because the
+            // leader's key certainly existed at that revision. If the server has compacted that
+            // revision, read the queue again.
             match client.read(Get::new(first).at(revision)).await {
                 Ok(found) => return Ok((found.kvs.into_iter().next().map(Leader::from), revision)),
                 Err(error) if error.is(conclave_api::errors::EtcdError::Compacted) => {}
@@ -204,8 +205,8 @@ pub enum ObserveError {
     Watch(WatchError),
 }
 
-/// Follows the leaders and proclamations of an election. If several changes follow each other
-/// quickly, the observer can skip all changes except the last.
+/// Reports the leaders and proclamations of an election. If several changes happen in a short time,
+/// the observer can skip all changes except the last.
 #[derive(Debug)]
 pub struct Observer {
     election: Election,
@@ -224,7 +225,7 @@ struct Following {
 
 impl Following {
     /// Updates the known leader with the events in `batch`. Returns `false` if there may be a new
-    /// leader. The caller must then read the leader from the server.
+    /// leader. In that case, the caller must ask the server who leads.
     fn take(&mut self, batch: Batch) -> bool {
         // There was no leader, so these events mean that a candidate has arrived.
         let Some(leader) = &mut self.leader else { return false };

@@ -1,7 +1,7 @@
 //! Chooses the endpoint for a request: the endpoint that answered last, or another one if that
 //! endpoint fails.
 //!
-//! 1. A client uses the same endpoint as long as it answers.
+//! 1. A client uses the same endpoint as long as this endpoint answers.
 //! 2. After a failure, the client does not use the endpoint for some time. This pause grows with
 //!    each further failure in a row.
 //! 3. If all endpoints have failed, the client next uses the endpoint whose pause ends first.

@@ -46,8 +46,8 @@ pub enum Error {
         /// The last endpoint's error.
         last: Option<Box<Status>>,
     },
-    /// The server applied the request, but the answer was lost. The answer was too large to keep,
-    /// so the server cannot resend it. Do not send the request again.
+    /// The server applied the request, but the answer was lost. The server cannot resend the
+    /// answer, because it was too large for the server to keep. Do not send the request again.
     #[error("the request was applied, but its answer was lost: {0}")]
     AnswerLost(String),
     /// The server's answer lacks a required field. The server or a proxy is faulty.
@@ -95,7 +95,7 @@ fn because(last: &Option<Box<Status>>) -> String {
 }
 
 /// Returns the server's message. If there was no answer, returns the root cause of the failure. The
-/// outer errors are of no use, because they contain only internal names.
+/// errors that wrap this cause are of no use, because they contain only internal names.
 fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {
@@ -119,7 +119,7 @@ pub enum ConfigError {
     /// or a certificate or key is unusable. Contains the reason.
     #[error("{0}")]
     Tls(String),
-    /// No store can have this name.
+    /// The name is not valid for a store.
     #[error("`{0}` is not a valid name of a store")]
     Store(String),
     /// A duration in the configuration is zero. Contains the name of the setting.

@@ -154,7 +154,7 @@ macro_rules! keys_from {
 }
 keys_from!(Bytes, String, Vec<u8>, &'static str, &'static [u8]);
 
-/// The sort criterion of a read.
+/// The criterion by which a read sorts its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
     /// Sort by the key.
@@ -202,7 +202,7 @@ impl Get {
         self
     }
 
-    /// Lets the contacted member answer from its current state without any synchronization, so the
+    /// Lets the contacted member answer from its local state without asking the leader, so the
     /// result can be old. By default, a read sees every write that was acknowledged before the read
     /// began.
     #[must_use]

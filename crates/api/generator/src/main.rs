@@ -12,7 +12,7 @@ use protox::prost::Message;
 mod protos;
 
 /// Messages that contain a password, a password hash or a token. The module `secrets` implements
-/// `Debug` for these messages, without the secret fields.
+/// `Debug` for these messages, and omits the secret fields from the output.
 const SECRETS: [&str; 9] = [
     ".authpb.User",
     ".etcdserverpb.AuthenticateRequest",

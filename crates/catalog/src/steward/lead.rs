@@ -4,7 +4,7 @@
 //!
 //! 1. It adds the new replica as a learner.
 //! 2. It waits until the learner has caught up.
-//! 3. It swaps the voters in one joint change.
+//! 3. In one joint change, it makes the learner a voter and removes the old replica.
 //!
 //! Each step depends only on the catalog and on the current membership. So a new leader can
 //! continue the work of an earlier leader, even if that leader had an older catalog.
@@ -55,8 +55,8 @@ pub fn must_change(store: &Store, membership: &Membership) -> bool {
 ///   change before you read `status`. The engine answers
 ///   [`ChangeError::Nothing`](conclave_consensus::ChangeError::Nothing) only if this replica leads
 ///   and the last change is settled.
-/// - This replica has led for at least one election timeout. Before that, a leader does not know
-///   which replicas answer.
+/// - This replica has led for at least one election timeout. During this first timeout, a leader
+///   does not know yet which replicas answer.
 #[must_use]
 pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
     let config = &status.config;
@@ -75,9 +75,9 @@ pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
         let group = store.group;
         return Some(Step::Report(Command::ReportMembers { group, voting, removed }));
     }
-    // Add the missing replicas in ascending order of their ids, as the group requires. Also add
-    // missing replicas that are already `leaving`, and remove them afterwards. If the group skipped
-    // such a replica, a later leader with an older catalog could still add it.
+    // Add the replicas that are missing from the membership. The group requires ascending order of
+    // their ids. Also add missing replicas that are already `leaving`, and remove them afterwards.
+    // If the group skipped such a replica, a later leader with an older catalog could still add it.
     let missing = |replicas: &[Replica]| {
         let missing = replicas.iter().filter(|of| of.id >= config.next_replica.0);
         missing.min_by_key(|of| of.id).copied()
@@ -113,7 +113,7 @@ pub(super) fn is_ready(status: &Status, learner: &ReplicaId) -> bool {
 ///
 /// - There is nothing to change.
 /// - A learner in `promoted` has not caught up yet.
-/// - At most half of the new voters are active.
+/// - At most half of the voters that the group would have after the change are active.
 pub(super) fn change(
     status: &Status,
     promoted: BTreeSet<ReplicaId>,

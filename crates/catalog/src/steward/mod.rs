@@ -12,7 +12,7 @@
 //!    with an outdated catalog from starting the replica again. The node keeps the trace while its
 //!    *durable* catalog (the last checkpoint) lists the replica.
 //! 4. After a restart, the node's catalog can be older than a trace. So the node keeps all traces
-//!    until the first read barrier on the catalog.
+//!    until its first read barrier on the catalog has completed.
 //! 5. A store's entry never lists two replicas in one data directory. The node must destroy the
 //!    earlier replica first ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always
 //!    knows which replica a log belongs to.
@@ -22,7 +22,7 @@
 //! - When the node starts, call [`Steward::next`] for each group in the catalog or in the log.
 //!   Later, call it for each [changed](crate::CatalogObserver) group.
 //! - Carry out the returned action and call `next` again, until it returns `None`.
-//! - For each group that this node leads, also call [`next_step`] whenever the entry, the
+//! - For each group that this node leads, also call [`next_step`] whenever the store's entry, the
 //!   membership or the followers' progress changes.
 
 mod lead;
@@ -40,9 +40,9 @@ use crate::{Command, Listing, Place, Replica, Stage, Store};
 /// The state of a group's replica on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Here {
-    /// The log contains nothing about the group.
+    /// The node's log contains nothing about the group.
     Nothing,
-    /// A log whose replica has not started in this process.
+    /// The replica has a log, but has not started in this process.
     Stopped,
     /// A replica that has started in this process. The replica may have ended since then.
     Started,
@@ -69,7 +69,7 @@ pub enum Action {
         /// The replica.
         replica: Replica,
     },
-    /// Start the replica with its log.
+    /// Start the replica with its existing log.
     Reopen {
         /// The store's entry.
         store: Arc<Store>,
@@ -81,7 +81,7 @@ pub enum Action {
     /// 1. Stop the replica if it is running.
     /// 2. Mark the replica as destroyed in the node's log, even if the replica has never started.
     ///    This mark, the *trace*, stops the replica from starting again.
-    /// 3. Delete its state.
+    /// 3. Delete the replica's state.
     Destroy(GroupId),
     /// Remove the *trace*, which is the mark that the destroyed log has left.
     Forget(GroupId),
@@ -159,8 +159,8 @@ impl Steward {
             (Some((replica, _)), Here::Stopped) => {
                 Some(Action::Reopen { store: Arc::clone(store), replica })
             }
-            // If the node has a log but the catalog lists no replica for it, the catalog is
-            // outdated. Wait for a newer catalog.
+            // If the node has a log of this group but the catalog lists no replica on this node,
+            // the catalog is outdated. Wait for a newer catalog.
             (Some(_), Here::Started) | (None, _) => None,
         }
     }

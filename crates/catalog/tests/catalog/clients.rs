@@ -33,7 +33,8 @@ fn a_listed_client_uses_only_its_stores_and_others_none_of_them() {
     assert_eq!(admitted(&catalog, &["y"]), "-+++");
     assert_eq!(admitted(&catalog, &[]), "+--+");
 
-    // A client that only a deleted store lists still cannot use the other stores.
+    // Even if the only store that lists a client is deleted, the client cannot use the other
+    // stores.
     let deleted = catalog.store(Command::Delete { group: a, purge_at: 9 });
     assert_eq!(admitted(&catalog, &["x"]), "-+-+", "there is no store a");
     catalog.checkpoint();

@@ -11,7 +11,7 @@ use conclave_consensus::{
 };
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
 
-/// The number of the data directory of every node in [`Catalog::with_nodes`].
+/// The id of the data directory of every node in [`Catalog::with_nodes`].
 pub(crate) const DIRECTORY: u64 = 7;
 
 /// The catalog of one node.

@@ -23,12 +23,12 @@ fn check(catalog: &Catalog) {
     let total: f64 = nodes.iter().map(weight).sum();
     for node in &nodes {
         let (part, load, led) = (weight(node) / total, loads[&node.id], led[&node.id]);
-        // The planner allows a difference of 5 %.
+        // The planner lets a node's number of replicas differ from its share by 5 %.
         let share = part * (STORES * REPLICAS) as f64;
         let allowed = (share * 0.95).floor() as usize..=(share * 1.05).ceil() as usize;
         assert!(allowed.contains(&load), "{load} replicas instead of {allowed:?}: {node:?}");
-        // Allow 10 % less than the share. The planner does not move a leader for a small gain in
-        // balance.
+        // A node may lead 10 % fewer stores than its share. The planner does not move a leader for
+        // a small gain in balance.
         let least = (part * STORES as f64 * 0.9) as usize;
         assert!(led + 1 >= least, "leads {led} stores instead of {least}: {node:?}");
     }

@@ -88,9 +88,9 @@ fn a_replica_is_destroyed_only_after_its_group_has_removed_it() {
     assert_eq!(next(&catalog, Here::Destroyed), Some(Action::Report(report.clone())));
     catalog.store(report);
 
-    // The trace of the destroyed log must stay while the durable catalog lists the replica. After a
-    // crash, the node goes back to the durable catalog. Without the trace, the replica would then
-    // start again.
+    // A destroyed replica leaves a mark in the log, its *trace*. The trace must stay while the
+    // durable catalog (the last checkpoint) lists the replica. After a crash, the node goes back to
+    // the durable catalog. Without the trace, the replica would then start again.
     assert_eq!(next(&catalog, Here::Destroyed), None);
     catalog.checkpoint();
     assert_eq!(next(&catalog, Here::Destroyed), Some(Action::Forget(id)));

@@ -1,4 +1,4 @@
-//! Tests that no store loses data if events happen in a random order.
+//! Runs events in random orders, and tests that no store loses data.
 //!
 //! The model has several nodes. Each node has its own copy of the catalog, which can be old. Nodes
 //! crash and lose their disks. Commands reach the catalog late, or twice. The stores' groups follow
@@ -299,8 +299,8 @@ impl World {
         })
     }
 
-    /// Lets a replica become the leader if it can. The leader then writes or changes the
-    /// membership.
+    /// Lets a replica become the leader if it can. The leader then appends a write or a change of
+    /// the membership.
     fn lead(&mut self, at: usize, group: u64) -> Result<(), Violation> {
         let runs = |member: &Member, log: &Log| member.is_up && log.runs;
         let Some(log) = self.members[at].logs.get(&group) else { return Ok(()) };
@@ -434,7 +434,7 @@ impl World {
         }
     }
 
-    /// Simulates a change of a store by an operator or the planner. The change may be based on an
+    /// Simulates that an operator or the planner changes a store. The change may be based on an
     /// outdated catalog.
     fn plan(&mut self, at: usize) {
         let is_old = self.rng.one_in(4);

@@ -22,7 +22,7 @@ use super::{
 
 /// Maximum time between two checks of the clock. A timer alone is not enough, because timers stop
 /// while the machine is suspended. If the lease expires during a suspension, the next check detects
-/// it.
+/// the expiry.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The state of a lease. It is shared by the renewal task, the holder, and all tasks that wait for

@@ -1,5 +1,5 @@
-//! Grants and renews leases by hand, without a background task. These calls are for programs that
-//! manage the leases of other clients.
+//! Grants and renews leases only when the program asks for it, without a background task. These
+//! calls are for programs that manage the leases of other clients.
 
 use std::time::Duration;
 
@@ -36,7 +36,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`]; [`EtcdError::LeaseExist`](conclave_api::errors::EtcdError::LeaseExist) if the
-    /// lease exists. An earlier attempt of this same request may have created the lease.
+    /// lease exists. In that case, an earlier attempt of this same request may have created the
+    /// lease.
     pub async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<Duration, Error> {
         let request = LeaseGrantRequest { ttl: whole_seconds(ttl), id: lease.0 };
         let call = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };

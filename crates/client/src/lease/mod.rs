@@ -66,8 +66,8 @@ impl Client {
     /// See [`Error`]; [`EtcdError::LeaseTtlTooLarge`] if `ttl` is above [`TTL_MAX`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let seconds = whole_seconds(ttl);
-        // The client chooses the lease id itself. This lets it repeat a grant whose answer was
-        // lost. It also lets the client revoke the lease if the caller cancels this call.
+        // The client chooses the lease id itself. So the client can repeat a grant whose answer was
+        // lost. The client can also revoke the lease if the caller cancels this call.
         let id = LeaseId(i64::try_from(random_bits() >> 1).unwrap_or(i64::MAX).max(1));
         let runtime = Handle::current();
         let unclaimed = Unclaimed {
@@ -176,8 +176,8 @@ fn seconds_of(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// A lease that is requested but not yet returned to the caller. If the caller cancels the call,
-/// the client revokes the lease.
+/// A lease that the client has requested from the server, but has not handed to the caller yet. If
+/// the caller cancels the call, the client revokes the lease.
 struct Unclaimed<'a> {
     client: &'a Client,
     runtime: Handle,
@@ -249,8 +249,8 @@ impl Lease {
         self.ttl
     }
 
-    /// The time on the local clock until which the lease certainly exists. Each renewal extends
-    /// this time.
+    /// The time on the local clock until which the lease certainly exists. Each renewal moves this
+    /// deadline to a later time.
     #[must_use]
     pub fn deadline(&self) -> Moment {
         self.state.deadline()

@@ -11,7 +11,7 @@ const GRANT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A revocation that is repeated until the lease has certainly ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Revocation {
-    /// The time at which the lease has certainly expired, even if no revocation succeeded.
+    /// The time by which the lease has certainly expired, even if no revocation succeeded.
     expires: Moment,
     /// Whether a cancelled grant may still reach the server after the revocation.
     may_come: bool,

@@ -5,8 +5,8 @@
 //!    client than for the server.
 //! 2. The client also subtracts a margin, because clocks drift and tasks can wake late. The margin
 //!    is a tenth of the TTL, but at most one second.
-//! 3. A lost lease stays lost. A late answer does not restore it, because the holder may already
-//!    have reacted to the loss.
+//! 3. A lost lease stays lost. A late answer to a renewal does not restore the lease, because the
+//!    holder may already have reacted to the loss.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub enum Loss {
 pub(crate) struct Tenure {
     /// The granted TTL, counted from `sent`.
     ttl: Duration,
-    /// The time at which the last answered request was sent.
+    /// The time at which the client sent the last grant or renewal that got an answer.
     sent: Moment,
     lost: Option<Loss>,
 }
