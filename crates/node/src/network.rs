@@ -27,8 +27,8 @@ use crate::{
 /// A transport that has bound its addresses, and the thread that runs its tasks.
 pub(crate) struct Network {
     pub(crate) transport: Arc<TcpTransport>,
-    /// The time at which the transport began to listen. `None` if the other members cannot find
-    /// this member, because the operating system chose its ports.
+    /// The time at which the transport began to listen. `None` if the operating system chose the
+    /// ports, because the other members then cannot find this member.
     pub(crate) since: Option<Instant>,
     /// The highest version of the peer protocol that this member uses.
     pub(crate) version_max: u32,
@@ -41,7 +41,7 @@ pub(crate) struct Network {
 ///
 /// The transport needs a doorkeeper before it binds its ports. But the real one needs the data
 /// directory, which the node opens later. So the node gives the transport this stand-in, which
-/// forwards to the real doorkeeper once that is set.
+/// forwards to the real doorkeeper as soon as the node has set it.
 #[derive(Debug, Default)]
 struct DeferredDoorkeeper {
     real: OnceLock<Arc<dyn Doorkeeper>>,
@@ -73,8 +73,8 @@ impl Network {
         Self::listen_with(config, bootstrap, peering, VERSION_MAX).await
     }
 
-    /// [Listens](Self::listen) like an older version, which uses the peer protocol only up to
-    /// `version_max`.
+    /// Like [`listen`](Self::listen), but acts as an older version of Conclave, which knows the
+    /// peer protocol only up to version `version_max`.
     pub(crate) async fn listen_with(
         config: &Config,
         bootstrap: &Bootstrap,

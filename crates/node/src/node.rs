@@ -84,15 +84,16 @@ async fn prepare_restart(
     Ok(stored.map_or(bootstrap, |stored| stored.bootstrap))
 }
 
-/// Returns the error that stops this member after the other members have proved its data wrong.
-/// `has_rejoin` says whether `--rejoin` was already set at the time of the proof.
+/// Returns the error that stops this member after the other members have proved that its data is
+/// wrong. `has_rejoin` says whether this member already ran with `--rejoin` when the wrong data was
+/// detected.
 fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
     let wrong = if has_rejoin { Unusable::WrongDataKept } else { Unusable::WrongData };
     wrong.for_data_dir(data_dir).into()
 }
 
 /// Replaces a member whose data is wrong with a new replica. The old data is deleted only after the
-/// other members have agreed.
+/// other members have agreed to the replacement.
 async fn rebuild(
     config: &Config,
     stored: &StoredMember,
@@ -208,7 +209,7 @@ impl Node {
         self.front.client_addr()
     }
 
-    /// Returns when the node can serve requests, and the leader knows that this node has started.
+    /// Waits until the node can serve requests and the leader knows that this node has started.
     /// Does not return while the cluster has no quorum.
     pub async fn ready(&self) {
         // The group has started, so the members are known.
@@ -227,8 +228,8 @@ impl Node {
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = comparison::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {
-                    // Halt the node even if the record cannot be written. The next start still
-                    // detects the wrong data, from the alarm in the replicated state.
+                    // Halt the node even if it cannot record that its data is wrong. The next start
+                    // still detects the wrong data, from the alarm in the replicated state.
                     tracing::error!(%error, "cannot record that the data is wrong");
                 }
                 wrong_data(has_rejoin, self.data_dir.path())

@@ -2,8 +2,8 @@
 //! other parts of the node.
 //!
 //! Clients must not use up the file descriptors that the log, the state and the peers need. So some
-//! descriptors are reserved, and clients share the rest. Further clients wait until another client
-//! disconnects (module `front`).
+//! descriptors are reserved, and clients share the rest. When the clients have used up their share,
+//! a new client waits until another client disconnects (module `front`).
 
 use std::io;
 

@@ -1,9 +1,10 @@
 //! Passes each request from another member to the part of the node that answers it:
 //!
 //! - [`Leases`]: requests about leases.
-//! - [`Features`]: the use of newer features.
-//! - [`Comparison`]: checksums of the data.
-//! - [`StoreAnswerer`]: the stores of this node, for example the request to seal a deleted store.
+//! - [`Features`]: requests about the use of newer features.
+//! - [`Comparison`]: requests for checksums of the data.
+//! - [`StoreAnswerer`]: requests about the stores of this node, for example the request to seal a
+//!   deleted store.
 //! - [`Members`]: all other requests.
 
 use std::{
@@ -38,7 +39,7 @@ pub(crate) trait StoreAnswerer: fmt::Debug + Send + Sync {
         runtime: &Handle,
     ) -> Option<Responder>;
 
-    /// Starts a task on `runtime` that answers a question from a store's leader during a comparison
+    /// Starts a task on `runtime` that answers a request from a store's leader during a comparison
     /// of the store's replicas.
     fn answer_comparison(
         self: Arc<Self>,
@@ -94,7 +95,7 @@ impl Questions {
         let _ = self.parts.set((members, Arc::downgrade(features), Arc::downgrade(comparison)));
     }
 
-    /// Begins to answer questions about the leases of this store. Also forgets the stores that this
+    /// Begins to answer requests about the leases of this store. Also forgets the stores that this
     /// node no longer serves.
     pub(crate) fn add_leases(&self, group: GroupId, leases: &Arc<Leases>) {
         let mut all = self.leases.write();

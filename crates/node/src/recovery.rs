@@ -1,15 +1,15 @@
 //! Implements `--force-new-cluster`: after a cluster has lost its quorum, a remaining member
 //! continues alone, as a cluster of one.
 //!
-//! The recovery runs before the node starts. The data directory is locked, and other members get no
-//! answer.
+//! The recovery runs before the node starts. During the recovery, the data directory is locked, and
+//! other members get no answer.
 //!
 //! # Steps
 //! 1. The identity file records the ids of the new cluster and of the former one. From then on,
 //!    this member refuses the members of the former cluster, and tells them that they are removed.
 //! 2. The log gets a final configuration that contains only this member
-//!    ([`Consensus::force_sole_member`]). All earlier entries count as chosen. The same happens
-//!    with the logs of all other stores.
+//!    ([`Consensus::force_sole_member`]). All entries before this configuration count as chosen.
+//!    The same happens with the logs of all other stores.
 //! 3. The identity file records that the recovery is complete. If the flag stays set, later starts
 //!    ignore it.
 //!

@@ -24,8 +24,8 @@ struct Lines {
 }
 
 impl Refusals {
-    /// Logs a refused connection, with etcd's words. `whose` is "client" or "peer". A connection to
-    /// a Unix socket has no address.
+    /// Logs a refused connection, with the same text as etcd. `whose` is "client" or "peer". A
+    /// connection to a Unix socket has no address.
     pub(crate) fn log(&self, whose: &str, from: Option<SocketAddr>, error: &str) {
         // Only the IP address identifies the other side, because the port changes with each
         // attempt.

@@ -220,8 +220,8 @@ impl Backend for Replicated {
                     | conclave_replica::BarrierError::NoGroup => BarrierError::Stopped,
                 }
             })?;
-            // Refuse reads of a sealed store. A seal in the log means that the store is deleted,
-            // even if this node's catalog does not show the deletion yet.
+            // Refuse reads of a sealed store. A seal is the log entry that closes a deleted store.
+            // So the store is deleted, even if this node's catalog does not show the deletion yet.
             if self.store.group.reader.is_sealed() { Err(BarrierError::Stopped) } else { Ok(()) }
         })
     }
@@ -246,8 +246,8 @@ impl Backend for Replicated {
             leader: role.leader.map(|node| node.0),
             committed_index: group.committed().0,
             applied_index: group.applied().0,
-            // Only in the store `default` does this member report that it is a learner. There, a
-            // learner refuses most requests, as in etcd. In other stores, a replica serves all
+            // This member reports that it is a learner only in the store `default`. In that store,
+            // a learner refuses most requests, as in etcd. In other stores, a replica serves all
             // requests even before it has a vote.
             is_learner: self.is_default() && self.node.members.is_learner(),
         }

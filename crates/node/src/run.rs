@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::notify::notify;
 use crate::open_files;
 
-/// The reasons why the process can end without a signal.
+/// The errors that end the process, as opposed to a normal stop after a signal.
 #[derive(Debug, Error)]
 pub enum RunError {
     /// Logging cannot start with this configuration.
@@ -121,7 +121,7 @@ async fn serve(config: Config) -> Result<(), RunError> {
                 break Ok(());
             }
             error = node.halted() => break Err(error),
-            // As in etcd, write this log line only after requests can succeed.
+            // As in etcd, write this log line only when the node is able to serve requests.
             () = node.ready(), if !is_ready => {
                 is_ready = true;
                 tracing::info!(address = %node.client_addr(), "ready to serve client requests");

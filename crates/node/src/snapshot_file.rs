@@ -17,8 +17,8 @@ use thiserror::Error;
 
 /// Length of the checksum at the end of a snapshot's file, in bytes.
 const HASH_BYTES: usize = 32;
-/// The length of a database is always a multiple of `UNIT_BYTES`. So a file with any other length
-/// must end with a checksum.
+/// The length of a database is always a multiple of `UNIT_BYTES`. So if the length of a file is not
+/// such a multiple, the file must end with a checksum.
 const UNIT_BYTES: u64 = 512;
 /// The name of a file for data that does not fit into memory. The name begins with a dot, because
 /// nodes ignore hidden files in a data directory.
@@ -271,8 +271,8 @@ impl SnapshotFile {
     /// See [`SnapshotFileError`].
     pub fn of(mut file: File, path: &Path, check: HashCheck) -> Result<Self, SnapshotFileError> {
         let read = |source| SnapshotFileError::Read { path: path.to_owned(), source };
-        // Open the database before verifying the checksum. For a truncated file or a file of
-        // another kind, this gives the clearer error.
+        // Open the database before verifying the checksum. If the file is truncated or is not a
+        // snapshot, this order gives the clearer error.
         let database = Database::open(file.try_clone().map_err(read)?)
             .map_err(|source| SnapshotFileError::Database { path: path.to_owned(), source })?;
         let length = file.metadata().map_err(read)?.len();

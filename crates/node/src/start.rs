@@ -253,8 +253,9 @@ fn shell_config(
     }
 }
 
-/// When this member takes its first checkpoint, in percent of the normal checkpoint interval. Each
-/// member gets a different value, so that the members do not all take checkpoints at the same time.
+/// The delay until this member's first checkpoint, in percent of the normal checkpoint interval.
+/// Each member gets a different value, so that the members do not all take checkpoints at the same
+/// time.
 fn first_checkpoint_percent(bootstrap: &Bootstrap) -> u8 {
     let members = bootstrap.members.len();
     let before_us =

@@ -12,12 +12,12 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Interval at which an idle thread wakes up. This timer saves system calls. Tokio makes a system
-/// call whenever a new timer is due before all existing timers. The wake-up timer is always due
-/// before the timeout of a new request, so such a timeout never causes a system call.
+/// Interval at which an idle thread wakes up. This wake-up timer avoids system calls. Tokio makes a
+/// system call whenever a new timer is due before all existing timers. The wake-up timer is always
+/// due before the timeout of a new request, so such a timeout never causes a system call.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of cores that this process can use, or 1 if the number is unknown.
+/// Number of CPU cores that this process can use, or 1 if the number is unknown.
 pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }

@@ -17,7 +17,7 @@ pub(crate) struct Turns {
     own: Option<Arc<Semaphore>>,
 }
 
-/// The permission to run one piece of work. Dropping this value lets the next one begin.
+/// The permission to run one piece of work. Dropping this value lets the next piece of work begin.
 #[derive(Debug)]
 pub(crate) struct Turn {
     _permit: OwnedSemaphorePermit,

@@ -32,8 +32,9 @@ struct Counts {
     began: Instant,
     /// Contains only stores with recent writes.
     stores: HashMap<GroupId, Writes>,
-    /// The store with the fewest recent writes. `None` if `stores` is empty. This store can get
-    /// more writes than another store, but only until the next write of the other store.
+    /// The store with the fewest recent writes. `None` if `stores` is empty. The value can be out
+    /// of date if this store has since overtaken another store. The next write of the other store
+    /// corrects the value.
     quietest: Option<GroupId>,
 }
 
@@ -49,7 +50,7 @@ impl Activity {
         Self { is_shared: AtomicBool::new(false), counts: Mutex::new(counts) }
     }
 
-    /// Records that writes of a store are chosen.
+    /// Counts newly chosen writes of a store.
     pub(crate) fn record(&self, store: GroupId, writes: usize) {
         if writes == 0 {
             return;
@@ -75,7 +76,7 @@ impl Activity {
 }
 
 impl Counts {
-    /// The writes of a store in this period or in the last period, whichever are more.
+    /// The number of writes of a store in this period or in the last period, whichever is higher.
     fn recent(&self, store: GroupId) -> usize {
         self.stores.get(&store).map_or(0, |of| of.last_period.max(of.this_period))
     }

@@ -3,7 +3,7 @@
 //! No fixed number is right for all clusters: a slow network needs many writes in flight, and a
 //! small machine needs few. So the limit follows the duration of the writes. The fastest write
 //! shows how long a write takes without a queue. The limit rises while writes take at most
-//! [`SLOWDOWN_MAX`] times as long, and falls while they take longer.
+//! [`SLOWDOWN_MAX`] times as long as the fastest write, and falls while they take longer.
 //!
 //! The duration without a queue can change, for example if the leader moves to a distant node. So
 //! the limit regularly restarts at its lowest value, and measures the fastest write again.
@@ -16,15 +16,16 @@ use tokio::time::Instant;
 pub(super) const IN_FLIGHT_MIN: usize = 8;
 /// Time between two restarts of the limit.
 pub(super) const RESTART_EVERY: Duration = Duration::from_secs(20);
-/// Maximum duration of a write that still raises the limit, as a multiple of the fastest write.
+/// A write can raise the limit only if it takes at most this many times as long as the fastest
+/// write.
 const SLOWDOWN_MAX: u32 = 3;
-/// Number of writes that change the limit by one. The effect of a change shows only in later
-/// writes, so larger steps would make the limit oscillate.
+/// Number of writes that are needed to change the limit by one. The effect of a change shows only
+/// in later writes, so larger steps would make the limit oscillate.
 const WRITES_PER_STEP: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct Limit {
-    /// The distance from [`IN_FLIGHT_MIN`], multiplied by [`WRITES_PER_STEP`].
+    /// How far the limit is above [`IN_FLIGHT_MIN`], multiplied by [`WRITES_PER_STEP`].
     raised: usize,
     /// The duration of the fastest write since the last restart.
     fastest: Duration,
@@ -32,8 +33,8 @@ pub(super) struct Limit {
 }
 
 /// The time of the next restart. It comes from the wall clock, so that all members restart their
-/// limits together. Otherwise, one member would measure its fastest write behind the writes of the
-/// other members.
+/// limits together. Otherwise, a member would measure its fastest write while this write waits
+/// behind the many writes of the other members.
 pub(super) fn next_restart() -> Instant {
     Instant::now() + until_restart(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

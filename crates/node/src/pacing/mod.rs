@@ -1,9 +1,9 @@
 //! Keeps the writes of a busy store from delaying the writes of quiet stores.
 //!
 //! All stores of a node share the log, the connections and the threads. If a store has hundreds of
-//! writes in flight, a write of another store waits behind them at each of these places. So the
-//! node *paces* a busy store: only a limited number of its writes are in flight, and the other
-//! writes wait in the store's own queue.
+//! writes in flight, a write of another store waits behind them at each of these shared resources.
+//! So the node *paces* a busy store: only a limited number of its writes are in flight, and the
+//! other writes wait in the store's own queue.
 //!
 //! Pacing lowers the throughput of the busy store, because its batches become smaller. So the node
 //! paces a store only while a much quieter store has writes too.
@@ -185,8 +185,9 @@ mod tests {
             cluster
         }
 
-        /// Waits until the limit has restarted, and then writes without a pacer for a whole period.
-        /// Returns the longest of these writes, and the rate of all writes per second.
+        /// Waits until the limit has restarted, and then writes without a pacer for as long as the
+        /// time between two restarts. Returns the longest of these writes, and the rate of all
+        /// writes per second.
         async fn measure(&self) -> (Duration, usize) {
             sleep(RESTART_EVERY).await;
             let (began, before) = (Instant::now(), self.answered.load(Ordering::Relaxed));

@@ -79,7 +79,7 @@ impl PeerListeners {
     /// have no effect there. Also warns if other machines can connect without a certificate.
     pub(super) fn warn(&self, tls: &Tls) {
         for (address, _) in self.addresses.iter().filter(|(_, accepts)| !accepts.secure) {
-            // etcd logs the same words.
+            // etcd logs a warning with the same text.
             if tls.cert_file.is_some() {
                 tracing::warn!(
                     "peer-url" = %address,

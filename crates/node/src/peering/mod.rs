@@ -7,7 +7,7 @@
 //! one member at a time:
 //!
 //! 1. All members accept both kinds of connections.
-//! 2. The registered addresses change to TLS.
+//! 2. The peer addresses in the registry change to `https`.
 //! 3. The members stop listening for plain text.
 //!
 //! After step 3, a member uses TLS even for addresses without `https`, because such old addresses

@@ -34,7 +34,7 @@ impl Origins {
     ///
     /// # Errors
     /// Fails if the certificate lists only other addresses. The text of the error is the same as in
-    /// Go.
+    /// Go's standard library.
     pub(super) async fn check(
         &self,
         certificate: &Certificate,

@@ -1,13 +1,13 @@
 //! Creates a member's data directory from the data of an etcd cluster.
 //!
 //! The restore first builds the data directory in the subdirectory `UNFINISHED_RESTORE`. Then it
-//! moves the parts to their final paths. It moves the identity file last, and no node accepts the
-//! directory without this file. So an interrupted restore never looks complete.
+//! moves the files and directories to their final paths. It moves the identity file last, and no
+//! node accepts the directory without this file. So an interrupted restore never looks complete.
 //!
 //! # The cluster's id
 //! The id is derived from the members, the cluster's token, the restored data and `revision_bump`.
 //! So two members get different cluster ids if they were restored from different data, or if only
-//! one was restored. They then refuse each other.
+//! one was restored. Members with different cluster ids refuse each other.
 
 mod source;
 
@@ -111,8 +111,8 @@ fn remedy(error: &LogError) -> &'static str {
 pub struct Options {
     /// Whether to require and verify the checksum of a snapshot's file.
     pub hash_check: HashCheck,
-    /// The number by which the revision increases. If the number is not 0, all earlier revisions
-    /// count as compacted.
+    /// The number that the restore adds to the newest revision. If the number is not 0, all
+    /// revisions before the resulting revision count as compacted.
     pub revision_bump: u64,
 }
 

@@ -128,8 +128,8 @@ impl AuthService {
                 NewToken::Secret(secret) => secret,
             };
             let change = Change::IssueToken(secret.issue_command(name.to_owned(), auth_revision));
-            // This member has already checked the password. With `Origin::MEMBER`, the store checks
-            // no permissions.
+            // Use `Origin::MEMBER`, for which the store checks no permissions. This is safe,
+            // because this member has already checked the password.
             match self.apply(&Origin::MEMBER, change).await {
                 // The password has changed since it was checked, so check it again.
                 Err(status) if status.message() == EtcdError::AuthOldRevision.text() => {}

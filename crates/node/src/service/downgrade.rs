@@ -1,4 +1,4 @@
-//! `etcdctl downgrade`: prepares the members for the first released version.
+//! `etcdctl downgrade`: prepares the members to return to the first released version of Conclave.
 //!
 //! Clients see version numbers of etcd: 3.7 means this version of Conclave, and 3.6 means the first
 //! released version.

@@ -20,8 +20,8 @@ use super::serving::Origin;
 use crate::awaited::{Awaited, Waiting};
 use crate::load::LeaseUse;
 
-/// The error text if the key of a waiting candidate was deleted. This text is not from etcd,
-/// because etcd does not check for the deletion.
+/// The error text if the key of a waiting candidate was deleted. etcd has no such text, because it
+/// does not check for the deletion.
 const LOST: &str = "election: session is expired";
 /// The error texts of etcd.
 const NOT_LEADER: &str = "election: not leader";
@@ -42,7 +42,8 @@ struct Observer {
 }
 
 impl Observer {
-    /// Returns the next leader or its next proclamation, or `None` when the node stops.
+    /// Waits for a new leader or a new proclamation, and returns it. Returns `None` when the node
+    /// stops.
     async fn next(&mut self) -> Option<Result<LeaderResponse, Status>> {
         loop {
             match self.queue.first() {

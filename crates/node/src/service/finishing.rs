@@ -6,9 +6,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::runtime::Handle;
 
-/// Polls the work as part of the caller's task. If this future is dropped before the work is
-/// complete, the work continues in a separate task. So only a cancelled call needs an additional
-/// task.
+/// A future that runs its inner work in the caller's task. If this future is dropped before the
+/// work is complete, the work continues in a separate task. So only a cancelled call needs an
+/// additional task.
 pub(super) struct Finishing<T: Send + 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
 
 impl<T: Send + 'static> Finishing<T> {

@@ -47,8 +47,8 @@ impl KvService {
     ) -> Result<Response<TxnResponse>, Status> {
         let read = self.0.admit_read(&request, false)?;
         // Ignore a valid request id, because a read is always safe to repeat. But refuse a
-        // malformed id. Clients test whether the server supports ids by sending a malformed one
-        // with an empty transaction.
+        // malformed id. The reason is that clients send a malformed id with an empty transaction,
+        // to test whether the server supports ids.
         Origin::of(&request)?;
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;

@@ -74,8 +74,8 @@ impl Serving {
                 }
                 Ok(_) => return Err(mismatched(origin.id)),
                 // The random lease id is already in use, so try another one. Do not try again if
-                // the request has an id (`origin.id`): the store would take the second attempt for
-                // a retry, and return the same error.
+                // the client sent a request id (`origin.id`): the store would treat the second
+                // attempt as a retry, and return the same error.
                 Err(status)
                     if id == 0
                         && origin.id.is_none()
@@ -140,8 +140,9 @@ impl Lease for LeaseService {
     }
 
     /// Renews the leases that the client names on a stream. The stream ends when the client
-    /// disconnects, when a renewal fails, or when the node stops. It also ends when there is no
-    /// leader and the client requires one. An idle stream uses no resources except its own memory.
+    /// disconnects, when a renewal fails, or when the node stops. It also ends when the store has
+    /// no leader and the client requires a leader. An idle stream uses no resources except its own
+    /// memory.
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,

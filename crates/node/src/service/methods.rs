@@ -11,8 +11,8 @@ use crate::load::Kind;
 pub(crate) enum Need {
     /// The call needs no permission. Even a caller without a token or certificate can make it.
     Nothing,
-    /// The caller must be a user. Some services also check other permissions, for example for the
-    /// keys of a lease.
+    /// The caller must be an authenticated user. Some services also check other permissions, for
+    /// example for the keys of a lease.
     User,
     /// The caller must have the role `root`.
     Root,

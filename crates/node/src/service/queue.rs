@@ -4,7 +4,7 @@
 //! such as etcd's, implement the queue themselves. They use the same keys, so they share the queue
 //! with the callers of this service.
 //!
-//! - A wait ends immediately if the caller's key is deleted.
+//! - A caller stops waiting immediately if its key is deleted.
 //! - A call always puts its key, even if the lease already has a key in the queue.
 //! - A failed or cancelled call deletes its key, unless a later call has put the key again. So a
 //!   caller that retries keeps its place.
@@ -41,16 +41,17 @@ use super::finishing::Finishing;
 use super::serving::{Origin, mismatched, refusal};
 use crate::awaited::{Awaited, Waiting};
 
-/// Duration in seconds of a session that the server creates for a caller without a lease, as in
-/// etcd.
+/// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
+/// caller that has none.
 const SESSION_SECONDS: i64 = 60;
 
 /// Response metadata with the fencing token. The token is the creation revision of the owner's key.
 /// Each new owner has a higher token than the owner before it.
 const FENCING_TOKEN: &str = "conclave-fencing-token";
 
-/// The queue of a lock or an election, accessed on behalf of one request's sender. As in etcd, the
-/// sender must be allowed to read the whole queue, and to write its own key.
+/// A handle with which one request uses the queue of a lock or an election, with the permissions of
+/// the request's sender. As in etcd, the sender must be allowed to read the whole queue, and to
+/// write its own key.
 #[derive(Clone)]
 pub(super) struct Queue {
     serving: Arc<Serving>,
@@ -123,7 +124,8 @@ impl Serving {
         }
     }
 
-    /// Registers a wait for changes of this member's store.
+    /// Registers a watcher, with which the caller can wait for the `awaited` change in this
+    /// member's store.
     pub(super) fn begin_waiting(&self, awaited: Awaited) -> Result<Waiting, Status> {
         self.backend.awaited_keys().begin(awaited).ok_or_else(|| EtcdError::TooManyRequests.into())
     }
@@ -142,7 +144,7 @@ pub(super) fn with_fencing_token<T>(answer: T, token: i64) -> tonic::Response<T>
     let mut response = tonic::Response::new(answer);
     let mut token = MetadataValue::from(token);
     // Mark the token as sensitive to keep it out of HTTP/2's header table (HPACK). Every token is
-    // different, so an entry would never be reused.
+    // different, so its entry in that table would never be reused.
     token.set_sensitive(true);
     response.metadata_mut().insert(FENCING_TOKEN, token);
     response
@@ -310,7 +312,7 @@ impl QueueEntry {
 }
 
 /// Creates a transaction that puts a key. If the key already exists, the transaction keeps its
-/// value, because this value may be a newer proclamation.
+/// value, because an elected leader may have published a newer value in the meantime.
 fn put_once(put: PutRequest) -> TxnRequest {
     let again = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
     let compare = vec![created_at(put.key.clone(), 0)];

@@ -1,8 +1,9 @@
 //! Serves reads from this member's copy of the store, with the consistency that the client has
 //! chosen.
 //!
-//! Each read first waits until the copy is recent enough, and then chooses its revision. Both
-//! happen only in [`Serving::choose_view`], for ranges, streams of ranges and transactions.
+//! Each read first waits until the copy is recent enough, and then chooses its revision.
+//! [`Serving::choose_view`] is the only function that performs these two steps. Ranges, streams of
+//! ranges and transactions all use it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +32,9 @@ const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
 const SHORT_RANGE_KEYS: i64 = 1_000;
-/// Maximum number of keys in a store for which a range request with a `limit` is treated as short.
-/// In a larger store, the request can take long, because it also counts all matching keys beyond
-/// the `limit`.
+/// A range request with a `limit` counts as short only if the store has at most this many keys. In
+/// a larger store, the request can take long, because it also counts all matching keys beyond the
+/// `limit`.
 const COUNTED_KEYS: u64 = 200_000;
 /// Time that a `session` read waits for the client's revision before it asks the leader whether
 /// this revision exists. A member that is connected to the leader usually lags much less than this.
@@ -233,7 +234,7 @@ impl Serving {
         }
         // New transactions may lock the ranges again and again, so waiting could last forever. Send
         // the read through the log instead, where commands get their locks in the order of arrival.
-        // At the revision of the answer, the ranges have no write locks.
+        // The log's reply names a revision at which the ranges have no write locks.
         let count = |(key, range_end): &(Bytes, Bytes)| {
             let (key, range_end) = (key.clone(), range_end.clone());
             let range =
@@ -250,7 +251,7 @@ impl Serving {
         }
     }
 
-    /// Waits until this member has applied a revision.
+    /// Waits until this member has applied `revision`.
     async fn reach(&self, revision: i64) -> Result<(), Status> {
         let reader = self.backend.reader();
         if reader.revision() >= revision {
@@ -273,7 +274,7 @@ impl Serving {
         }
     }
 
-    /// Waits until `ready` returns a value. Calls it again after each change of the store.
+    /// Waits until `ready` returns a value. Calls `ready` again after each change of the store.
     async fn until<T>(&self, ready: impl Fn(&Reader) -> Option<T>) -> Result<T, EtcdError> {
         let advances = self.advances();
         if advances.0.receiver_count() >= WAITING_MAX {

@@ -40,7 +40,7 @@ const REQUEST_ID: &str = "conclave-request-id";
 /// this text.
 pub(crate) const DISK_FULL: &str = "etcdserver: no space left on the member's disk";
 
-/// The error for a command that adds data while too many other members have a full disk. Like
+/// The error for a command that adds data, if too many other members have a full disk. Like
 /// `DISK_FULL`, this text is known to the crate `conclave-client`.
 const OTHERS_FULL: &str = "etcdserver: no space left on the disks of other members";
 
@@ -239,7 +239,8 @@ impl Serving {
         }
     }
 
-    /// Replicates a command, with the caller and the id of its request, and decodes the reply.
+    /// Replicates a command, and decodes the reply. The log entry also names the caller and the
+    /// request id.
     ///
     /// If the permissions change before the store applies the command, the store refuses the
     /// command. This function then sends it again with the new auth revision.
@@ -252,9 +253,10 @@ impl Serving {
             }
         };
         if let Some(full) = self.disk_full(&command) {
-            // A request with an id may be the retry of an applied request, so return `Unavailable`.
-            // The client then asks another member. `ResourceExhausted` could mislead: the first
-            // release of `conclave-client` takes it to mean "no effect".
+            // For a request with an id, return `Unavailable`, so that the client asks another
+            // member. Such a request may be the retry of a request that was already applied.
+            // `ResourceExhausted` could then mislead: the first release of `conclave-client`
+            // concludes from this code that the request had no effect.
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -332,7 +334,7 @@ impl Serving {
         self.backend.reader().confirm(permit)
     }
 
-    /// Returns when the node stops.
+    /// Waits until the node stops.
     pub(crate) async fn stopped(&self) {
         // An error means that the server for clients (`Front`) was dropped.
         let _ = self.stopping.clone().wait_for(|stopping| *stopping).await.map(|_| ());
@@ -366,8 +368,8 @@ impl Serving {
     }
 
     /// Runs a long read on a separate thread, which is allowed to block. The number of such reads
-    /// is limited to the number of cores. At this limit, a new read waits, but no longer than the
-    /// request's timeout.
+    /// is limited to the number of CPU cores. At this limit, a new read waits, but no longer than
+    /// the request's timeout.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Reader) -> Result<T, KvError> + Send + 'static,
@@ -408,8 +410,8 @@ pub(crate) async fn check_read(serving: &Serving, serializable: bool) -> Result<
     serving.backend.reader().range(&request).map(drop)
 }
 
-/// The error for a reply that does not fit the request. Either the client used the same id for two
-/// requests, or an invariant of the state machine is broken.
+/// The error for a reply that does not match the kind of the request. Either the client used the
+/// same id for two requests, or an invariant of the state machine is broken.
 pub(crate) fn mismatched(id: Option<RequestId>) -> Status {
     match id {
         Some(id) => {

@@ -1,7 +1,8 @@
 //! `Maintenance/Snapshot`: sends the whole store as an etcd snapshot.
 //!
-//! The member reads its own state at one moment. So a snapshot also works on a learner and without
-//! a leader. Without a leader, the snapshot can lack the newest writes.
+//! The member reads only its own state, as it is at a single point in time. So a snapshot also
+//! works on a learner and without a leader. Without a leader, the snapshot can lack the newest
+//! writes.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -28,8 +29,8 @@ const PIECE_BYTES: usize = 32 << 10;
 /// Maximum number of messages queued for a slow client. When the queue is full, the thread that
 /// reads the store waits.
 const PIECES_WAITING_MAX: usize = 16;
-/// Maximum time until the next message fits into the queue. After this time, the snapshot fails, so
-/// that a stalled client does not block other snapshots.
+/// Maximum time that a message waits for space in the queue. After this time, the snapshot fails,
+/// so that a stalled client does not block other snapshots.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of snapshots that are sent at the same time. Further snapshots wait. The limit
 /// exists because each snapshot can need as much disk space as the store's data.

@@ -109,8 +109,9 @@ impl StoresService {
         }
     }
 
-    /// Refuses a DNS domain for the stores if a member's client URL has a host in this domain, such
-    /// as `n1.DOMAIN`. Requests to that member would go to a store `n1` instead of `default`.
+    /// Checks the DNS domain under which each store gets a host name. Refuses the domain if a
+    /// member's client URL has a host in it, such as `n1.DOMAIN`. Requests to that member would go
+    /// to a store `n1` instead of `default`.
     fn check_domain(&self, domain: &str) -> Result<(), Status> {
         let is_label = |label: &str| {
             let is_inside = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';

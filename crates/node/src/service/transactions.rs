@@ -60,8 +60,8 @@ impl TransactionsService {
         Self { serving, stores, across }
     }
 
-    /// Finishes the transactions that their coordinator no longer runs, for example after a crash.
-    /// Runs until this member stops.
+    /// Finishes each transaction that its coordinator has abandoned, for example because of a
+    /// crash. Runs until this member stops.
     pub(crate) async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(replicas) = self.stores.replicas() else { return };
         tokio::select! {
@@ -103,8 +103,8 @@ impl TransactionsService {
         pb::ListTransactionsResponse { parts: parts.collect(), silent_members: Vec::new() }
     }
 
-    /// Checks the parts of a request, and finds their stores. Returns the parts with the names of
-    /// their stores.
+    /// Checks the parts of a request, and finds their stores. Returns each part together with the
+    /// name of its store.
     async fn read(&self, request: Request<pb::TxnRequest>) -> Result<Vec<(String, Part)>, Status> {
         let user = Credentials::of(&request);
         let (_, extensions, pb::TxnRequest { parts }) = request.into_parts();

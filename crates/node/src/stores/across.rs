@@ -36,7 +36,7 @@ impl InTransactions {
     }
 
     /// Removes the groups for which `is_busy` is false, and returns the remaining groups. The lock
-    /// is held during the whole pass. So a concurrent `add` runs after the removal, and a group
+    /// is held during the whole call. So a concurrent `add` runs after the removal, and a group
     /// that becomes busy again is not lost.
     fn retain(&self, is_busy: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
         let mut groups = self.groups.lock();

@@ -1,9 +1,9 @@
 //! Runs this node's replica of the catalog.
 //!
-//! The *founders* of the catalog are the nodes that were cluster members when the catalog was
-//! created. The store `default` holds the list of founders. All founders start their replicas with
-//! the same initial membership. Any other node starts an empty replica, which the catalog's leader
-//! then adds to the group.
+//! The *catalog* is a group that lists all stores and their replicas. The *founders* of the catalog
+//! are the nodes that were cluster members when the catalog was created. The store `default` holds
+//! the list of founders. All founders start their replicas with the same initial membership. Any
+//! other node starts an empty replica, which the catalog's leader then adds to the group.
 //!
 //! Each node knows the id of its catalog replica in advance, because it derives the id from its
 //! replica id in `default`.
@@ -60,12 +60,13 @@ impl NodeStores {
     /// Waits until the cluster creates the catalog, and returns the catalog's founders.
     ///
     /// During the wait, sets `knows_domain` once this node is certain that no catalog exists.
-    /// Without a catalog, the stores have no DNS domain, so there is nothing more to learn.
+    /// Without a catalog, the stores have no DNS domain, so the node does not have to wait for the
+    /// domain.
     async fn founders(&self) -> Vec<CatalogFounder> {
         let default = &self.default.store.group;
         let mut changes = self.node.members.changes();
         // Try to avoid a read barrier. The cluster creates the catalog only after every member has
-        // promised to support it. So if this member has not promised, there is no catalog.
+        // promised to support it. So if this member has not made this promise, there is no catalog.
         //
         // The exception is a new member that does not know the membership yet: the cluster may have
         // created the catalog before this member joined.
@@ -102,8 +103,8 @@ impl NodeStores {
         let initial =
             if is_founder { founding_membership(&founders) } else { Membership::default() };
         // One founder starts the first election immediately, because requests need the catalog.
-        // Until it has a leader, the nodes cannot tell whether a request's host name selects a
-        // store.
+        // Until the catalog has a leader, the nodes cannot tell whether a request's host name
+        // selects a store.
         let leads_first = founders.iter().find(|founder| !founder.learner).is_some_and(own)
             && has_no_data(&self.node.durable.wal.state(CATALOG));
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));

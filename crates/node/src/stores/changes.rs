@@ -78,8 +78,9 @@ impl CatalogObserver for Changes {
     }
 
     fn checkpointed(&self) {
-        // This checkpoint makes earlier removals of stores from the catalog durable. So the node no
-        // longer needs the records which say that it has destroyed the logs of these stores.
+        // This checkpoint makes earlier removals of stores from the catalog durable. Until now, the
+        // node had to remember that it has destroyed the logs of these stores. Now it can drop
+        // these records.
         self.add_all();
     }
 }

@@ -1,7 +1,7 @@
 //! Compares the replicas of the stores, except `default`, in the background.
 //!
 //! Each store's leader runs the comparison, with the same rules as for `default` ([`comparison`]).
-//! The one difference is that a node with wrong data does not stop. Instead:
+//! The only difference is that a node with wrong data does not stop. Instead:
 //!
 //! 1. The store's leader removes the wrong replica from the group.
 //! 2. The replica's node destroys the data.
@@ -30,14 +30,14 @@ use crate::{
 
 /// Maximum interval at which the node looks for stores to compare.
 const TICK_MAX: Duration = Duration::from_secs(10);
-/// Maximum time that a member waits for the leader's next question before it drops a comparison.
+/// Maximum time that a member waits for the leader's next request before it drops a comparison.
 /// Normally, the store's leader asks several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The comparisons of replicas in which this node takes part.
 pub(super) struct Comparisons {
     /// The comparisons that a store's leader is running with this node, each with the time of the
-    /// leader's last question.
+    /// leader's last request.
     asked: Mutex<HashMap<GroupId, (Arc<Comparison>, Instant)>>,
     /// The time of each store's last comparison, and the end of the store's log at that time.
     last: Mutex<HashMap<GroupId, (Instant, Slot)>>,
@@ -172,7 +172,7 @@ impl NodeStores {
         }
     }
 
-    /// Answers a question of the leader that compares the replicas of a store.
+    /// Answers a request that a store's leader sends during a comparison of the store's replicas.
     pub(super) fn answer_leader(&self, question: comparison::Question, respond: Responder) {
         let hosted = question.group().and_then(|group| self.hosted.read().get(&group).cloned());
         let Some(hosted) = hosted else { return answer_without_replica(respond) };

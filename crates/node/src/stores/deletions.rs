@@ -16,11 +16,12 @@ use tokio::time::Instant;
 /// notices a mistake on the next day can still restore the store.
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-/// Pause before the next attempt to remove the data of a store that may still be in a transaction.
+/// If a deleted store may still be in a transaction, the removal of its data is postponed by this
+/// time.
 const POSTPONED: Duration = Duration::from_secs(600);
 
 /// The deletions that this leader knows, by group and planned time of removal. The time is part of
-/// the key because a store can be restored and deleted again.
+/// the map's key because a store can be restored and deleted again.
 #[derive(Debug, Default)]
 pub(super) struct Deletions(BTreeMap<(u64, u64), Known>);
 

@@ -74,8 +74,9 @@ impl NodeStores {
     async fn change_membership(&self, store: &Store, hosted: &Hosted) {
         let (group, mut has_changed) = (&hosted.group, false);
         loop {
-            // Probe with an empty change, which the engine always refuses. The error is `Nothing`
-            // only if this node leads the group and no other change is in progress.
+            // Find out whether a change can begin now. To do so, request an empty change, which the
+            // engine always refuses. The error is `Nothing` only if this node leads the group and
+            // no other change is in progress.
             let settled = Err(ReconfigureError::Change(ChangeError::Nothing));
             if group.reconfigure(&[]).await != settled {
                 if !has_changed || !group.role().serving {

@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// Maximum time to wait for a deleted store to say whether it still takes part in a transaction.
 const SETTLED_MAX: Duration = Duration::from_secs(3);
 /// Maximum time for the removal of a member. Within this time, the operator can retry a failed
-/// removal. After it, `end_departures` cancels or completes the removal.
+/// removal. After this time, `end_departures` cancels or completes the removal.
 pub(super) const DEPARTURE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the next change to the catalog's list of nodes, or `None` if the list matches the
@@ -115,8 +115,8 @@ impl NodeStores {
     /// that an earlier leader of the catalog knew. Without the barrier, a lagging leader could
     /// remove a new member from the catalog.
     ///
-    /// Read the catalog before this call. After the call, the catalog may already contain newer
-    /// members that this node does not know yet.
+    /// Read the catalog before this call, not after it. After the call, the catalog may already
+    /// contain newer members that this node's replica of `default` does not show yet.
     pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
         let barrier = self.default.store.group.read_barrier();
         match timeout(self.node.config.request_timeout(), barrier).await {

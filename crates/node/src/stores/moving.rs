@@ -1,5 +1,6 @@
 //! Moves replicas while this node leads the catalog. [`conclave_catalog::plan`] decides where the
-//! replicas should be. This module decides when each move begins, and which nodes are lost.
+//! replicas should be. This module decides when each move begins, and which nodes count as *lost*
+//! because they have not answered for too long.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

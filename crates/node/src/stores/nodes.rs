@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use super::{NodeStores, moving::plan_moves};
 use crate::backend::{NodeChange, NodeList, NodeState, StoreError};
 
-/// Maximum number of attempts to change an entry that other clients are changing too. After that,
-/// the client gets an error, and must repeat the request.
+/// Maximum number of attempts to change a catalog entry that other clients are changing too. After
+/// that, the client gets an error, and must repeat the request.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The replicas of each node, by the node's id.
@@ -26,7 +26,8 @@ async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
 
 impl NodeStores {
     /// Returns each node's share of the replicas. The result is cached per catalog version, because
-    /// an open console asks every few seconds. The caller must read `version` before `nodes`.
+    /// an open console requests it every few seconds. The caller must read `version` before
+    /// `nodes`.
     async fn current_shares(&self, catalog: &Reader, version: u64, nodes: &[Node]) -> Shares {
         let known = self.shares.lock().clone().filter(|(of, _)| *of == version);
         if let Some((_, shares)) = known {

@@ -2,7 +2,8 @@
 //!
 //! An operator who replaces machines one by one waits until each new node is ready. To make this
 //! safe, a node becomes ready only after every store has all its replicas, and all of them vote.
-//! Moves between healthy nodes cause no delay, because the old replicas vote until the new ones do.
+//! Moves of replicas between healthy nodes do not delay readiness, because the old replicas vote
+//! until the new ones do.
 
 use std::{
     collections::HashMap,
@@ -17,8 +18,9 @@ use tokio::time::Instant;
 use super::{NodeStores, members::is_lost, replicas::Hosted};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
-/// that fewer stores lack voting replicas. A store without a quorum never gets its missing
-/// replicas, and must not stop the node from serving the other stores.
+/// that the number of *incomplete* stores falls: these are the stores that lack voting replicas. A
+/// store without a quorum never gets its missing replicas, and must not stop the node from serving
+/// the other stores.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted

@@ -106,8 +106,8 @@ pub(super) fn sleeping(config: &Config) -> Settings {
     Settings { quiesce: true, ..config.consensus_settings() }
 }
 
-/// Reports when this node becomes the leader of the group. Also reports when the replica ends,
-/// because it has failed or was removed from the group.
+/// Adds the group to `changes` when this node becomes the leader of the group. Also adds it when
+/// the replica has failed or was removed from the group.
 async fn watch(
     hosted: Weak<Hosted>,
     group: GroupId,
@@ -190,8 +190,8 @@ impl NodeStores {
         Ok(())
     }
 
-    /// Brings a store in line with its catalog entry: starts or stops serving it to clients, and
-    /// sets its quota.
+    /// Makes a store match its catalog entry: starts or stops serving it to clients, and sets its
+    /// quota.
     pub(super) fn update_service(&self, group: GroupId) {
         let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
@@ -269,7 +269,8 @@ impl NodeStores {
         self.remove_state(group).await
     }
 
-    /// Deletes from the node's log the record which says that this replica's log was destroyed.
+    /// Forgets a destroyed replica. The node's log remembers each replica whose log was destroyed,
+    /// and this call deletes that record.
     pub(super) async fn forget_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
         // If the node stopped in the middle of `destroy_replica`, the state still exists.
         self.remove_state(group).await?;

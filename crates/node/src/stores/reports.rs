@@ -16,7 +16,7 @@ use super::{NodeStores, readiness::is_receiving};
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// questions. This struct declares only the field that asks for a report.
+/// requests. This struct declares only the field that asks for a report.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "13")]
@@ -47,7 +47,7 @@ impl NodeStores {
         report
     }
 
-    /// Answers another member's question if the question asks for a report. If the question has
+    /// Answers another member's request if the request asks for a report. If the request has
     /// another subject, returns `respond`, so that the caller can answer.
     pub(super) fn answer_with_report(
         &self,

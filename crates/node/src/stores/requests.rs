@@ -89,8 +89,8 @@ impl NodeStores {
         let deadline = Instant::now() + self.node.config.request_timeout();
         let store = loop {
             let count = self.possible_replicas(replica_count).await?;
-            // `place` fails if there are fewer nodes than `count`, because the nodes have changed
-            // in the meantime. The loop then tries again.
+            // If the nodes have changed in the meantime, there can be fewer than `count` nodes, and
+            // `place` fails. The loop then tries again.
             if let Ok(places) = self.catalog().await.reader.place(&name, count) {
                 let create = Command::Create {
                     name: name.clone(),
@@ -128,7 +128,7 @@ impl NodeStores {
         }
     }
 
-    /// Returns the number of nodes that can have replicas. After a change of the members, the
+    /// Returns the number of nodes that can host replicas. After a change of the members, the
     /// catalog's leader updates the catalog's list of nodes with a short delay. So this call waits
     /// until the list is current.
     async fn usable_nodes(&self) -> Result<usize, EtcdError> {

@@ -6,8 +6,8 @@
 //! stores/NAME.ID/backup-MEMBER-TIME.db    the data of one store
 //! ```
 //!
-//! The name of a store has no dots. The id distinguishes stores that had the same name at different
-//! times.
+//! `NAME.ID` is unambiguous, because the name of a store has no dots. The id distinguishes stores
+//! that had the same name at different times.
 //!
 //! The node saves one store at a time, and pauses after each one. Each store has its own offset
 //! within the interval, to spread the load. If a store has not changed since its last back-up, the
@@ -57,8 +57,8 @@ const TICK_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Saved {
     /// The back-up contains all changes up to this Unix time. Zero if there is no back-up.
     until: Duration,
-    /// The end of the store's log at the time `until`. `None` if an earlier run of this node made
-    /// the back-up.
+    /// The end of the store's log at the time `until`. `None` if the node has restarted since it
+    /// made the back-up.
     end: Option<Slot>,
     /// The time at which the last attempt began, counted since 1970.
     tried: Duration,
@@ -114,8 +114,8 @@ async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
     if is_current { Ok(()) } else { Err(BackupError::Behind) }
 }
 
-/// Sets the modification time of the newest file to the current time. Returns false if there is no
-/// file, or if the time cannot be set.
+/// Sets the modification time of the newest back-up file to the current time. Returns false if
+/// there is no file, or if the time cannot be set.
 async fn renew(files: Files) -> bool {
     spawn_blocking(move || files.renew().unwrap_or(false)).await.unwrap_or(false)
 }
@@ -163,7 +163,7 @@ impl NodeStores {
         }
     }
 
-    /// The files of a store, or of the list of all stores.
+    /// The back-up files of a store, or of the list of all stores.
     fn files(&self, settings: &Backup, group: GroupId) -> Option<Files> {
         let (directory, member) = (settings.dir.join(DIRECTORY), self.place.node);
         if group == CATALOG {

@@ -25,7 +25,7 @@ use crate::{comparison, questions::StoreAnswerer};
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// questions. This struct declares only the field that asks for a seal.
+/// requests. This struct declares only the field that asks for a seal.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "12")]
@@ -53,7 +53,7 @@ struct Answer {
 }
 
 impl Question {
-    /// Decodes the question from another member's request. Returns `None` if the request does not
+    /// Decodes a `Question` from another member's request. Returns `None` if the request does not
     /// ask for a seal.
     fn find(request: &Bytes) -> Option<Self> {
         Envelope::decode(request.clone()).ok()?.seal

@@ -20,8 +20,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of stores whose leadership a node transfers at the same time.
 const TRANSFERS_MAX: usize = 8;
 /// Minimum time that a node leads a store before it transfers the leadership, in election timeouts.
-/// Without the delay, a node that crashes repeatedly would get the leadership back after each
-/// restart.
+/// Without the delay, a preferred leader that crashes repeatedly would get the leadership back
+/// after each restart.
 const LEAD_MIN: u32 = 5;
 /// Minimum pause before the next attempt to transfer the leadership of a store. Each attempt blocks
 /// the store's writes, so the pause doubles after each failure.
@@ -56,9 +56,9 @@ impl NodeStores {
         loop {
             sleep(TICK).await;
             let now = Instant::now();
-            // Keep each entry for one extra pause after its next attempt is due. A failure within
-            // this time doubles the pause. Once the entry is removed, the pause starts at
-            // `PAUSE_MIN` again.
+            // After a store's next attempt is due, keep the store's entry for the length of one
+            // more pause. A failure within this time doubles the pause. Once the entry is removed,
+            // the pause starts at `PAUSE_MIN` again.
             attempts.retain(|_, (next, pause)| *next + *pause > now);
             let mut wrong = self.wrongly_led();
             let is_due = |group| attempts.get(&group).is_none_or(|(next, _)| *next <= now);
@@ -94,7 +94,7 @@ impl NodeStores {
     }
 }
 
-/// Transfers the leadership to `heir` if `heir` is ready to lead. Returns whether it was ready.
+/// Transfers the leadership to `heir` if `heir` is ready to lead. Returns whether `heir` was ready.
 async fn hand_over(hosted: &Hosted, heir: ReplicaId, node: NodeId) -> bool {
     let status = hosted.group.status().await;
     if !status.is_some_and(|status| can_lead(&status, heir)) {

@@ -32,8 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const DUTY_TICK: Duration = Duration::from_millis(250);
 
 impl NodeStores {
-    /// Visits every group once after the node starts, and later each group that has changed. Runs
-    /// until the task is aborted.
+    /// Calls `visit` for every group once after the node starts, and later for each group that has
+    /// changed. Runs until the task is aborted.
     pub(super) async fn tend(self: Arc<Self>) {
         let mut pending: BTreeSet<GroupId> = self.all_groups().await;
         let mut failed = BTreeSet::new();
@@ -148,8 +148,8 @@ impl NodeStores {
     }
 
     /// Waits until this node's catalog is up to date. After that, the node knows the DNS
-    /// [domain](crate::backend::Stores::domain) of the stores. The node can then also forget that
-    /// it has destroyed the logs of removed stores.
+    /// [domain](crate::backend::Stores::domain) of the stores. The node can then also drop its
+    /// records about the destroyed logs of removed stores.
     pub(super) async fn confirm_catalog(&self, catalog: &CatalogGroup) {
         if !catch_up(catalog).await {
             return;

@@ -42,7 +42,8 @@ use crate::{
 /// Maximum time for each wait in these tests.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Members on loopback. The members are named `n0`, `n1` and so on.
+/// A cluster whose members listen on the loopback address. The members are named `n0`, `n1` and so
+/// on.
 struct Cluster {
     root: TempDir,
     configs: Vec<Config>,
@@ -281,8 +282,8 @@ async fn stores_and_their_data_survive_restarts() {
     cluster.create(1, "c").await;
 }
 
-/// A removed member stops. In a cluster of two, the stores would then have no quorum. So they must
-/// remove their replicas from this member first.
+/// A removed member stops. In a cluster of two, the stores would then have no quorum. So the stores
+/// must remove their replicas from this member before the member is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_follow_the_members_of_the_cluster() {
     let mut cluster = Cluster::start(2).await;

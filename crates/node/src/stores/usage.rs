@@ -23,7 +23,7 @@ use crate::{
 
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
-/// Half-life of the measure of how busy a store is. A write that is this old counts only half.
+/// When the node measures how busy a store is, a write that is this old counts only half.
 const HALF_LIFE: Duration = Duration::from_secs(10 * 60);
 /// After this number of stores, the collection of metrics lets other tasks run.
 const STORES_PER_TURN: usize = 64;
@@ -117,8 +117,8 @@ impl NodeStores {
         catalog.reader.stores().into_iter().filter_map(find).collect()
     }
 
-    /// Collects the metrics. Lets other tasks run in between, because this takes some milliseconds
-    /// if there are thousands of stores.
+    /// Collects the metrics. Lets other tasks run in between, because the collection takes some
+    /// milliseconds if there are thousands of stores.
     pub(super) async fn collect_metrics(&self) -> StoresMetrics {
         let peers = self.node.transport.stats().peers;
         let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());

@@ -1,8 +1,9 @@
 //! JSON web tokens (RFC 7515 and RFC 7519) with the same claims as in etcd.
 //!
 //! A token is `HEADER.CLAIMS.SIGNATURE`, each part in base64. The claims contain the user's name
-//! and the auth revision at which the token was issued. As in etcd, a token stops giving access to
-//! keys when any user, role or permission changes. Then the client must authenticate again.
+//! and the *auth revision* at which the token was issued. This number counts the changes of users,
+//! roles and permissions. As in etcd, a token stops giving access to keys when any user, role or
+//! permission changes. Then the client must authenticate again.
 
 use std::fmt;
 use std::io::Read as _;
@@ -240,7 +241,8 @@ impl Jwt {
         }
         let claims: Claims = decoded(claims)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        // Check the time first, because this is much faster than the check of the signature.
+        // Check the token's period of validity first, because this is much faster than the check of
+        // the signature.
         let is_valid =
             claims.are_valid_now() && self.verifying.verify(signed.as_bytes(), &signature);
         is_valid.then_some(claims)

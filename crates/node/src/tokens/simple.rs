@@ -3,8 +3,8 @@
 use std::fmt;
 
 /// A simple token: `SECRET.SLOT`. The secret consists of letters, and the slot is a log position. A
-/// member knows the token once it has applied this position. So a lagging member can tell an
-/// invalid token from one that it has not seen yet.
+/// member knows the token once it has applied this position. So a lagging member can distinguish an
+/// invalid token from a token that it has not seen yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SimpleToken<'a> {
     /// The random letters that only the user and the members know.

@@ -37,7 +37,8 @@ pub(crate) async fn conclave(line: &str) -> Outcome {
     }
 }
 
-/// Members on loopback. The members are named `n0`, `n1` and so on.
+/// A cluster whose members listen on the loopback address. The members are named `n0`, `n1` and so
+/// on.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Option<Node>>,
     client_ports: Vec<u16>,

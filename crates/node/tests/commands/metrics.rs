@@ -22,7 +22,7 @@ const DESCRIPTION: &str =
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_names_of_metrics_stay() {
     let cluster = Cluster::start(2, |_| {}).await;
-    // Wait until the members have measured the first round trip.
+    // Wait until the members have measured their first round-trip time.
     let is_measured = |text: &str| {
         let name = "etcd_network_peer_round_trip_time_seconds_count{";
         text.lines().any(|line| line.starts_with(name) && !line.ends_with(" 0"))

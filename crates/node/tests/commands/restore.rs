@@ -31,7 +31,7 @@ fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {
 async fn saved(directory: &Path, revision: i64) -> PathBuf {
     let saving = async {
         loop {
-            // A member can delete the file while this test reads it.
+            // A member may delete the file while this test reads it.
             if let Some(file) = newest(directory, "backup-")
                 && let Ok(mut found) = SnapshotFile::open(&file, HashCheck::Required)
                 && summarize(&mut found.database).is_ok_and(|found| found.revision >= revision)

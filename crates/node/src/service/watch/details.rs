@@ -27,7 +27,7 @@ impl Details {
         self.created.binary_search_by_key(&watch, |(id, _)| *id)
     }
 
-    /// Call this for each frame that the stream sends.
+    /// Records the creation or the end of a watch. Call this for each frame that the stream sends.
     pub(super) fn observe(&mut self, frame: &Frame) {
         if !matches!(frame.body, Body::Created | Body::Canceled | Body::Compacted(_)) {
             return;
@@ -40,7 +40,8 @@ impl Details {
         }
     }
 
-    /// When the client was told that the watch exists, in milliseconds since 1970. 0 before that.
+    /// The time at which the client was told that the watch exists, in milliseconds since 1970. 0
+    /// if the client has not been told yet.
     pub(super) fn created_ms(&self, watch: i64) -> u64 {
         self.find(watch).map_or(0, |at| self.created[at].1)
     }

@@ -12,8 +12,9 @@
 //! request only if the stream's queue has room. So a client that does not read its responses uses
 //! no more memory than its queue.
 //!
-//! Watches that are up to date have priority. For the other watches, the thread reads the history.
-//! The thread spends at most half of its time on history, no matter how much the watches need.
+//! Watches that are up to date have priority. For watches that lag behind, the thread reads the
+//! history. The thread spends at most half of its time on history, no matter how much history these
+//! watches need.
 //!
 //! A stream ends with `Stopped` when the member stops, and with an internal error if the store
 //! cannot be read. The `front` module ends a stream if the client requires a leader and the leader

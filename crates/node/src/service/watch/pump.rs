@@ -1,5 +1,5 @@
-//! Runs the [`Hub`], which manages all watches of a store, and the thread that reads the store for
-//! the hub.
+//! Runs the [`Hub`], which manages all watches of a store. Also runs the *pump* thread, which reads
+//! the store for the hub.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -253,7 +253,7 @@ impl OpenStream {
             return Next::Failed;
         }
         // `take` makes room in the stream's queue, which may let the pump thread read more history.
-        // Signal the thread only if it had no history to read before.
+        // Signal the thread only if it had no history to read before this call.
         let had_history = hub.has_history_to_read();
         let Some(frame) = hub.take(self.id) else {
             state.waker = Some(cx.waker().clone());

@@ -41,7 +41,7 @@ pub(crate) struct Responses {
     requests: Option<Streaming<WatchRequest>>,
     /// The pending second permission check for a new watch. The first check may have failed only
     /// because this member lags behind. So the member checks again after a read barrier. All later
-    /// requests wait for the result.
+    /// requests of this stream wait for the result.
     second_check: Option<SecondCheck>,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Number of responses since requests were last read.

@@ -75,7 +75,8 @@ impl Cluster {
         self.create_on("b", Engine::Paxos, 0).await;
     }
 
-    /// The ids of the members to which member `at` turns when it has no replica of the store.
+    /// The ids of the members to which member `at` forwards requests when it has no replica of the
+    /// store.
     fn elsewhere(&self, at: usize, name: &str) -> Vec<u64> {
         crate::backend::Stores::elsewhere(&**self.stores(at), name)
     }
@@ -265,7 +266,8 @@ async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_h
 }
 
 /// The leader of `a` has no replica of the store that decides the transaction (the anchor). So it
-/// must ask other members for the outcome. The first one accepts connections, but never answers.
+/// must ask other members for the outcome. The first member that it asks accepts connections, but
+/// never answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
     let mut cluster = Cluster::start(4).await;

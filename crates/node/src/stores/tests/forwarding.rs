@@ -73,8 +73,8 @@ async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     };
     within("the other member answers", put).await;
 
-    // The other members trust this member. So this member itself must check which clients can use
-    // the store.
+    // The other members trust the calls that this member forwards. So this member itself must check
+    // which clients can use the store.
     let client_names = Some(vec!["tenant-1".to_owned()]);
     let change = StoreChange { client_names, ..StoreChange::default() };
     cluster.stores(0).set("t1", change).await.unwrap();

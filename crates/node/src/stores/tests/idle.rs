@@ -60,8 +60,8 @@ async fn a_lease_ends_in_time_although_its_store_is_unloaded_again_and_again() {
     let cluster = start().await;
     cluster.create(0, "a").await;
     let all = backends(&cluster, "a").await;
-    // Measure how long two unloads take, and derive the lease's time to live from that. The lease
-    // must outlast two unloads, even if the machine is slow.
+    // The lease must still be valid after the store was unloaded twice, even if the machine is
+    // slow. So measure how long two unloads take, and derive the lease's time to live from that.
     let began = Instant::now();
     for _ in 0..2 {
         get(&all[1], "k").await;

@@ -110,7 +110,7 @@ async fn a_store_with_five_replicas_tolerates_the_failure_of_two() {
     let mut cluster = Cluster::start(5).await;
     cluster.create(0, "a").await;
     cluster.change_replicas("a", 5).await;
-    // Stop two of the first three replicas.
+    // Stop two of the three replicas with which the store was created.
     let store = cluster.stores(0).list().await.unwrap().remove(0);
     let founders: Vec<u64> = store.first_replicas().iter().map(|replica| replica.node).collect();
     assert_eq!(founders.len(), 3);

@@ -1,4 +1,4 @@
-//! Tests when a member becomes ready, so that an operator can restart or replace the next one.
+//! Tests when a member becomes ready, so that an operator can restart or replace the next member.
 
 use conclave_catalog::CATALOG;
 use tokio::{
@@ -61,7 +61,7 @@ async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
     cluster.configs[2].rejoin = true;
     cluster.start_all().await;
     cluster.wait_until_ready(2).await;
-    // This time, the member keeps its data.
+    // Restart the member again. This time, it keeps its data.
     cluster.stop(2).await;
     cluster.start_all().await;
     cluster.wait_until_ready(2).await;

@@ -39,8 +39,9 @@ async fn work(client: Client, is_done: Arc<AtomicBool>) {
     }
 }
 
-/// Deletes more keys at once than one transaction can change, in two ways: with a single request,
-/// and by ending a lease. Creates these keys first, together with some keys that stay.
+/// Deletes so many keys at once that one transaction could not change them all. Does this in two
+/// ways: with a single request, and by ending a lease. Creates these keys first, together with some
+/// keys that stay.
 pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.grant(lease, HOUR).await.unwrap();
     for at in 0..150 {
@@ -121,7 +122,7 @@ async fn a_killed_import_continues() {
     assert!(target.get("leased").await.unwrap().is_some_and(|kv| kv.lease == Some(lease.id())));
 
     // A client writes to the target before the import is complete. Without `--overwrite`, the
-    // import fails and keeps this key.
+    // import fails and keeps the client's key.
     running.kill();
     target.put("early", "1").await.unwrap();
     let (code, errors) = Running::start(&from, &to, "--follow").end().await;
@@ -179,8 +180,8 @@ async fn of_two_imports_only_one_continues() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_source_with_the_same_id_does_not_continue_an_import() {
-    // The id of a cluster depends only on its first members. So all clusters with default addresses
-    // have the same id.
+    // The id of a cluster depends only on its founders. So all clusters with default addresses have
+    // the same id.
     let start = || {
         Cluster::start(1, |config| {
             let address = vec![Url::new("127.0.0.1", 1)];

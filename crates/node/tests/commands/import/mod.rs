@@ -67,7 +67,7 @@ async fn a_prefix_limits_the_copy() {
     for key in ["b", "b/3", "b0"] {
         source.put(key, "1").await.unwrap();
     }
-    // The import copies all earlier changes before it ends.
+    // Before the import ends, it copies all changes that were made before the interrupt.
     running.interrupt();
     assert_eq!(running.end().await, (0, String::new()));
     let copied: Vec<_> = keys(&target).await.into_iter().map(|kv| kv.key).collect();

@@ -1,4 +1,4 @@
-//! Tests users of the JSON gateway. These users send their token as `Authorization`.
+//! Tests users of the JSON gateway. These users send their token in the header `Authorization`.
 
 use serde_json::{Value, json};
 

@@ -99,7 +99,8 @@ pub(super) async fn watch(running: &Running, token: &str, key: &str, range_end: 
     answer.cancel_reason
 }
 
-/// CVE-2026-73499: with the permission for one key, a user could watch this key and all later keys.
+/// CVE-2026-73499: with the permission for one key, a user could watch this key and all keys that
+/// sort after it.
 #[tokio::test]
 async fn a_watch_needs_the_same_permission_as_a_range() {
     let running = start_with(|_| {});
@@ -116,7 +117,7 @@ async fn a_watch_needs_the_same_permission_as_a_range() {
 }
 
 impl Running {
-    /// Whether any proposed command contains a text.
+    /// Whether any proposed command contains `text`.
     fn has_proposed(&self, text: &str) -> bool {
         let is_there = |command: &bytes::Bytes| {
             command.windows(text.len()).any(|part| part == text.as_bytes())
