@@ -9,8 +9,8 @@
 //!
 //! 1. Waiters become owners in the order in which their keys were created. No new key can come
 //!    before an existing one.
-//! 2. A waiter waits only for changes of its key and of the key before it. So each deletion wakes
-//!    only one waiter.
+//! 2. A waiter watches only two keys: its own key, and the key before it in the queue. So each
+//!    deletion wakes only one waiter.
 //! 3. A waiter becomes the owner only if its key still exists with the same creation revision, and
 //!    no key is before it. After a wait, this check needs a state that is at most [`TURN_AGE_MAX`]
 //!    old. An older state may still contain the key although its lease ended long ago.
@@ -18,8 +18,8 @@
 //! # How to drive a waiter
 //!
 //! Apply the command that puts or finds the key. Then call [`look`](Waiter::look) on the store of
-//! the same replica. Call `look` again whenever the returned key or the waiter's own key has
-//! changed.
+//! the same replica. If `look` returns a key to wait for, call `look` again when this key or the
+//! waiter's own key has changed.
 
 use std::time::Duration;
 
@@ -114,8 +114,8 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
     RangeRequest { key: folder.clone(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
-/// Maximum age of the state from which a replica may tell a waiter that it holds the lock or has
-/// won the election. The limit applies only after a wait.
+/// Maximum age of a replica's state when the replica tells a waiter that the waiter holds the lock
+/// or has won the election. The limit applies only if the waiter had to wait for its turn.
 ///
 /// A disconnected or paused replica may not know that the waiter's lease has ended. The limit stops
 /// such a replica from reporting the waiter as the owner. An age below the limit is acceptable,

@@ -1,6 +1,6 @@
-//! Decides for the leader whether the store has reached its quota. If the store is full, the leader
-//! raises an alarm with a command in the log ([`alarms`](crate::alarms)). The replicas never check
-//! the size themselves. They only check whether the alarm is active.
+//! The code with which the leader decides whether the store has reached its quota. If the store is
+//! full, the leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). The
+//! replicas never check the size themselves. They only check whether the alarm is active.
 //!
 //! # Which data the quota limits
 //!
@@ -114,7 +114,7 @@ impl Reader {
     }
 }
 
-/// Watches the size of a store for one leader.
+/// Monitors the size of a store during one leadership, and tells the leader what to do.
 #[derive(Debug)]
 pub struct QuotaKeeper {
     quota_bytes: u64,

@@ -50,8 +50,8 @@ pub(crate) fn execute(
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
     // Usually a sort needs all keys of the range. As in etcd, there is one exception: a request
-    // with a sort target, no sort order and no revision filters. It reads and sorts only the first
-    // `limit` + 1 keys. See `is_default_order`.
+    // with a sort target, no sort order and no revision filters. Such a request reads and sorts
+    // only the first `limit` + 1 keys. See `is_default_order`.
     let is_sorted = !is_default_order(request)
         || (request.sort_target() != SortTarget::Key && has_revision_filters(request));
     let keys_max = if limit == 0 || is_sorted { usize::MAX } else { limit.saturating_add(1) };

@@ -1,8 +1,8 @@
 //! Reads at a revision that the caller has already chosen, and evaluates read-only transactions.
 //!
 //! A linearizable read first chooses its revision, and then reads the keys at this revision. In one
-//! atomic step, the store chooses the newest revision and checks that it is recent enough for the
-//! read.
+//! atomic step, the store chooses the newest revision and checks that this revision is recent
+//! enough for the read.
 //!
 //! A read-only transaction needs no entry in the log. A reader evaluates it with the same code as a
 //! transaction from the log, so the answer is the same.
@@ -37,7 +37,7 @@ pub fn only_reads(txn: &TxnRequest) -> bool {
 }
 
 impl Reader {
-    /// The newest readable revision, for a read that begins now.
+    /// The view at the newest readable revision, for a read that begins now.
     #[must_use]
     pub fn view(&self) -> View {
         self.shared.view()

@@ -28,8 +28,8 @@ const LEASES_PAGE: usize = 4096;
 /// Reads a store while its state machine continues to apply commands. A reader is cheap to clone,
 /// and all threads can share it.
 ///
-/// The caller decides how recent an answer must be. Before the read, it waits until the state
-/// machine has applied the log up to the required position.
+/// The caller decides how recent an answer must be. Before the read, the caller must wait until the
+/// state machine has applied the log up to the required position.
 #[derive(Clone, Debug)]
 pub struct Reader {
     pub(crate) shared: Arc<Shared>,
@@ -106,14 +106,14 @@ impl Reader {
         self.shared.state.peek().compacted
     }
 
-    /// The registered nodes, by id.
+    /// The registered nodes, in the order of their ids.
     #[must_use]
     pub fn nodes(&self) -> Vec<RegisteredNode> {
         self.shared.state.peek().registry.nodes()
     }
 
-    /// How often the list of [`nodes`](Self::nodes) has changed since the store was opened. Poll
-    /// this number to notice changes.
+    /// How many times the list of [`nodes`](Self::nodes) has changed since the store was opened.
+    /// Poll this number to notice changes.
     #[must_use]
     pub fn nodes_version(&self) -> u64 {
         self.shared.state.peek().registry.version
@@ -179,7 +179,8 @@ impl Reader {
         leases.map(|lease| (lease, state.leases.weight(lease.granted.id).0)).collect()
     }
 
-    /// The first keys of a lease, in order. `None` if the lease has ended.
+    /// The first `keys_max` keys that are attached to a lease, in order. `None` if the lease has
+    /// ended.
     #[must_use]
     pub fn first_lease_keys(&self, granted: Granted, keys_max: usize) -> Option<Vec<Bytes>> {
         self.shared.state.read().leases.keys(granted, None, keys_max)
@@ -204,9 +205,9 @@ impl Reader {
         }
     }
 
-    /// Returns how many leases from the start of the list fit into two limits: `keys_max` keys in
-    /// total, and `bytes_max` bytes of keys in total. The first lease is always included, even if
-    /// it exceeds the limits.
+    /// Returns how many leases from the start of `leases` together have at most `keys_max` keys and
+    /// at most `bytes_max` bytes of keys. The first lease is always included, even if it exceeds
+    /// the limits.
     #[must_use]
     pub fn leases_within(&self, leases: &[Granted], keys_max: usize, bytes_max: usize) -> usize {
         let state = self.shared.state.read();

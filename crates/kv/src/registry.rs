@@ -1,8 +1,8 @@
-//! Keeps the registered nodes of the group, with the URLs at which their peers reach them.
+//! Keeps the list of the group's registered nodes, with the URLs at which their peers reach them.
 //!
-//! Nodes are not keys: they have no revision and no history. All replicas have the same nodes, and
-//! checkpoints and snapshots contain them. So a new node, or a node that was offline, learns from
-//! the state which nodes to contact.
+//! The list is not stored as keys: it has no revision and no history. All replicas have the same
+//! list, and checkpoints and snapshots contain it. So a new node, or a node that was offline,
+//! learns from the state which nodes to contact.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -51,7 +51,7 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// Loads the nodes of a checkpoint's record.
+    /// Loads the list of nodes from a checkpoint's record.
     pub(crate) fn load(nodes: Vec<RegisteredNode>) -> Result<Self, StateError> {
         if nodes.len() > NODES_MAX || !nodes.is_sorted_by(|a, b| a.id < b.id) {
             return Err(damaged("there are too many registered nodes, or they are out of order"));
@@ -88,13 +88,13 @@ impl Registry {
         }
     }
 
-    /// Continues the change counter (`version`) of `old`. Call this method when `self` replaces
-    /// `old`.
+    /// Makes the change counter (`version`) continue from the value that it has in `old`. Call this
+    /// method when `self` replaces `old`.
     pub(crate) fn succeed(&mut self, old: &Self) {
         self.version = old.version + u64::from(self.nodes != old.nodes);
     }
 
-    /// The nodes, by id.
+    /// The nodes, in the order of their ids.
     pub(crate) fn nodes(&self) -> Vec<RegisteredNode> {
         self.nodes.values().cloned().collect()
     }

@@ -12,8 +12,8 @@
 //! The scan uses the compaction revision of the *last completed* checkpoint. That checkpoint has
 //! written all generations up to this revision to the engine, where the scan can find them.
 //!
-//! The engine frees the space of removed pairs only when it merges its files. So after a large
-//! removal, the store asks the engine to merge everything.
+//! The engine frees the space of removed key-value pairs only when it merges its files. So after a
+//! large removal, the store asks the engine to merge everything.
 
 use std::{
     ops::Bound,
@@ -54,8 +54,8 @@ pub(crate) struct Removed {
     pub(crate) bytes: u64,
 }
 
-/// The newest generation (version) of the current key found so far at or below the compaction
-/// revision. The scan may keep this generation.
+/// A generation (version) of the current key that the scan may keep. Of the generations at or below
+/// the compaction revision, it is the newest that the scan has found so far.
 struct Candidate {
     key: Bytes,
     bytes: usize,
@@ -76,8 +76,7 @@ fn cost(bytes: usize) -> usize {
     1 + bytes / COST_BYTES
 }
 
-/// The compaction revision up to which all compacted data was removed, according to a checkpoint's
-/// record.
+/// The revision up to which all compacted data was removed, according to a checkpoint's record.
 pub(crate) fn removed_to(record: &CheckpointRecord) -> i64 {
     if record.compact_cursor.is_empty() { record.compact_target } else { NEVER_COMPACTED }
 }

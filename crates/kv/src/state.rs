@@ -41,8 +41,9 @@ const FIRST_REVISION: i64 = 1;
 const UNLOADED_MAX: u64 = 10_000;
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
-/// Minimum size of the value cache, in bytes per key. Below this size, the store stops caching new
-/// values, because eviction would have to examine many keys to find one cached value.
+/// Minimum room in the value cache, in bytes for each key of the store. With less room, the store
+/// stops caching new values, because eviction would have to examine many keys to find one cached
+/// value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
 /// The compaction revision of a store that was never compacted. The value is below 0, so that a
 /// client can begin with a compaction to revision 0, as in etcd.
@@ -153,7 +154,7 @@ pub(crate) struct State {
     pub(crate) live_keys: u64,
     pub(crate) registry: Registry,
     pub(crate) alarms: Alarms,
-    /// The data about the stores of the cluster.
+    /// What this group knows about the stores of the cluster.
     pub(crate) stores: Stores,
     /// The last applied [`Mark`] (a log position at which replicas compare checksums). `None` if no
     /// mark was applied since the store was opened or replaced by a snapshot.
@@ -167,7 +168,7 @@ pub(crate) struct State {
     pub(crate) keeps_first_layout: bool,
     /// The granted leases and their attached keys.
     pub(crate) leases: Leases,
-    /// The number of leases that are unloaded.
+    /// The number of leases that are currently unloaded from memory.
     unloaded_leases: usize,
     pub(crate) auth: Auth,
     /// The state of transactions across stores. `None` until the store takes part in the first of
@@ -340,9 +341,9 @@ impl State {
         true
     }
 
-    /// Examines at most `keys_max` keys of a range and deletes those that exist. Each deletion uses
-    /// the next operation index. Returns the number of deleted keys. If the range may have more
-    /// keys, also returns the key at which to continue.
+    /// Examines at most `keys_max` keys of a range and deletes those that exist. Each deletion gets
+    /// the next index within the revision. Returns the number of deleted keys. If the range may
+    /// have more keys, also returns the key at which to continue.
     pub(crate) fn delete_some(
         &mut self,
         interval: &Interval,
@@ -421,8 +422,8 @@ impl State {
             let is_deletion = entry.numbers.is_deletion();
             // The entry is the newest version of its key if `self.keys` still shares its payload.
             // While no reader holds payloads, a reference count above 1 means that `self.keys`
-            // does. Reading the count avoids a lookup in `self.keys`, which costs about a third as
-            // much as applying the entry.
+            // shares this payload. Reading the count avoids a lookup in `self.keys`, which costs
+            // about a third as much as applying the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
                     newest.position == position && (is_deletion || newest.payload.is_some())

@@ -1,11 +1,11 @@
 //! Keeps what a group knows about the stores of its cluster.
 //!
 //! - The *catalog* is the group that lists all stores. The catalog's first replicas are its
-//!   *founders*. They are recorded in the store `default`. Only the first
+//!   *founders*. The founders are recorded in the store `default`. Only the first
 //!   [`command::found_catalog`] has an effect.
-//! - When any other store is deleted, its group is *sealed* ([`command::seal`]). From then on, all
-//!   replicas refuse the commands of clients. So a node that does not know of the deletion yet
-//!   cannot write to the store. The leases of a sealed store can still end.
+//! - When a store other than `default` is deleted, its group is *sealed* ([`command::seal`]). From
+//!   then on, all replicas refuse the commands of clients. So a node that does not know of the
+//!   deletion yet cannot write to the store. The leases of a sealed store can still end.
 //!
 //! This data is replicated state, like the registered nodes. Checkpoints and snapshots contain it,
 //! but the history and its hashes do not.
@@ -44,7 +44,7 @@ pub(crate) struct Stores {
 }
 
 impl Stores {
-    /// Loads the data of a checkpoint's record.
+    /// Loads the founders and the seal from a checkpoint's record.
     pub(crate) fn load(
         founders: Vec<CatalogFounder>,
         seal: Option<Seal>,
@@ -73,8 +73,9 @@ impl Stores {
     }
 
     /// Seals or unseals the store. A sealed store refuses its clients. The method ignores `seal`
-    /// unless its version is higher than that of the current seal. So if a deleted store was
-    /// restored, a delayed seal from the deletion has no effect.
+    /// unless it has a higher version than the current seal. This number is the version of the
+    /// store's entry in the catalog. So if a deleted store was restored, a delayed seal from the
+    /// deletion has no effect.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::OldSealWins.is_on() {
@@ -132,8 +133,8 @@ pub(crate) fn is_refusal(error: EtcdError) -> bool {
 pub(crate) struct SealFront(AtomicBool);
 
 impl SealFront {
-    /// Updates the value that readers use without a lock. The caller must hold the lock of the
-    /// state.
+    /// Copies the seal status from `stores` to this flag, which readers check without a lock. The
+    /// caller must hold the lock of the state.
     pub(crate) fn show(&self, stores: &Stores) {
         self.0.store(stores.is_sealed(), Ordering::Release);
     }

@@ -131,7 +131,7 @@ impl<'a> Evaluation<'a> {
         Ok(response)
     }
 
-    /// Deletes the keys of an ended lease, in key order.
+    /// Deletes the keys of a lease that has ended, in key order.
     pub(crate) fn end(&mut self, lease: Ended) {
         let mut keys = lease.keys.into_iter().peekable();
         while keys.peek().is_some() {
@@ -181,7 +181,8 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates the comparisons of a transaction, which choose a branch. Then does the same for
-    /// each transaction nested in this branch. Appends each result to `path`.
+    /// each transaction nested in this branch. For each transaction, appends to `path` whether its
+    /// comparisons hold.
     fn choose(&self, request: &TxnRequest, path: &mut Vec<bool>) -> Result<(), KvError> {
         self.choose_nested(request, self.all_hold(request)?, path)
     }

@@ -7,7 +7,7 @@
 //! # Rules
 //!
 //! 1. A store is unloaded only if the last checkpoint contains all changes of its keys, leases and
-//!    outcomes. So loading never needs the log.
+//!    recorded request outcomes. So loading never needs the log.
 //! 2. [`StateLock::read`] and [`StateLock::write`] load an unloaded store first. So no reader ever
 //!    sees a state without its keys. Only a caller of [`StateLock::peek`] can see such a state.
 //! 3. Unloading changes no answer. So requests and watches can continue. The deadlines of leases
@@ -145,8 +145,8 @@ impl StateLock {
         true
     }
 
-    /// Calls `replace` to replace the whole state. Does not load the old state first, so its keys
-    /// may be missing.
+    /// Calls `replace` to replace the whole state. Does not load the old state first, so `replace`
+    /// may find the old state without its keys.
     pub(crate) fn replace<T>(
         &self,
         replace: impl FnOnce(&mut State) -> Result<T, StateError>,
@@ -164,7 +164,7 @@ impl StateLock {
     }
 }
 
-/// Loads the state of an unused store.
+/// A job that loads the keys and leases of an unloaded store into memory.
 #[derive(Debug)]
 pub(crate) struct LoadJob(pub(crate) Arc<Shared>);
 
@@ -181,7 +181,7 @@ impl Reader {
         self.shared.state.is_loaded()
     }
 
-    /// Loads the keys of an unused store into memory. This can take a few milliseconds. Other
+    /// Loads the keys of an unloaded store into memory. This can take a few milliseconds. Other
     /// methods also load the keys if they need them, but these methods panic if the state engine
     /// fails.
     ///

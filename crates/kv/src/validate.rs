@@ -27,8 +27,9 @@ pub const KEY_BYTES_MAX: usize = 32_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of comparisons in a transaction, and of operations in each of its branches
-    /// (default 128). A nested transaction has a lower limit: its parent's limit minus the length
-    /// of the parent's longest list (comparisons or either branch).
+    /// (default 128). A nested transaction has a lower limit. Its parent has three lists: the
+    /// comparisons and the two branches. The length of the longest list is subtracted from the
+    /// parent's limit.
     pub txn_ops_max: usize,
     /// Maximum length of an encoded request in bytes. Default 1.5 MiB.
     pub request_bytes_max: usize,
@@ -49,8 +50,9 @@ impl Limits {
         self.request_bytes_max.saturating_add(512 << 10)
     }
 
-    /// No configured limits. Replicas use this value when they apply a command, so that differences
-    /// in their configuration have no effect. The fixed limits of the store still apply.
+    /// Switches off all configurable limits. Replicas use this value when they apply a command, so
+    /// that differences in their configuration have no effect. The fixed limits of the store still
+    /// apply.
     pub(crate) const NONE: Self = Self { txn_ops_max: usize::MAX, request_bytes_max: usize::MAX };
 
     fn size(&self, request: &impl Message) -> Result<(), KvError> {
@@ -106,8 +108,8 @@ pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
         || (request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend)
 }
 
-/// Whether a range request stops reading at its limit. A sorted or filtered range is read to its
-/// end.
+/// Whether a range request stops reading when it has found `limit` keys. A sorted or filtered range
+/// is read to its end.
 #[must_use]
 pub fn ends_at_limit(request: &RangeRequest) -> bool {
     request.limit > 0 && is_default_order(request) && !has_revision_filters(request)

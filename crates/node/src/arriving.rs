@@ -49,8 +49,9 @@ fn memory_share(limit: Option<usize>) -> usize {
 /// Counts the bytes of all arriving requests together.
 ///
 /// If a request would exceed the limit for all requests together, the server refuses this request.
-/// The request cannot wait for memory: its unread bytes would fill the HTTP/2 window of its
-/// connection, and then the connection's other requests would never arrive.
+/// The server cannot make the request wait for memory instead. The request's unread bytes would
+/// fill the HTTP/2 window of its connection, and then the connection's other requests would never
+/// arrive.
 #[derive(Debug)]
 struct Memory {
     used_bytes: AtomicUsize,
@@ -131,8 +132,8 @@ impl<B> LimitedBody<B> {
         self.messages = Messages::Ignored;
     }
 
-    /// Stops counting the received bytes towards the memory limit, except the last `bytes`. Those
-    /// belong to an incomplete message.
+    /// From now on, only the last `bytes` received bytes count towards the memory limit. These
+    /// bytes belong to an incomplete message.
     pub(crate) fn keep(&mut self, bytes: usize) {
         self.received_bytes = bytes;
         let counted_bytes = self.needed_bytes().min(self.counted_bytes);

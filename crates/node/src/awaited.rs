@@ -1,6 +1,6 @@
 //! Wakes requests that wait for changes of keys. A client in the queue of a lock or an election
-//! waits for a change of one key. An observer of an election waits for a change of any key with a
-//! prefix.
+//! waits for a change of one key. An observer of an election waits for a change of any key with the
+//! election's prefix.
 //!
 //! The store checks every changed key against the waiting requests. If no request is waiting, this
 //! check costs only one atomic load. A wake-up does not say what has changed, so the woken request

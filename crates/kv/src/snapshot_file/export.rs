@@ -80,7 +80,7 @@ impl std::fmt::Debug for Export {
 impl Reader {
     /// Reads the whole store at this moment, for an etcd snapshot. Other reads and writes continue.
     /// The export keeps up to about 32 MiB in memory. If there is more data, this method calls
-    /// `scratch` to create a single file, which needs as much space as the snapshot.
+    /// `scratch` to create one temporary file, which needs as much space as the snapshot.
     ///
     /// # Errors
     /// Errors of the engine and of the scratch file.

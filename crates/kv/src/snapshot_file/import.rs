@@ -35,7 +35,7 @@ use crate::{
 
 /// Size of the changes that the import collects before it writes them to the store, in bytes.
 const PART_BYTES: usize = 32 << 20;
-/// Estimated memory of a change in addition to its key and value.
+/// The estimated memory that a change takes in addition to its key and value.
 const CHANGE_COST_BYTES: usize = 128;
 /// The revision of a store without any change.
 const FIRST_REVISION: i64 = 1;
@@ -98,11 +98,12 @@ pub struct Imported {
 /// Fills a new store from a database of etcd. `meta` describes the store's first checkpoint. The
 /// slot in `meta` must be above 0.
 ///
-/// If `revision_bump` is not 0, it is added to the store's revision, and all earlier revisions are
-/// compacted. A large enough bump protects clients that resume a watch from before the restore.
-/// They get an error instead of an incomplete history.
+/// If `revision_bump` is not 0, it is added to the store's revision, and all revisions below this
+/// sum are compacted. A large enough bump protects clients that resume a watch from before the
+/// restore. They get an error instead of an incomplete history.
 ///
-/// Memory is bounded, except for the leases, the users, and the changes of a single revision.
+/// The import uses a bounded amount of memory, except for the leases, the users, and the changes of
+/// a single revision.
 ///
 /// # Errors
 /// See [`ImportError`]. After an error, the store has only a part of the data and must be deleted.
@@ -319,7 +320,7 @@ struct Parts<'a> {
     leases: BTreeSet<i64>,
     entries: Vec<HeadEntry>,
     bytes: usize,
-    /// Existing keys whose lease does not exist.
+    /// Keys that still exist although their lease does not exist.
     orphans: BTreeSet<Bytes>,
     revision: i64,
     last_deletion: i64,

@@ -209,7 +209,7 @@ struct Other {}
 ///
 /// - the request's id and header,
 /// - reads and logins,
-/// - the remaining times of leases,
+/// - the remaining times to live of leases,
 /// - the version and the members of the cluster.
 const WITHOUT_EFFECT: [u32; 14] =
     [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
@@ -295,7 +295,8 @@ impl RaftRequest {
 }
 
 impl LogTail {
-    /// Starts to read a log. `after` is the index of the last entry in the database.
+    /// Creates an empty tail, into which `read` collects the entries of a log. `after` is the index
+    /// of the last entry in the database.
     #[must_use]
     pub fn new(after: u64) -> Self {
         Self { after, has_auth: false, entries: Vec::new(), bytes: 0, checksum: 0 }
@@ -303,7 +304,7 @@ impl LogTail {
 
     /// Sets whether authentication is enabled in the database. If so, `commands` skips log entries
     /// that enable authentication. The reason is that etcd 3.4 applies such an entry without
-    /// recording its index, so the database may already contain it.
+    /// recording its index, so the database may already contain the entry's effect.
     #[must_use]
     pub fn with_auth(self, has_auth: bool) -> Self {
         Self { has_auth, ..self }
@@ -431,7 +432,7 @@ fn has_empty_sector(frame: &[u8], offset: usize) -> bool {
     parts.any(|part| !part.is_empty() && part.iter().all(|byte| *byte == 0))
 }
 
-/// Whether etcd could return the same `error` when it applies the entry. Other errors are
+/// Whether etcd could also fail with `error` when it applies a log entry. Other errors are
 /// unexpected, because etcd checks for them before it writes a request to its log.
 fn is_refused_by_etcd(error: &KvError) -> bool {
     use EtcdError::{

@@ -28,8 +28,8 @@ pub(super) const BUCKETS: [&str; 10] = [
 /// Keys of the bucket `auth`.
 pub(super) const ENABLED: &str = "authEnabled";
 pub(super) const AUTH_REVISION: &str = "authRevision";
-/// Keys of the bucket `meta`. Two keys contain a compaction revision, because etcd first schedules
-/// a compaction and later completes it.
+/// Keys of the bucket `meta`. Two of these keys store a compaction revision, because etcd first
+/// schedules a compaction and later completes it.
 pub(super) const LOG_INDEX: &str = "consistent_index";
 pub(super) const COMPACTED: &str = "finishedCompactRev";
 pub(super) const COMPACTION_SCHEDULED: &str = "scheduledCompactRev";

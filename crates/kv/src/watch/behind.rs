@@ -1,10 +1,10 @@
 //! Decides the order in which watches read the history.
 //!
-//! Watches with the same next revision form a *cohort*. The cohorts take turns. In its turn, a
-//! cohort reads one page. The page also serves every other cohort whose next revision is in the
-//! page. Afterwards, all these watches have the same next revision and form one cohort. So no watch
-//! waits until another watch has read its whole history, and watches with nearby revisions share
-//! the reads.
+//! The *next revision* of a watch is the first revision that it has not received yet. Watches with
+//! the same next revision form a *cohort*. The cohorts take turns. In its turn, a cohort reads one
+//! page. The page also serves all other cohorts whose next revision is in the page. Afterwards, all
+//! these watches have the same next revision and form one cohort. So no watch waits until another
+//! watch has read its whole history, and watches with nearby revisions share the reads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -54,7 +54,7 @@ impl Cohorts {
         for (next, cohort) in self.by_revision.range_mut(from..=through) {
             taken.extend(std::mem::take(cohort).into_iter().map(|watch| (*next, watch)));
         }
-        // The cohort at `from` has no watches left. If it was its turn, end the turn.
+        // The cohort at `from` has no watches left. If this cohort has the turn, end the turn.
         if self.turns.front() == Some(&from) {
             self.turns.pop_front();
             self.by_revision.remove(&from);

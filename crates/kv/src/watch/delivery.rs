@@ -27,7 +27,7 @@ impl Needs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reached {
     End,
-    /// The stream's queue had no room for this revision.
+    /// The stream's queue had no room for the events of this revision.
     Full(i64),
     /// The page lacks data that the watch needs. The watch must continue at this revision.
     Unread(i64),
@@ -118,8 +118,8 @@ impl Hub {
         self.answer_progress();
     }
 
-    /// Ends the watches that need the page of `work`. Call this if the page is compacted. `oldest`
-    /// is the oldest available revision.
+    /// Ends the watches that need the page of `work`. Call this if a compaction has removed the
+    /// changes of the page. `oldest` is the oldest available revision.
     pub fn lost(&mut self, work: Work, oldest: i64) {
         let ended: Vec<u32> = match work {
             Work::Newest(_) => {

@@ -4,9 +4,9 @@
 //! ```text
 //!   hub.work ──> fetch (store) ──> ask (hub) ──> complete (store) ──> deliver (hub)
 //! ```
-//! The steps are separate so that the caller can lock the hub briefly, and never while it reads the
-//! store. Between two steps, the hub and the store can change, and a snapshot can even replace the
-//! store. Each step still works correctly after such a change.
+//! The steps are separate so that the caller locks the hub only briefly, and does not hold this
+//! lock while it reads the store. Between two steps, the hub and the store can change, and a
+//! snapshot can even replace the store. Each step still works correctly after such a change.
 
 use conclave_storage::StateError;
 

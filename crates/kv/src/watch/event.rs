@@ -1,5 +1,5 @@
-//! Encodes events. However many watches there are, each event of a page is encoded at most twice:
-//! once with the previous key-value pair, and once without it.
+//! Encodes events. Regardless of the number of watches, each event of a page is encoded at most
+//! twice: once with the previous key-value pair, and once without it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_api::mvccpb::{Event, event::EventType};

@@ -1,9 +1,9 @@
 //! Finds the watches that cover a key. Watches of single keys are in a map, and watches of ranges
 //! are in a tree.
 //!
-//! The tree is a treap, ordered by start and end of the ranges. Each node stores the greatest end
-//! in its subtree (Cormen et al., *Introduction to Algorithms*, interval trees). So a search for
-//! the ranges that contain a key skips each subtree whose ranges all end before this key. The
+//! The tree is a treap, ordered by start and end of the ranges. Each node stores the greatest range
+//! end in its subtree (Cormen et al., *Introduction to Algorithms*, interval trees). So a search
+//! for the ranges that contain a key skips each subtree whose ranges all end before this key. The
 //! priorities are random numbers with a fixed seed, so two runs build the same tree.
 
 use std::{
@@ -15,7 +15,7 @@ use conclave_consensus::Random;
 
 use super::slab::Slab;
 
-/// The index of a missing child, and of the root of an empty tree.
+/// The index that means "no node". It stands for a missing child, or for the root of an empty tree.
 const NONE: u32 = u32::MAX;
 
 /// The keys that a watch covers.

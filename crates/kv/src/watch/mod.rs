@@ -2,11 +2,11 @@
 //!
 //! # Vocabulary
 //!
-//! A client opens a *stream*. The stream has *watches*, and a queue of [`Frame`]s to send. The
-//! *cursor* is the revision up to which the newest changes are delivered. A watch is *synced* if it
-//! has received everything up to the cursor. A watch is *behind* if it must still receive older
-//! changes from the history. A watch is *parked* if it is behind and the queue of its stream is
-//! full.
+//! A client opens a *stream*. The stream has *watches*, and a queue of [`Frame`]s to send. The hub
+//! delivers new changes in the order of their revisions. Its *cursor* is the last revision that it
+//! has delivered. A watch is *synced* if it has received everything up to the cursor. A watch is
+//! *behind* if it must still receive older changes from the history. A watch is *parked* if it is
+//! behind and the queue of its stream is full.
 //!
 //! ```text
 //!              start in the past                       stream full
@@ -26,8 +26,8 @@
 //! 4. A progress message comes after all changes up to the revision that it reports. This revision
 //!    is never above the cursor, and never 0.
 //! 5. A queue that has [`Options::queue_bytes_max`] bytes or more takes no further events. If a
-//!    client does not read, its watches are parked. A parked watch stores only its next revision,
-//!    and no other watch waits for it.
+//!    client does not read its stream, its watches are parked. A parked watch stores only its next
+//!    revision, and no other watch waits for it.
 //!
 //! # How to drive the watches
 //!
@@ -83,13 +83,14 @@ pub const WATCHES_MAX: usize = 1 << 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Maximum size of a stream's queue, in bytes. A queue of this size takes no further events.
-    /// Watches with further events are then *parked*: they wait until the queue has room. Default
-    /// 256 KiB.
+    /// Watches that have more events to send are then *parked*: they wait until the queue has room.
+    /// Default 256 KiB.
     pub queue_bytes_max: usize,
     /// Maximum size, in bytes, of a response that combines several revisions. Default 256 KiB.
     pub response_bytes_max: usize,
-    /// Maximum size in bytes of one revision's events in a single response. Above this size, the
-    /// events are split into fragments, if the watch allows fragments. Default 2 MiB, as in etcd.
+    /// Maximum total size, in bytes, of the events of one revision in a single response. Above this
+    /// size, the events are split into fragments, if the watch allows fragments. Default 2 MiB, as
+    /// in etcd.
     pub fragment_bytes_max: usize,
     /// Maximum size of a page of the history, in bytes. Default 256 KiB.
     pub page_bytes: usize,
@@ -175,7 +176,8 @@ enum WatchState {
 struct Watch {
     id: i64,
     /// The first revision that the watch can still need. A watch in the state `Behind` or `Parked`
-    /// continues here. A watch in the state `Synced` continues after the hub's `cursor`.
+    /// continues at this revision. A watch in the state `Synced` continues after the hub's
+    /// `cursor`.
     next: i64,
     target: Target,
     stream: u32,
@@ -260,7 +262,7 @@ impl Hub {
     }
 
     /// Whether the stream's queue has room. If the queue is full, do not process further requests
-    /// of the client until it has read some responses.
+    /// of the client until the client has read some responses.
     #[must_use]
     pub fn has_room(&self, stream: StreamId) -> bool {
         self.streams
@@ -335,7 +337,7 @@ impl Hub {
         of.watches.insert(id, number);
         // A watch that starts at the oldest available revision must first read the history. Its
         // first events must omit the previous value, because that value is compacted. Only pages of
-        // the history omit it. Pages of the newest changes would include it.
+        // `Work::History` omit the previous value. Pages of `Work::Newest` would include it.
         let place = if next <= now.revision.min(now.oldest) {
             WatchState::Behind
         } else {
@@ -391,8 +393,9 @@ impl Hub {
         }
     }
 
-    /// Returns the next page to read. `revision` is the store's newest revision. Pass the page to
-    /// [`advance`](Self::advance). Until then, this method can request the same page again.
+    /// Says which page the caller must read next. `revision` is the store's newest revision. Pass
+    /// the page to [`advance`](Self::advance). Until then, this method can request the same page
+    /// again.
     pub fn work(&mut self, revision: i64) -> Option<Work> {
         if self.cursor < revision {
             if !self.synced.is_empty() {
@@ -483,7 +486,7 @@ impl Hub {
         }
     }
 
-    /// Lets a watch wait until the queue of its stream has room.
+    /// Makes a watch wait until the queue of its stream has room.
     fn park(&mut self, number: u32, next: i64) {
         #[cfg(feature = "mutants")]
         let next = if Mutant::StarvedWatchLoses.is_on() { self.cursor + 1 } else { next };

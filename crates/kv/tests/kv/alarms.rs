@@ -1,4 +1,5 @@
-//! Tests alarms: which commands they refuse, how they end, and where they are stored.
+//! Tests alarms: which commands a store refuses during an alarm, how alarms end, and where they are
+//! stored.
 
 use std::slice::from_ref;
 

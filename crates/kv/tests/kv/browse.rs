@@ -21,7 +21,7 @@ fn change(replica: &mut Replica, random: &mut Random) {
         2 => replica.thaw(),
         3 => {
             let [from, to] = [replica.reader.compact_revision().max(1), replica.reader.revision()];
-            // This can fail, because the revision can already be compacted.
+            // This can fail, because the store may already be compacted to this revision.
             let _ = replica.compact(from + (random.number() as i64).rem_euclid(to - from + 1));
         }
         4..7 => drop(replica.delete(key, "")),
@@ -80,7 +80,7 @@ fn the_past_of_a_key_has_exactly_the_changes_that_can_still_be_read() {
     }
 }
 
-/// Computes the rows of a list from the keys that a range request returns.
+/// Computes the rows of a folder listing from the keys that a range request returns.
 fn rows(replica: &Replica, prefix: &str, separator: &str, revision: i64) -> Vec<(Bytes, u64)> {
     let request = RangeRequest {
         key: if prefix.is_empty() { Bytes::from_static(&[0]) } else { bytes(prefix) },

@@ -74,7 +74,8 @@ struct Told {
     ended: Option<i64>,
 }
 
-/// A store with one watch that keeps up, and other watches that start in the past.
+/// A store with one watch that follows the newest changes, and other watches that start in the
+/// past.
 struct Side {
     replica: Replica,
     checkpoints: bool,

@@ -198,8 +198,8 @@ fn a_checkpoint_is_sent_as_the_same_bytes_each_time() {
 
 /// Before the first compaction, two replicas produce the same bytes for a checkpoint of the same
 /// slot. After a compaction, the bytes can differ, because the replicas remove compacted data at
-/// different times. In that case, even the first pieces differ. So a transfer that switches to
-/// another sender detects the difference, and starts from the beginning.
+/// different times. If the bytes differ, they already differ in the first piece. So a transfer that
+/// switches to another sender detects the difference, and starts from the beginning.
 #[test]
 fn replicas_send_the_same_bytes_until_they_remove_compacted_data() {
     let (mut one, mut other) = (Replica::new(), Replica::new());

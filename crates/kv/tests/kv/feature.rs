@@ -86,7 +86,7 @@ fn a_checkpoint_at_the_first_level_is_that_of_the_first_version() {
     assert_eq!(CheckpointRecord::decode(record).unwrap().feature_level, 0);
 }
 
-/// The number of the last checkpoint's format.
+/// The format number of the last checkpoint.
 fn layout(store: &Replica) -> u32 {
     CheckpointRecord::decode(store.store.checkpoint().unwrap().record).unwrap().format
 }

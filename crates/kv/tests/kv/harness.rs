@@ -181,7 +181,8 @@ impl Replica {
         self.thaw();
     }
 
-    /// Drops all data in memory, and restarts from the last checkpoint and the log above it.
+    /// Drops all data in memory, and restarts from the last checkpoint and the log entries after
+    /// it.
     pub(crate) fn crash(&mut self) {
         self.job = None;
         self.engine.crash();

@@ -17,7 +17,7 @@ use crate::harness::{Replica, range};
 
 type Hook = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
-/// Hooks for the moments when a change of the store could disturb a reader.
+/// Hooks that run test code at the moments when a change of the store could disturb a reader.
 #[derive(Default)]
 pub(crate) struct Hooks {
     /// Called when the state engine has switched to the new state, but the state machine has not

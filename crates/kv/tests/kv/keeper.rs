@@ -1,5 +1,5 @@
-//! Tests what a leader does for leases. The leader does nothing until its leadership is confirmed,
-//! and then takes one step at a time.
+//! Tests how a leader manages leases with its `Keeper`. The leader does nothing until its
+//! leadership is confirmed, and then takes one step at a time.
 
 use std::time::Duration;
 

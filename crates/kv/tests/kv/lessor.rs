@@ -18,7 +18,7 @@ fn lease(id: i64, ttl_seconds: i64) -> LeaseInfo {
     LeaseInfo { granted, ttl_seconds, remaining_seconds: 0 }
 }
 
-/// A lessor, which decides when leases end, after it has learned of these leases.
+/// Creates a lessor that knows `leases`. The lessor decides when leases end.
 fn granted(now: Time, leases: &[LeaseInfo]) -> Lessor {
     let mut lessor = Lessor::new(now, EXTENSION, &[]);
     leases.iter().for_each(|lease| lessor.changed(now, &LeaseChange::Granted(*lease)));
@@ -69,8 +69,8 @@ fn an_expiry_with_an_unknown_outcome_is_never_cancelled() {
     let due = lessor.due(at(10), 9);
     lessor.expiring(&due, at(15));
     lessor.in_doubt(&due);
-    // The outcome of the first proposal is unknown. So the first proposal can still be chosen, even
-    // if a second proposal fails.
+    // The outcome of the first proposal to end the lease is unknown. So the first proposal can
+    // still be chosen, even if a second proposal fails.
     lessor.expiring(&due, at(20));
     lessor.not_expired(&due);
     assert_eq!(lessor.renew(at(16), 1), Renewal::Later);
@@ -328,8 +328,8 @@ fn run(steps: Vec<Step>) {
         }
         assert_eq!(lessor.len(), world.leases.len());
         // Every lease must have a deadline. Once its `latest` time has passed, the lease must be
-        // due, or its expiry must already be proposed. `latest` moves only with a renewal or a
-        // change of leader.
+        // due, or its expiry must already be proposed. Only a renewal or a change of leader changes
+        // `latest`.
         let due = lessor.due(Time(u64::MAX), usize::MAX);
         assert_eq!(due.len(), world.leases.len(), "every lease expires");
         for (id, lease) in &world.leases {

@@ -86,7 +86,7 @@ fn replicas_with_the_same_state_have_the_same_checksum() {
     received.install_from(&other, 64);
     received.follow(&one.log);
     assert_eq!(checksum(&received).unwrap(), expected);
-    // Changes after the mark, which is a log position, do not affect the checksum at the mark.
+    // Changes that come after the mark in the log do not affect the checksum at the mark.
     for replica in [&mut one, &mut stored, &mut received] {
         replica.set("a", "later");
         replica.delete("b", "");

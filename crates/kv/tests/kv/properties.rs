@@ -31,8 +31,8 @@ enum Step {
     Compact(i64),
     Grant(i64, i64),
     Revoke(i64),
-    /// Ends the selected leases. 0 selects the last granted lease, 1 the lease granted before it,
-    /// and so on.
+    /// Ends the leases that the numbers select. 0 selects the last granted lease, 1 the lease
+    /// granted before it, and so on.
     Expire(Vec<u64>),
     CheckpointLease(u64, i64),
     Freeze,

@@ -12,7 +12,8 @@ const ROOMY: u64 = 1500;
 struct Store {
     /// Number of bytes that users can read.
     live_bytes: u64,
-    /// Number of bytes that a merge frees.
+    /// The size of the garbage in bytes. Garbage is replaced or removed data, which a merge can
+    /// free.
     garbage_bytes: u64,
     /// The number of compacted bytes that are not removed yet, and the number of steps until their
     /// removal.
@@ -102,8 +103,8 @@ impl Store {
         duty
     }
 
-    /// Performs the keeper's duties until nothing is left to do. Returns the last duty other than a
-    /// merge.
+    /// Performs the keeper's duties until nothing is left to do. Returns the last duty that was not
+    /// a merge.
     fn do_all_duties(&mut self, keeper: &mut QuotaKeeper) -> QuotaDuty {
         let mut last = QuotaDuty::Rest;
         for _ in 0..30 {

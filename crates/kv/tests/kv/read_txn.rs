@@ -1,5 +1,5 @@
-//! Checks that a transaction that only reads gets the same answer from a reader as from a replica
-//! that applies it as a command.
+//! Tests read-only transactions. A reader can evaluate such a transaction, or a replica can apply
+//! it as a command. Both must give the same answer.
 
 use conclave_api::etcdserverpb::{
     AlarmType, RangeRequest, RequestOp, TxnRequest, request_op::Request,

@@ -1,5 +1,5 @@
-//! Checks that repeated requests are applied only once, and that every replica returns the first
-//! answer again.
+//! Checks that repeated requests are applied only once, and that every replica answers a repeated
+//! request with the original answer.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,8 @@ fn a_reused_request_id_gets_the_first_answer_even_with_another_command() {
         assert_eq!(named(&mut store, id(1, 1), &other).unwrap(), first);
     }
     assert_eq!((store.reader.revision(), store.reader.hash().unwrap()), (3, hash));
-    // The same command with another sequence number or from another client is a new request.
+    // A command counts as a new request if it has another sequence number or comes from another
+    // client.
     named(&mut store, id(1, 0), &put_command("a", "3")).unwrap();
     named(&mut store, id(2, 1), &put_command("a", "4")).unwrap();
     assert_eq!((store.reader.revision(), store.texts("a", "", 0)), (5, vec!["a=4".to_owned()]));

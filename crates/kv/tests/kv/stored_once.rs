@@ -103,9 +103,9 @@ fn a_snapshot_does_not_depend_on_how_values_are_stored() {
     assert_eq!(pieces(&once), pieces(&twice));
 }
 
-/// The engine stores some values only in the index. A long read must return its first keys without
-/// scanning the whole index for such values. This test writes each key twice, so the index has no
-/// such value, and a search for one would scan everything.
+/// If the engine stores a value only once, the value is in the index. A long read must return its
+/// first keys without scanning the whole index for such values. This test writes each key twice, so
+/// no value is stored only once. A search for such a value would therefore scan the whole index.
 #[test]
 fn a_long_read_begins_without_a_scan_of_the_whole_index() {
     let mut replica = Replica::storing_once_from(0, 0);

@@ -109,7 +109,7 @@ impl World {
         }
     }
 
-    /// Lets a client read up to this number of frames. Returns false if there was no frame.
+    /// Makes a client read at most `frames` frames. Returns false if there was no frame.
     fn take(&mut self, client: usize, frames: usize) -> Result<bool, String> {
         let (stream, client) = &mut self.clients[client];
         for taken in 0..frames {
@@ -119,7 +119,7 @@ impl World {
         Ok(true)
     }
 
-    /// Lets all clients read until no frame is left.
+    /// Makes all clients read until no frame is left.
     fn deliver_all(&mut self) -> Verdict {
         if let Some(errand) = self.pending.take() {
             errand.deliver(&mut self.hub).unwrap();
@@ -437,8 +437,8 @@ fn a_watch_of_compacted_revisions_ends_with_the_oldest_available_one() {
     plain.create(&watch("a", "", 4));
     plain.create(&WatchCreateRequest { prev_kv: true, ..watch("a", "", 5) });
     plain.pump();
-    // A deletion at exactly the compacted revision is delivered. An old version of etcd lost such a
-    // deletion.
+    // A deletion at exactly the compaction revision is delivered. An old version of etcd lost such
+    // a deletion.
     let expected =
         ["0 at 5: Created", "0 at 5: Compacted(5)", "1 at 5: Created", "1 at 5: a=gone@5"];
     assert_eq!(plain.told(), expected);
@@ -602,7 +602,8 @@ fn idle_watches_get_regular_progress_and_all_get_it_on_request() {
     ];
     assert_eq!(plain.told(), expected);
     plain.replica.set("c", "4");
-    // Progress must wait until everything up to the store's current revision is delivered.
+    // The progress message must wait until everything up to the store's current revision is
+    // delivered.
     plain.hub.ask_progress(plain.stream, plain.replica.reader.now());
     assert_eq!(plain.told(), [""; 0]);
     plain.pump();
@@ -697,7 +698,8 @@ fn pages_have_no_gaps_while_the_store_changes() {
 }
 
 /// As in etcd, one nested transaction can put a key, and the next one can delete this key at the
-/// same revision. A watch that keeps up sees both changes, but the history has only the deletion.
+/// same revision. A watch that follows the newest changes sees both changes, but the history has
+/// only the deletion.
 #[test]
 fn two_changes_of_a_key_in_one_revision_have_the_same_previous_value() {
     let mut plain = Plain::new(Options::default());

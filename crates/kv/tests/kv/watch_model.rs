@@ -84,7 +84,7 @@ pub(crate) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// The state of one watch at its client.
+/// What a client knows about one of its watches.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     request: WatchCreateRequest,

@@ -22,10 +22,10 @@ use tokio::time::sleep;
 
 use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_MAX};
 
-/// Time without a transaction after which a transaction manager ends.
+/// A transaction manager ends after it has had no transaction for this time.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum time that an idle transaction manager waits for the stores to apply all outcomes before
-/// it ends. After this time, the leader of the anchor (the store that decided the outcomes)
+/// Before an idle transaction manager ends, it waits at most this long for the stores to apply all
+/// outcomes. After this time, the leader of the anchor (the store that decided the outcomes)
 /// finishes the remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of transactions that one transaction manager runs at the same time. At this
@@ -78,8 +78,8 @@ impl Anchors {
 
     pub(super) fn store(&self, id: u64) -> Store {
         let (route, answers) = (Arc::clone(&self.route), Arc::clone(&self.answers));
-        // `decide_max` gives the store enough time to elect a leader. If the request waits for
-        // locks longer than `decide_max`, the manager repeats it.
+        // `decide_max` gives the store enough time to elect a leader. If a request for a decision
+        // waits for locks longer than `decide_max`, the manager repeats this request.
         let decide_max = self.request_timeout / 3;
         Store { id, coordinator: self.node, decide_max, route, answers }
     }

@@ -1,4 +1,4 @@
-//! Hands the answers of the stores to the request that waits for them.
+//! Hands the answers of the stores in a transaction to the client's request that waits for them.
 //!
 //! A transaction manager returns as soon as the outcome is decided. But a store has an answer for
 //! the client only after it has carried out the outcome. The manager cannot return these answers,
@@ -45,7 +45,7 @@ struct Waiting {
 }
 
 impl Answers {
-    /// Begins to wait for answers.
+    /// Registers a request that will wait for answers.
     pub(super) fn expect(self: &Arc<Self>) -> Expected {
         let (sender, reports) = mpsc::channel(REPORTS_MAX);
         let mut waiting = self.0.lock();

@@ -7,13 +7,14 @@ use conclave_api::etcdserverpb::TxnResponse;
 use super::Failure;
 use crate::metrics::{Counter, Histogram};
 
-/// The transactions since this node started.
+/// Counters of the transactions since this node started.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     pub(crate) committed: Counter,
     pub(crate) aborted: Counter,
     pub(crate) unknown: Counter,
-    /// Repeated attempts of transactions. Usually, another transaction held the locks.
+    /// Number of times that a transaction was retried. The usual reason is that another transaction
+    /// held the locks.
     pub(crate) repeated: Counter,
     /// Number of times that this node resolved a prepared transaction after its coordinator was
     /// lost.

@@ -54,7 +54,7 @@ pub(crate) trait Route: Send + Sync {
     /// reaches the store even if the store is deleted.
     ///
     /// # Errors
-    /// `NotFound` means that the command had no effect. The cause depends on the sender:
+    /// `NotFound` means that the command had no effect. The cause depends on who sends the command:
     ///
     /// - For a user's command, the store is deleted. Its data may still exist.
     /// - For a member's command, the store is deleted and its data is removed.
@@ -90,7 +90,7 @@ pub(crate) trait Route: Send + Sync {
     /// See [`apply`](Self::apply).
     fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
-    /// Asks `member` for the prepared transaction parts of all stores that it leads.
+    /// Asks `member` for the prepared transaction parts in all stores that this member leads.
     ///
     /// # Errors
     /// Fails if the member does not answer.
@@ -128,8 +128,8 @@ pub(crate) enum Failure {
     Refused { store: u64, why: Status },
     /// This store cannot carry out its part. Nothing has changed.
     Invalid { store: u64, why: KvError },
-    /// Nothing has changed, and another attempt can succeed. `store` is `None` if the reason does
-    /// not concern a single store.
+    /// Nothing has changed, and a retry can succeed. `store` is `None` if the reason does not
+    /// concern a single store.
     Again { store: Option<u64>, why: &'static str },
     /// The transaction was applied, but this store's answer is lost.
     AnswerLost { store: u64 },
@@ -160,7 +160,7 @@ impl Across {
         }
     }
 
-    /// Asks `member` for the prepared transaction parts of all stores that it leads. See
+    /// Asks `member` for the prepared transaction parts in all stores that this member leads. See
     /// [`Route::parts_at`].
     pub(crate) async fn parts_at(&self, member: u64) -> Result<ListTransactionsResponse, Status> {
         self.anchors.route.parts_at(member).await
@@ -306,8 +306,8 @@ async fn collect(
     parts.iter().map(response).collect()
 }
 
-/// Whether a store refused a command because the permissions have changed after the member had
-/// identified the user.
+/// Whether a store refused a command because the permissions changed. Such a change happened after
+/// the member had identified the user, and before the store applied the command.
 fn has_new_permissions(why: &KvError) -> bool {
     matches!(why, KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty))
 }

@@ -97,8 +97,8 @@ impl Store {
     }
 
     /// Asks this store to decide a transaction and to apply its own part in one step. If the store
-    /// does not answer within `decide_max`, the transaction manager asks again. The manager allows
-    /// for the case that the first request still takes effect.
+    /// does not answer within `decide_max`, the transaction manager asks again. The first request
+    /// can still take effect later, and the manager handles this case.
     async fn decide_with_part(
         &self,
         user: &Credentials,
@@ -196,7 +196,7 @@ fn open(error: impl Into<AnyError>) -> LogError {
     LogError::Unavailable(error.into())
 }
 
-/// Converts any answer other than the expected one into an error.
+/// Converts a failure or an unexpected answer of the anchor into an error.
 fn log_error(answer: Result<across::Answer, Failure>) -> LogError {
     match answer {
         Ok(across::Answer::LogRefused(why)) => why.into(),
@@ -276,7 +276,7 @@ impl DecisionLog for Store {
             match read(reply, &Credentials::Member) {
                 Ok(across::Answer::Decided(decision)) => Ok(decision),
                 // The store's data is removed. That happens only after all commits of the store are
-                // finished, and this transaction is unfinished. So it was not committed.
+                // finished. This transaction is still unfinished, so it was not committed.
                 Err(Failure::Gone) => Ok(Decision { outcome: Outcome::Abort, own: None }),
                 answer => Err(log_error(answer)),
             }

@@ -1,4 +1,5 @@
-//! Finishes the transactions of lost coordinators. Each node does this for the stores that it
+//! Finishes the transactions of lost coordinators. A coordinator counts as lost if it does not
+//! answer, or no longer runs the transaction. Each node does this work for the stores that it
 //! leads.
 //!
 //! The *coordinator* of a transaction is the node that runs it for a client. The *anchor* is the
@@ -6,22 +7,22 @@
 //!
 //! There are two rules:
 //!
-//! - *Parts.* If a part is overdue, the store's leader asks the coordinator whether the transaction
-//!   is still running. If the answer is no, or if there is no answer, the leader asks the anchor
-//!   for the outcome. If the anchor has no outcome yet, it records an abort. The store then applies
-//!   the outcome.
+//! - *Parts.* If a part stays without an outcome for too long, it is *overdue*. The store's leader
+//!   then asks the coordinator whether the transaction is still running. If the answer is no, or if
+//!   there is no answer, the leader asks the anchor for the outcome. If the anchor has no outcome
+//!   yet, it records an abort. The store then applies the outcome.
 //! - *Commits.* If a commit stays unfinished for [`COMMIT_OVERDUE`], the anchor's leader sends the
 //!   outcome to the other stores.
 //!
-//! The rule for parts also covers parts that still wait for their locks. A forgotten part could get
-//! its locks later, and then block other transactions.
+//! The rule for parts also covers parts that still wait for their locks. Otherwise, such a part
+//! could get its locks after its coordinator is lost, and then block other transactions.
 //!
 //! Both rules are safe even if the coordinator is still running: a store applies each outcome only
 //! once, and the anchor's first decision is final. So an unnecessary recovery only costs time.
 //!
 //! Every node with a replica tracks the ages of parts and commits with its own clock, even as a
 //! follower. So after an election, the new leader already knows the ages. Stores without unfinished
-//! transactions cost nothing.
+//! transactions cause no work for the recovery.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -280,8 +281,9 @@ impl Across {
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        // Pass sequence 0, so that the epoch's floor stays unchanged. Transactions with a sequence
-        // number below the floor can no longer commit. Only the coordinator may raise the floor.
+        // Each epoch has a floor: transactions with a sequence number below the floor can no longer
+        // commit. Only the coordinator may raise the floor. So pass sequence 0, which leaves the
+        // floor unchanged.
         let floor = TxnId { epoch: txn.epoch, sequence: 0 };
         Ok(self.anchors.store(anchor).forget(vec![txn], floor).await?)
     }

@@ -10,12 +10,12 @@ pub(crate) const PARTS_MAX: usize = 32;
 
 /// Age at which an unfinished commit is overdue. The leader of the deciding store (the *anchor*)
 /// then sends the outcome to the other stores. Usually the other stores ask for the outcome much
-/// earlier, and so release their locks before this age.
+/// earlier, and so release their locks before the commit is overdue.
 pub(super) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
-/// Timeouts that determine how soon the stores release the locks of a lost coordinator. They are
-/// derived from the election timeout, which the operator has already adapted to the slowest member
-/// and network.
+/// Timeouts that determine how soon the stores release a transaction's locks after its coordinator
+/// is lost. The timeouts are derived from the election timeout, which the operator has already
+/// adapted to the slowest member and network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     /// Pause before the node looks again for unfinished transactions.
@@ -29,8 +29,8 @@ pub(super) struct Pace {
     /// starts when the part is prepared, and is long enough for an election. After this time, the
     /// store's leader asks the deciding store (the anchor) for the outcome.
     ///
-    /// The leader does not ask earlier, for the sake of the client: the client gets the store's
-    /// response only if the coordinator delivers the outcome.
+    /// The leader does not ask earlier, because the client gets the store's response only if the
+    /// coordinator delivers the outcome.
     pub(super) delivery_max: Duration,
 }
 
@@ -50,8 +50,8 @@ impl Pace {
 const PROMPT_ATTEMPTS: u32 = 3;
 
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all
-/// transactions wait for locks in the order of the store ids, and the anchor is always the last
-/// store. So the anchor is the store with the highest id.
+/// transactions wait for locks in the order of the store ids, and the anchor must be the last store
+/// in this order. So the anchor is the store with the highest id.
 pub(super) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
     stores.into_iter().max()
 }

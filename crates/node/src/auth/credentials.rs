@@ -25,15 +25,15 @@ pub struct Secured {
 }
 
 /// The data with which a request identifies its user. The member checks the credentials again at
-/// each use. So a long stream ends after its user is deleted.
+/// each use. So a long-running stream ends after its user is deleted.
 #[derive(Clone, Debug)]
 pub(crate) enum Credentials {
     /// The request names no user.
     Anonymous,
     /// A token. The value is marked as sensitive, so that no log shows it.
     Token(HeaderValue),
-    /// The user of a long call, and the auth revision at the start of the call. The user's token
-    /// was valid at that time.
+    /// The user of a long-running call, and the auth revision at the start of the call. The user's
+    /// token was valid at that time.
     Login(Caller),
     /// The common name of the connection's certificate.
     Certificate(Arc<str>),

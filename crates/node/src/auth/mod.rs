@@ -1,6 +1,6 @@
 //! Identifies the user of each request by a token or a certificate.
 //!
-//! The replicated users, roles and permissions are in `conclave_kv::auth`. Each change of them
+//! The replicated users, roles and permissions are in `conclave_kv::auth`. Each change of this data
 //! increases a number, the *auth revision*. This module contains the parts that need a clock,
 //! randomness or much processor time.
 
@@ -130,17 +130,18 @@ impl Authenticator {
         }
     }
 
-    /// Returns credentials that do not expire. Use them for a call that can wait for hours, for
-    /// example for a lock, because its token could expire during the wait. The returned credentials
-    /// stay valid until the user gets a new password or is deleted.
+    /// Returns credentials that do not expire. Use them for a call that can wait for hours, such as
+    /// a call that waits for a lock. The call's token could expire during such a wait. The returned
+    /// credentials stay valid until the user gets a new password or is deleted.
     pub(crate) fn long_lived(&self, credentials: &Credentials) -> Credentials {
         if matches!(credentials, Credentials::Token(_))
             && let Ok(Some(Caller { user, auth_revision })) = self.caller(credentials)
         {
             let now = self.reader.auth_status().revision;
             // Convert the token to a `Login` only if the token's auth revision is current. A signed
-            // token can have an outdated revision, and the store must then refuse it. The `Login`
-            // would have the current revision, so the store would accept it.
+            // token can have an outdated revision, and the store must then refuse the token. A
+            // `Login` made from this token would have the current revision, so the store would
+            // wrongly accept it.
             if auth_revision >= now {
                 return Credentials::Login(Caller { user, auth_revision: now });
             }

@@ -1,8 +1,8 @@
 //! Hashes passwords with bcrypt.
 //!
 //! bcrypt is slow on purpose: one password takes about 50 ms at the default cost. The hash function
-//! runs on separate threads, on at most half of the cores, so that logins do not slow down other
-//! requests.
+//! runs on separate threads, on at most half of the CPU cores, so that logins do not slow down
+//! other requests.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const COST_DEFAULT: u32 = 10;
 /// Maximum length of a password in bytes. bcrypt ignores all later bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Maximum time that a password waits for a free thread.
+/// Maximum time that a request to hash or verify a password waits for a free thread.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Hashes passwords on a limited number of threads. Clones share this limit.

@@ -87,7 +87,7 @@ impl Secret {
         Some(Self(secret))
     }
 
-    /// The command that tells all members the digest of the token.
+    /// The command that sends the token's digest to all members.
     pub(crate) fn issue_command(&self, user: String, auth_revision: u64) -> IssueToken {
         let digest = Bytes::copy_from_slice(&fingerprint(&self.0));
         IssueToken { user, digest, auth_revision, issued_unix_seconds: utc::now().as_secs() }

@@ -16,8 +16,8 @@ pub enum Downgrade {
     Cancel,
 }
 
-/// Why the cluster cannot use a feature, or cannot return to an older version. The string in an
-/// error lists the members that cause the problem.
+/// Why the cluster cannot use a feature, or cannot return to an older version. If a variant
+/// contains a string, the string lists the members that cause the problem.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum FeatureError {

@@ -41,7 +41,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait Backend: Send + Sync {
     /// Replicates an encoded command of `conclave_kv`. Returns the state machine's reply after this
     /// member has applied the command. If the caller drops the future, the reply is lost, but the
-    /// command continues.
+    /// command can still take effect.
     ///
     /// # Errors
     /// See [`ProposeError`]. The error says whether the command can still take effect.
@@ -61,8 +61,8 @@ pub trait Backend: Send + Sync {
         None
     }
 
-    /// Reads this member's copy of the store. The copy contains the effects of every command that
-    /// this member has applied.
+    /// The reader of this member's copy of the store. The copy contains the effects of every
+    /// command that this member has applied.
     fn reader(&self) -> &Reader;
 
     /// The ids of this member and its cluster.
@@ -83,7 +83,7 @@ pub trait Backend: Send + Sync {
     /// The cluster's members, ordered by id.
     fn members(&self) -> Vec<Member>;
 
-    /// Asks the leader to change the membership. Returns the member's id as soon as
+    /// Asks the leader to change the membership. Returns the id of the affected member as soon as
     /// [`members`](Self::members) shows the change.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ pub trait Backend: Send + Sync {
     /// every member has confirmed that it supports the feature. The first use of a feature needs an
     /// answer from every member; later calls return immediately.
     ///
-    /// By default, a backend refuses a feature that the store does not use yet.
+    /// The default implementation refuses every feature that the store does not use yet.
     ///
     /// # Errors
     /// See [`FeatureError`]. The text of the error is for the client.
@@ -132,8 +132,8 @@ pub trait Backend: Send + Sync {
     /// The errors of etcd.
     fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>>;
 
-    /// The remaining time of a lease in seconds, by the leader's clock. `None` if the lease does
-    /// not exist.
+    /// The remaining time to live of a lease in seconds, by the leader's clock. `None` if the lease
+    /// does not exist.
     ///
     /// # Errors
     /// The errors of etcd.
@@ -159,7 +159,8 @@ pub trait Backend: Send + Sync {
         conclave_catalog::DEFAULT.0
     }
 
-    /// Maximum size of the store in bytes, if it differs from `--quota-backend-bytes`.
+    /// The store's quota (its maximum size) in bytes, if the quota differs from
+    /// `--quota-backend-bytes`.
     fn quota_bytes(&self) -> Option<u64> {
         None
     }

@@ -33,8 +33,8 @@ pub trait Replicas: Send + Sync {
     fn is_removed(&self, store: u64) -> BoxFuture<'_, bool>;
 
     /// This node's replicas whose stores may have unfinished transactions. A transaction is
-    /// unfinished if its part is still prepared, or if other stores may not have carried out its
-    /// commit.
+    /// unfinished in a store if the store's part is still prepared. It is also unfinished if the
+    /// store has decided to commit it, and other stores may not have applied this commit yet.
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>>;
 
     /// Completes when [`in_transactions`](Self::in_transactions) may contain a new replica.
@@ -57,7 +57,7 @@ pub trait Replica: Send + Sync {
     /// The errors of etcd.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, EtcdError>>;
 
-    /// Reads the state that this node has applied.
+    /// The reader of the store's state, as far as this node has applied the log.
     fn reader(&self) -> &Reader;
 
     /// Whether this node leads the store.

@@ -21,7 +21,8 @@ use super::store::{Store, commit, get, is, part, put, put_leased, txn, value_rea
 
 const LOG: u32 = 3;
 
-/// A store that has assigned an epoch, and the ids of two transactions of this epoch.
+/// Returns a store that has assigned an epoch to a coordinator. Also returns the ids of two
+/// transactions of this epoch.
 fn anchor() -> (Store, TxnId, TxnId) {
     let mut store = Store::new();
     assert_eq!(store.step(across::open_epoch(LOG, b"me")), Answer::Epoch(Epoch::of_log(LOG, 1)));
@@ -33,7 +34,7 @@ fn proposal(txn: TxnId, verdict: Verdict) -> Proposal {
     Proposal { txn, floor: txn, listeners: vec![ParticipantId(1).into()], verdict }
 }
 
-/// A request to decide a transaction in which the store has its own part.
+/// A request that asks the anchor to decide a transaction in which the anchor has its own part.
 fn last_agent(txn: TxnId, votes: Vec<Bytes>, own: &TxnRequest) -> Bytes {
     let verdict = Verdict::LastAgent { part: Bytes::new(), terms: Bytes::new(), votes };
     across::decide(&proposal(txn, verdict), Some(own))
@@ -142,8 +143,8 @@ fn an_abort_ends_the_wait_of_a_decision() {
 }
 
 /// A transaction id must contain the number of its anchor's log, because every log counts its
-/// epochs from 1. Without the log number, two transactions could get the same id. A vote for one
-/// would then also count for the other.
+/// epochs from 1. Without the log number, two transactions could get the same id. A vote in one
+/// transaction would then also count in the other.
 #[test]
 fn transactions_of_two_anchors_have_different_ids() {
     let (mut other, mut participant) = (Store::new(), Store::new());

@@ -15,7 +15,7 @@ use conclave_api::{
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) began: u64,
-    /// When the client got its answer. `None` if it never did.
+    /// The time at which the client got its answer. `None` if the client got no answer.
     pub(crate) ended: Option<u64>,
     /// Whether the client learned that its request changed nothing.
     pub(crate) is_aborted: bool,
@@ -47,8 +47,8 @@ pub(crate) fn check(operations: &[Operation]) -> Model {
     let applied: Vec<usize> =
         (0..operations.len()).filter(|at| !operations[*at].responses.is_empty()).collect();
     for operation in applied.iter().map(|at| &operations[*at]) {
-        // The response of a store that only reads can be missing. If the coordinator crashes, such
-        // a store may never learn of the commit.
+        // If a store's part only reads, the store's response can be missing. If the coordinator
+        // crashes, such a store may never learn of the commit.
         let is_done = |store: &usize| {
             operation.responses.contains_key(store) || !writes(&operation.parts[store])
         };

@@ -26,8 +26,8 @@ fn put_with_lease(store: &mut Store, key: &str) {
     store.replica.put(put).unwrap();
 }
 
-/// A part of a transaction puts a key with the lease. If the lease could end before the outcome is
-/// known, the put would fail even in a committed transaction.
+/// A prepared part of a transaction puts a key and attaches it to the lease. If the lease could end
+/// before the outcome is known, the put would fail even in a committed transaction.
 #[test]
 fn a_lease_does_not_end_while_a_part_wants_to_use_it() {
     let (mut store, granted) = leasing();
@@ -94,9 +94,9 @@ fn a_revocation_also_waits_for_keys_that_the_lease_gets_meanwhile() {
     assert!(store.outcome(waiting).unwrap().is_ok() && store.texts().is_empty());
 }
 
-/// A transaction attaches a key to a lease that does not exist. The store reports this error in its
-/// vote, and the transaction may abort because of it. So the lease must stay missing until the
-/// outcome is known.
+/// A transaction tries to attach a key to a lease that does not exist. The store reports this error
+/// in its vote, and the transaction may abort because of it. So the store must not grant this lease
+/// until the outcome is known.
 #[test]
 fn a_lease_that_a_part_misses_is_granted_only_after_the_outcome() {
     let mut store = Store::new();

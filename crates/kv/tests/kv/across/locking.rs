@@ -133,8 +133,8 @@ fn identified(sequence: u64, key: &str, value: &str) -> bytes::Bytes {
 }
 
 /// A client that gets no answer repeats its request, at the same member or at another one. So two
-/// copies can wait for locks. If the store checked the request id only before this wait, both
-/// copies would run.
+/// copies of the request can wait for locks at the same time. If the store checked the request id
+/// only before this wait, both copies would run.
 #[test]
 fn a_request_that_waits_twice_is_applied_once() {
     let mut store = Store::new();
@@ -224,7 +224,8 @@ fn seal_quota_and_permissions_are_checked_again_after_the_wait() {
     }
 }
 
-/// If a command without permission waited for locks, its user could block the keys of other users.
+/// If a command could wait for locks although its user lacks permission, this user could block the
+/// keys of other users.
 #[test]
 fn a_command_without_permission_does_not_wait() {
     let mut store = Store::new();

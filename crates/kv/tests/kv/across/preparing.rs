@@ -1,5 +1,5 @@
 //! Tests transactions across stores: what a store checks before it promises to carry out its part,
-//! and how it carries out the outcome.
+//! and how it then commits or aborts this part.
 
 use conclave_api::{
     errors::EtcdError,

@@ -61,7 +61,7 @@ enum Asking {
         store: usize,
         txn: TxnId,
     },
-    /// An ordinary request.
+    /// A client's request that is not part of a transaction across stores.
     Client(usize),
     Nobody,
 }
@@ -370,7 +370,7 @@ impl World {
         }
     }
 
-    /// Lets the leaders of the stores ask for the outcomes of the transactions that are still
+    /// Makes the leaders of the stores ask for the outcomes of the transactions that are still
     /// prepared.
     fn ask_for_outcomes(&mut self) {
         for store in 0..STORES {
@@ -383,7 +383,7 @@ impl World {
         }
     }
 
-    /// Lets the current coordinators finish the unfinished commits of crashed coordinators.
+    /// Makes the current coordinators finish the unfinished commits of crashed coordinators.
     fn adopt(&mut self) {
         for anchor in 1..STORES {
             let Some(epoch) = self.coordinators[&anchor].0.status().epoch else { continue };

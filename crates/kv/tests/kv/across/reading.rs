@@ -45,7 +45,7 @@ fn a_read_waits_for_a_part_that_may_write_its_keys() {
 }
 
 /// While a part of a transaction waits for its locks, the store has not voted yet. So the
-/// transaction cannot be committed, and its writes are not visible in any other store.
+/// transaction cannot have committed yet, and its writes are not visible in any other store.
 #[test]
 fn a_read_does_not_wait_for_commands_that_wait() {
     let mut store = Store::new();

@@ -1,4 +1,4 @@
-//! Provides a store whose commands can wait, and functions that create requests.
+//! Provides a store whose commands can wait for locks, and functions that create requests.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ use conclave_twopc::{Epoch, Outcome, Patience, Refusal, TxnId};
 
 use crate::harness::{Replica, bytes};
 
-/// A store with transactions across stores enabled. It keeps each reply until the test takes it.
+/// A store that can take part in transactions across stores. It keeps each reply until the test
+/// takes it.
 pub(crate) struct Store {
     pub(crate) replica: Replica,
     replies: BTreeMap<ProposalId, Bytes>,
@@ -61,7 +62,8 @@ impl Store {
         self.replies.remove(&id)
     }
 
-    /// Proposes a step that does not wait.
+    /// Proposes a step of a transaction across stores, and returns the answer. The step must not
+    /// wait for locks.
     pub(crate) fn step(&mut self, payload: Bytes) -> Answer {
         let id = self.propose(payload);
         self.answer(id).expect("the step does not wait")
@@ -78,7 +80,7 @@ impl Store {
         self.reply(id).map(Reply::decode)
     }
 
-    /// Proposes a put, which can wait.
+    /// Proposes a put, which may have to wait for locks.
     pub(crate) fn put(&mut self, key: &str, value: &str) -> ProposalId {
         self.propose(command::put(Revision::Next, &crate::harness::put(key, value)))
     }

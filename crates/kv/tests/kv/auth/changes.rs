@@ -1,4 +1,4 @@
-//! Checks that the commands that change users, roles and permissions have the same effects and
+//! Tests the commands that change users, roles and permissions. They must have the same effects and
 //! errors as in etcd.
 
 use bytes::Bytes;

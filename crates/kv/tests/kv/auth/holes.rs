@@ -55,8 +55,8 @@ fn nested_transactions_are_checked() {
     assert_eq!(store.reader.revision(), 1);
 }
 
-/// CVE-2026-44283: in a transaction, the permissions for the previous value and for the lease of a
-/// put were not checked.
+/// CVE-2026-44283: for a put in a transaction, two permissions were not checked: the permission to
+/// read the previous value, and the permission to use the lease.
 #[test]
 fn a_put_in_a_transaction_is_checked_like_any_other() {
     let mut store = store_for_ann(&[(Write, "a", "")]);

@@ -1,5 +1,5 @@
-//! Checks a replica whose feature level is too low for users. It must treat every entry in the same
-//! way as Conclave's first release.
+//! Checks a replica whose feature level does not allow users and roles yet. The replica must treat
+//! every entry in the same way as Conclave's first release.
 
 use std::ops::Bound;
 
@@ -20,7 +20,7 @@ use super::{DISABLE, ENABLE, add_role, add_user, outcome};
 use crate::harness::{Replica, put};
 
 /// Converts a log to what Conclave's first release would see. That release skips commands that
-/// change users, and ignores the caller of every other command.
+/// change users, and ignores the caller in all other commands.
 fn read_by_first_version(log: &[Entry]) -> Vec<Entry> {
     let read = |entry: &Entry| {
         let command = Command::decode(entry.payload.clone()).unwrap();

@@ -76,7 +76,7 @@ impl Replica {
         outcome(self.command(command::called_by(command, &caller)))
     }
 
-    /// Changes users and roles as root. The first change raises the feature level.
+    /// Changes users and roles as root. The first call also raises the feature level.
     fn change(&mut self, change: Change) -> Result<(), EtcdError> {
         let level = Feature::Users.level();
         if self.reader.feature_level() < level {

@@ -1,5 +1,5 @@
 //! Checks that tokens reach the observers of every member, and that a user's tokens become invalid
-//! when the user changes.
+//! when the user's account is changed.
 
 use std::sync::{Arc, Mutex};
 
