@@ -10,7 +10,7 @@ use conclave_api::{
 use tokio::sync::Mutex;
 use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
-/// The metadata key of a token.
+/// The gRPC metadata key for the user's token.
 pub(crate) const TOKEN: &str = "token";
 
 /// The metadata key for the name of a store.
@@ -76,7 +76,7 @@ impl Login {
         self.store == other.store && self.user == other.user
     }
 
-    /// The token, if it is known without a request.
+    /// The user's token, if the client knows it without asking a server.
     pub(crate) async fn known_token(&self) -> Option<Token> {
         if self.user.is_none() { Some(None) } else { self.current.lock().await.clone() }
     }

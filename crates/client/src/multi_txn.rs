@@ -67,8 +67,8 @@ pub enum MultiTxnError {
         /// The store's reason.
         why: Error,
     },
-    /// The handles belong to different clients, which can be connected to different clusters. The
-    /// client has sent nothing.
+    /// The store handles of the parts belong to different clients, which can be connected to
+    /// different clusters. No request was sent.
     #[error("the stores belong to different clients: use `in_store` of one client for all of them")]
     DifferentClients,
     /// The request failed. The [`Error`] says whether the transaction was applied.
@@ -115,8 +115,8 @@ impl MultiTxn {
         guard.still_held().fold(self, add)
     }
 
-    /// Runs the transaction. After an unknown outcome, the client does not retry a transaction over
-    /// several stores, unless it is read-only.
+    /// Runs the transaction. If the outcome of a transaction over several stores is unknown, the
+    /// client retries the transaction only if it is read-only.
     ///
     /// # Errors
     /// See [`MultiTxnError`]. If the conditions do not hold, the result is a normal answer, not an

@@ -15,8 +15,8 @@ const APPLIED: [&str; 2] =
 const FORGOTTEN: &str = "etcdserver: request is older than the outcomes kept for this client";
 
 /// The error messages for a full disk, either on the answering member or on other members. The
-/// member sends these errors without checking whether an earlier attempt was applied. So the
-/// request may still have had an effect.
+/// answering member sends these errors without checking whether an earlier attempt was applied. So
+/// the request may still have had an effect.
 const DISK_FULL: [&str; 2] = [
     "etcdserver: no space left on the member's disk",
     "etcdserver: no space left on the disks of other members",

@@ -22,7 +22,7 @@ const OUTCOMES_KEPT: u64 = 64;
 /// concurrent requests. If all lanes are full, new requests wait.
 const LANES_MAX: usize = 64;
 
-/// The id of one request, as written in the metadata.
+/// The id of one request, as written in the request's gRPC metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestId {
     client: u128,

@@ -50,7 +50,7 @@ impl Compare {
         Self::create_revision(key, Is::Equal, Revision(0))
     }
 
-    /// Compares the value of the key. False if the key does not exist.
+    /// Compares the value of the key. The condition is false if the key does not exist.
     pub fn value(key: impl Into<Keys>, is: Is, value: impl Into<Bytes>) -> Self {
         Self::new(key, is, compare::TargetUnion::Value(value.into()))
     }

@@ -1,5 +1,5 @@
-//! Tests transactions over several stores: their tokens, their errors, and when the client repeats
-//! them.
+//! Tests transactions over several stores: their authentication tokens, their errors, and when the
+//! client repeats them.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
 
@@ -58,7 +58,7 @@ impl Transactions for Stores {
 
 #[async_trait]
 impl Auth for Stores {
-    /// Each token contains the store and a number.
+    /// Each token consists of the store's name and a sequence number.
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,

@@ -1,4 +1,4 @@
-//! Tests which consistency the client asks for.
+//! Tests which consistency level the client asks for.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
 
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, async_trait};
 
-/// Records the consistency of each request. Each write increases the revision.
+/// A server that records the consistency level of each request. Each write increases the revision.
 #[derive(Clone, Default)]
 struct Recorder(Arc<Mutex<(i64, Vec<String>)>>);
 

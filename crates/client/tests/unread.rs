@@ -18,12 +18,13 @@ use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 /// Number of events per watch. With values of [`VALUE_BYTES`], one watch fills the flow-control
-/// window of its stream. Three watches would fill the default window of a connection.
+/// window of its stream. Three watches would fill the flow-control window of the whole connection,
+/// if that window had its default size.
 const EVENTS: i64 = 20_000;
 const VALUE_BYTES: usize = 80;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Sends the same events to every watch without waiting, and counts the streams.
+/// A server that sends the same events to every watch without waiting, and counts the streams.
 #[derive(Clone, Default)]
 struct Sender(Arc<AtomicUsize>);
 

@@ -137,7 +137,8 @@ async fn cost(elsewhere: bool, at_once: u32) -> f64 {
         clients.join_all().await;
         rounds.push((cpu() - began).as_secs_f64() * 1e6 / f64::from(each * at_once));
     }
-    // Other programs can only make a round slower, so take the fastest round.
+    // Other programs on the machine can make a round slower, but never faster. So take the fastest
+    // round.
     rounds.into_iter().fold(f64::INFINITY, f64::min)
 }
 

@@ -9,8 +9,8 @@
 //!
 //! First, PostgreSQL prepares its part. Then one transaction over both stores changes their
 //! accounts and records the decision. Finally, PostgreSQL commits. If this program dies before
-//! PostgreSQL has committed, another program reads the recorded decision, and finishes PostgreSQL's
-//! part.
+//! PostgreSQL has committed, another instance of the program reads the recorded decision, and
+//! finishes PostgreSQL's part.
 //!
 //! - Either both stores and the database change, or nothing changes.
 //! - In the stores, the changes become visible at the same moment. Until then, the stores lock
@@ -169,8 +169,8 @@ async fn main() -> Result<(), Failure> {
     let client = Client::connect(conclave.split(','))?;
     let (eu, us, database) =
         tokio::try_join!(store(&client, "eu"), store(&client, "us"), database(url))?;
-    // The store `eu` takes part in every transfer. So it can also store the decisions, and they
-    // need no separate store.
+    // The store `eu` takes part in every transfer. So `eu` can also hold the decision log, and the
+    // log needs no separate store.
     let log = Arc::new(ConclaveLog::new(eu.clone(), "decisions/", Duration::from_secs(5)));
     let coordinator =
         CoordinatorConfig { vote_timeout: Duration::from_secs(2), ..CoordinatorConfig::default() };
@@ -188,7 +188,8 @@ async fn main() -> Result<(), Failure> {
     tokio::signal::ctrl_c().await?;
     tellers.iter().for_each(|teller| teller.abort());
     for teller in tellers {
-        // Each teller stops immediately. The manager finishes or aborts the teller's transaction.
+        // Each teller (a task that makes transfers) stops immediately. The manager finishes or
+        // aborts the teller's transaction.
         let _ = teller.await;
     }
     println!("{}", bank.manager.metrics());

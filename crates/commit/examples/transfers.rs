@@ -173,7 +173,8 @@ async fn main() -> Result<(), Failure> {
     }
     tellers.iter().for_each(|teller| teller.abort());
     for teller in tellers {
-        // Each teller stops immediately. The manager finishes or aborts the teller's transaction.
+        // Each teller (a task that makes transfers) stops immediately. The manager finishes or
+        // aborts the teller's transaction.
         let _ = teller.await;
     }
     println!("{}", bank.manager.metrics());

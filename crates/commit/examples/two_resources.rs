@@ -131,8 +131,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             Err(error) => println!("no book for {price}: {error}"),
         }
     }
-    // `commit` returns as soon as the decision is durable. Wait here until both resources have
-    // received the last outcome.
+    // `commit` returns as soon as the decision is durable. So wait here until both resources have
+    // received the outcome of the last transaction.
     manager.shutdown(Duration::from_secs(5)).await;
     let left = (account.state().amount, stock.state().amount);
     println!("left: {} in the account, {} in stock", left.0, left.1);

@@ -11,9 +11,9 @@ use tokio::{
 
 use crate::dispatch::{Dispatcher, Forgotten, Phase};
 
-/// Maximum number of queued batches of finished transactions, which the log can then forget. If the
-/// queue is full, a new batch is dropped. Its transactions stay in the log, and recovery finds them
-/// there later.
+/// Maximum number of batches of finished transactions that are queued for removal from the log. If
+/// the queue is full, a new batch is dropped. The transactions of that batch stay in the log, and
+/// recovery finds them there later.
 pub(crate) const FORGOTTEN_MAX: usize = 256;
 
 /// Passes the current time to the coordinator at each of the coordinator's deadlines. Sleeps while
@@ -35,7 +35,8 @@ pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
 ///
 /// The first epoch uses the manager's configured name. Later epochs use the unique name
 /// `<name>/<first epoch>`. Opening an epoch ends the previous epoch of the same name. So without
-/// the unique name, two running managers with one name would end each other's epochs for ever.
+/// the unique name, two running managers with the same configured name would keep ending each
+/// other's epochs.
 ///
 /// No later manager uses the unique name, so this manager must itself end the epochs with that
 /// name. After a crash, the log ends them when their lease expires or when the log is reopened.

@@ -224,7 +224,7 @@ async fn forgotten_transactions_cannot_commit(mut boot: Boot<'_>) {
     assert_eq!(resolved(&*log, aborted).await, Outcome::Abort);
     log.forget(vec![done], next).await.expect("forgotten");
     // These requests to commit were sent before the log forgot the two transactions, but arrive
-    // afterwards.
+    // after the log has forgotten them.
     for late in [done, aborted] {
         assert_eq!(decided(&*log, commit(late)).await, Outcome::Abort, "{late} is below the floor");
     }
@@ -239,8 +239,8 @@ async fn a_floor_is_never_lowered(mut boot: Boot<'_>) {
         let (low, aborted, high) =
             (txn(epoch, 3 * round + 1), txn(epoch, 3 * round + 2), txn(epoch, 3 * round + 3));
         assert_eq!(resolved(&*log, aborted).await, Outcome::Abort);
-        // Two concurrent requests set the *floor*, below which the log accepts no new commit. The
-        // request with the lower floor arrives last.
+        // Two concurrent requests set the *floor*: the log accepts no new commit of a transaction
+        // below the floor. The request with the lower floor arrives last.
         for forgotten in join_all([high, low].map(|floor| log.forget(Vec::new(), floor))).await {
             forgotten.expect("forgotten");
         }

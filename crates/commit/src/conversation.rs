@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::dispatch::Dispatcher;
 
 /// The task of one transaction. It drops a call if the call takes too long, or if the transaction
-/// is over. To the participant, a dropped call looks like a lost answer.
+/// is over. To the participant, a dropped call looks as if its answer was lost.
 pub(crate) struct Conversation {
     dispatcher: Arc<Dispatcher>,
     txn: TxnId,
@@ -34,7 +34,8 @@ struct Call {
     answer: BoxFuture<'static, Input>,
 }
 
-/// The kind and target of a call. Two calls with the same `About` never run at the same time.
+/// The kind of a call, and the participant or log that it goes to. Two calls with the same `About`
+/// never run at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum About {
     Prepare(ParticipantId),
@@ -120,8 +121,8 @@ impl Future for Conversation {
 impl Drop for Conversation {
     fn drop(&mut self) {
         // Drop the calls first, because `leave` can complete the manager's shutdown, and no call
-        // may outlive the shutdown. A remaining call could keep the dispatcher alive through its
-        // participant.
+        // may outlive the shutdown. A remaining call holds its participant, and the participant
+        // could keep the dispatcher alive.
         mem::take(&mut self.calls);
         self.dispatcher.leave(self.txn);
     }

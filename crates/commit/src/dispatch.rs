@@ -4,7 +4,8 @@
 //! Each transaction has its own task ([`Conversation`](crate::conversation::Conversation)), which
 //! lives as long as the transaction. An effect reaches its task in one of two ways:
 //!
-//! - If the task itself has stepped the core, it receives its own effects directly.
+//! - If the task itself has *stepped* the core (passed an input to it), the task receives its own
+//!   effects directly.
 //! - All other effects, including those of a clock tick, are queued in the transaction's
 //!   [`TxnLink`].
 
@@ -58,8 +59,8 @@ pub(crate) struct Dispatcher {
     pub(crate) participants: RwLock<BTreeMap<ParticipantId, Registered>>,
     pub(crate) options: Options,
     pub(crate) metrics: Metrics,
-    /// Number of batches of finished transactions that the log failed to forget, because the queue
-    /// was full or the log did not answer.
+    /// Number of batches of finished transactions that were not removed from the log, because the
+    /// queue was full or the log did not answer.
     pub(crate) unforgotten: Counter,
     origin: Instant,
     state: Mutex<State>,
@@ -100,7 +101,7 @@ pub(crate) enum Phase {
 #[derive(Default)]
 struct TxnLink {
     /// The transaction's start time, and the channel to its caller. `None` after the caller got the
-    /// answer.
+    /// outcome.
     asked: Option<(Instant, oneshot::Sender<Answer>)>,
     effects: Vec<Effect>,
     /// Wakes the transaction's task.
@@ -264,8 +265,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the last batch of finished transactions to the log, even if the batch is not full yet.
-    /// Then closes the channel.
+    /// Sends the last batch of finished transactions to the task that removes them from the log,
+    /// even if the batch is not full yet. Then closes the channel to that task.
     pub(crate) fn forget_the_last(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let later = Instant::now() + self.options.coordinator.resend_after;
@@ -307,8 +308,8 @@ impl Dispatcher {
         self.state.lock().core.is_running(txn)
     }
 
-    /// Returns `txns` without the transactions that this coordinator is still deciding. Those need
-    /// no recovery, because their coordinator is alive.
+    /// Returns `txns` without the transactions that this coordinator is still deciding. The omitted
+    /// transactions need no recovery, because their coordinator is alive.
     pub(crate) fn without_undecided(&self, txns: Vec<TxnId>) -> Vec<TxnId> {
         let state = self.state.lock();
         txns.into_iter().filter(|txn| !state.core.is_undecided(*txn)).collect()

@@ -9,8 +9,8 @@
 //! *decision*.
 //!
 //! If the only process that knows the decision dies, all prepared participants keep their locks and
-//! wait for it. This is the well-known blocking problem of two-phase commit. Whether participants
-//! block depends only on *where the decision is stored*.
+//! wait for the decision. This is the well-known blocking problem of two-phase commit. Whether
+//! participants block depends only on *where the decision is stored*.
 //!
 //! | record | stored by | without it |
 //! |---|---|---|
@@ -37,7 +37,7 @@
 //!
 //! Any type that keeps the contract of [`Participant`](twopc::Participant) can take part. The
 //! manager can cancel a call to a participant at any moment, by dropping its future. To the
-//! participant, this looks like a lost answer.
+//! participant, a cancelled call looks as if its answer was lost on the way to the manager.
 
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

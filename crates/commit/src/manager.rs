@@ -58,7 +58,8 @@ pub enum CommitError {
     Unknown,
 }
 
-/// Commits transactions with any participants: see the [crate's documentation](crate).
+/// Commits transactions atomically across participants of any kind. See the [crate's
+/// documentation](crate).
 ///
 /// Dropping the manager stops everything immediately, like a crash. [`shutdown`](Self::shutdown)
 /// lets running transactions finish.
@@ -112,8 +113,8 @@ impl TransactionManager {
 
     /// Registers a participant, and replaces any earlier participant with the same id.
     ///
-    /// The manager also starts recovery for this participant: it finishes the prepared transactions
-    /// of dead coordinators. [`Options::recovers`] can switch this off.
+    /// The manager also starts recovery for this participant. Recovery finishes the prepared
+    /// transactions of dead coordinators. [`Options::recovers`] can switch recovery off.
     pub fn register(&self, id: ParticipantId, participant: Arc<dyn Participant>) {
         let recovery = self.dispatcher.options.recovers.then(|| {
             let (dispatcher, participant) =
@@ -126,8 +127,9 @@ impl TransactionManager {
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At
     /// that time, some participants might not have received the decision yet.
     ///
-    /// Dropping the future aborts the transaction if it is still undecided. If the decision log is
-    /// waiting for the locks that its own part needs, that wait ends too.
+    /// Dropping the future aborts the transaction if it is still undecided. The decision log can
+    /// have its own part in the transaction. If the log is waiting for locks for that part, it
+    /// stops waiting.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -158,8 +160,9 @@ impl TransactionManager {
         self.dispatcher.is_running(txn)
     }
 
-    /// Whether this manager can still ask the log to commit `txn`. If not, the outcome is final.
-    /// The log then either has the decision, or records an abort when someone asks for the outcome.
+    /// Whether this manager can still ask the log to commit `txn`. If it cannot, the outcome is
+    /// final. The log then either has the decision, or records an abort when someone asks for the
+    /// outcome.
     #[must_use]
     pub fn is_undecided(&self, txn: TxnId) -> bool {
         !self.dispatcher.without_undecided(vec![txn]).contains(&txn)
@@ -268,7 +271,7 @@ impl Drop for TransactionManager {
 }
 
 /// Cancels the transaction if the caller drops the future of [`commit`](TransactionManager::commit)
-/// before the answer.
+/// before the outcome arrives.
 struct Undecided<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     txn: TxnId,

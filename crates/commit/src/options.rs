@@ -19,8 +19,8 @@ pub struct Options {
     /// across restarts.
     ///
     /// A starting manager replaces any earlier manager with the same name. The log refuses further
-    /// decisions of the earlier manager, and aborts its undecided transactions. If the earlier
-    /// manager is still running, it continues under a new name.
+    /// decisions of the earlier manager, and aborts that manager's undecided transactions. If the
+    /// earlier manager is still running, it continues under a new name.
     pub owner: Bytes,
     /// Limits and retry times of the coordinator.
     pub coordinator: CoordinatorConfig,
@@ -28,14 +28,14 @@ pub struct Options {
     /// the call and repeats it. Default 10 s.
     ///
     /// If the log has its own part in a transaction, a call to the log can wait for locks. Choose a
-    /// timeout that is longer than the usual wait.
+    /// timeout that is longer than such a wait usually takes.
     pub call_timeout: Duration,
     /// Maximum time that a new transaction waits for the manager to get an *epoch*. An epoch is the
     /// manager's permission to record decisions in the log. Default 5 s.
     pub epoch_timeout: Duration,
     /// If a transaction stays prepared at a participant for this long, the manager asks the log for
-    /// its outcome. If the transaction is still undecided, the log then aborts it. So choose a
-    /// longer time than your transactions usually take. Default 2 s.
+    /// the transaction's outcome. If the transaction is still undecided, the log then aborts it. So
+    /// choose a longer time than your transactions usually take. Default 2 s.
     pub in_doubt_after: Duration,
     /// Interval at which the manager asks participants for transactions *in doubt*, which are
     /// prepared but have no outcome yet. At the same interval, the manager asks the log for commits
@@ -49,9 +49,9 @@ pub struct Options {
     /// do the recovery itself:
     ///
     /// - If a participant stays prepared for a long time, ask the log for the outcome
-    ///   ([`DecisionLog::resolve`](conclave_twopc::DecisionLog::resolve)) and pass it to the
-    ///   participant.
-    /// - Deliver old commits that are still in the log.
+    ///   ([`DecisionLog::resolve`](conclave_twopc::DecisionLog::resolve)) and pass the outcome to
+    ///   the participant.
+    /// - If a commit stays in the log for a long time, deliver it to its participants.
     pub recovers: bool,
 }
 

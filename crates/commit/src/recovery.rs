@@ -16,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::dispatch::Dispatcher;
 
-/// Maximum number of transactions that one request to the log or to a participant lists.
+/// Maximum number of transactions that the log or a participant lists in one answer.
 const PAGE: usize = 1_000;
 /// Maximum number of transactions that are resolved at the same time for one participant.
 const AT_ONCE: usize = 32;

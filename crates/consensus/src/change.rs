@@ -2,15 +2,15 @@
 //!
 //! A request holds any number of changes, and is accepted or refused as a whole.
 //!
-//! - A change of the voters or the quorum sizes goes through a *joint* configuration. There, each
-//!   decision needs a quorum of the old voters and a quorum of the new voters (Ongaro's thesis,
-//!   section 4.3).
-//! - A change of learners alone takes one *simple* step.
+//! - A change of the voters or the quorum sizes goes through a *joint* configuration. In this
+//!   configuration, each decision needs a quorum of the old voters and a quorum of the new voters
+//!   (Ongaro's thesis, section 4.3).
+//! - A change that affects only learners takes one step, to a *simple* (not joint) configuration.
 //!
 //! This module assigns replica ids in ascending order and never reuses them. So a non-member with
 //! an id below [`Membership::next_replica`] was removed, or never existed. In Raft, a later leader
-//! can truncate the entry that added a replica. That leader must not reuse the replica's id. So
-//! each term has its own range of ids: see [`Membership::changed`].
+//! can truncate the entry that added a replica. That leader must not reuse the replica's id. To
+//! prevent this, each term has its own range of ids: see [`Membership::changed`].
 //!
 //! Alternatively, the caller can assign the ids, so that a replica knows its id before the group
 //! adds it. See [`Membership::with_learner`].
@@ -31,7 +31,7 @@ pub enum MembershipChange {
     /// Removes a replica, which can be a voter or a learner.
     Remove(ReplicaId),
     /// Sets the quorum sizes. `None` means majorities. Explicit sizes stay in force until the next
-    /// `SetQuorums`. They must fit the number of voters after each change.
+    /// `SetQuorums`. The sizes must be valid for the number of voters after each change.
     SetQuorums(Option<Quorums>),
 }
 
@@ -81,8 +81,8 @@ impl Membership {
     ///
     /// - Raft derives `first` from the term. This stops a later leader from reusing an id after it
     ///   has truncated the entry that added the replica.
-    /// - Paxos passes 0. It adds a replica only when the entry is chosen, and chosen entries are
-    ///   never truncated.
+    /// - Paxos passes 0 as `first`. Paxos adds a replica only when the entry is chosen, and chosen
+    ///   entries are never truncated.
     ///
     /// # Errors
     /// See [`ChangeError`]. A single request cannot replace the member on a node. Remove the old
@@ -187,8 +187,8 @@ impl Membership {
         Ok(replica)
     }
 
-    /// The simple configuration that follows this joint configuration: only the incoming voters
-    /// remain. If this configuration is not joint, returns a copy of it.
+    /// The simple configuration that follows this joint configuration: only the new set of voters
+    /// remains. If this configuration is not joint, returns a copy of it.
     #[must_use]
     pub fn after_joint(&self) -> Self {
         let mut next = self.clone();
@@ -204,8 +204,8 @@ impl Membership {
     }
 
     /// Whether the replica was removed. Returns false for a replica that was not added yet. Keep
-    /// the replica's data until this configuration is *committed*: before that, the group can still
-    /// undo the removal.
+    /// the data of a removed replica until this configuration is *committed*: before that, the
+    /// group can still undo the removal.
     #[must_use]
     pub fn has_removed(&self, replica: ReplicaId) -> bool {
         replica < self.next_replica && !self.nodes.contains_key(&replica)

@@ -46,8 +46,9 @@ impl TryFrom<Unchecked> for Membership {
             quorums,
             outgoing_quorums,
         };
-        // Validate with a round trip, because `decode` does the checks. Also compare the result
-        // with the original, because `encode` silently omits members without a node.
+        // Encode the membership and decode it again, because `decode` does the validation. Also
+        // compare the result with the original, because `encode` silently omits members without a
+        // node.
         match Self::decode(&membership.encode())? {
             checked if checked == membership => Ok(checked),
             _ => Err(MembershipError::Inconsistent),

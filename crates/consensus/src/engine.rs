@@ -1,8 +1,9 @@
 //! The contract between a consensus core and its driver.
 //!
-//! A core is the consensus state of one replica. The driver steps the core with [`Input`]s and
-//! drains its [`Effect`]s. The same inputs always give the same effects, bit for bit. A core reads
-//! no clock, uses no randomness except its seed, and never blocks.
+//! A core is the consensus state of one replica. The *driver* is the code that runs the core: it
+//! passes [`Input`]s to the core (*steps* it), and collects (*drains*) the resulting [`Effect`]s.
+//! The same inputs always give the same effects, bit for bit. A core reads no clock, uses no
+//! randomness except its seed, and never blocks.
 
 use std::{fmt, time::Duration};
 
@@ -82,9 +83,9 @@ pub enum ReadMode {
     Quorum,
     /// The leader relies on its lease. Without a lease, this mode works like `Quorum`.
     Lease,
-    /// Works on any replica. The replica asks the leader for a slot, and serves the read after it
-    /// has applied the entries up to this slot. Before the leader answers, it confirms its
-    /// leadership as in the mode `Quorum`.
+    /// Works on any replica. The replica asks the leader for the slot that the read must see, and
+    /// serves the read after it has applied the entries up to this slot. Before the leader answers,
+    /// it confirms its leadership as in the mode `Quorum`.
     Follower,
 }
 
@@ -138,8 +139,8 @@ pub enum Input {
     Propose {
         /// The commands.
         batch: Vec<Proposal>,
-        /// If set, the core proposes the commands only if it is the leader in this ballot. If it is
-        /// not, it reports the commands as `Lost`.
+        /// If set, the core proposes the commands only if it is the leader in this ballot.
+        /// Otherwise, the core reports the commands as `Lost`.
         only_in: Option<Ballot>,
     },
     /// Asks which slot this replica must have applied before it can serve a linearizable read.
@@ -150,8 +151,9 @@ pub enum Input {
         mode: ReadMode,
     },
     /// Changes the membership. The core applies all changes or none. The outcome is an
-    /// [`Effect::Commit`] with the entry of the change, or an [`Effect::Lost`]. The engine leaves a
-    /// joint configuration automatically. [`Effect::Membership`] reports each step.
+    /// [`Effect::Commit`] with the entry of the change, or an [`Effect::Lost`]. The engine
+    /// automatically moves on from a joint configuration to the final one. [`Effect::Membership`]
+    /// reports each step.
     Reconfigure {
         /// The id of this request. The outcome has the same id.
         id: ProposalId,
@@ -185,7 +187,8 @@ pub enum Input {
     SnapshotInstalled(Mark),
     /// The state machine has applied every entry up to the slot.
     Applied(Slot),
-    /// A durable checkpoint exists, so the log below its slot can be cut.
+    /// A durable checkpoint exists, so the log's entries below the checkpoint's slot can be
+    /// removed.
     Compacted(SnapshotMeta),
 }
 
@@ -196,7 +199,8 @@ pub enum Outcome {
     /// again.
     Dropped,
     /// The proposal might be chosen already, or might be chosen later. So a later `Commit` can
-    /// still contain it. To find out, read the data that the proposal should change.
+    /// still contain it. To find out whether it was chosen, read the data that the proposal should
+    /// change.
     Unknown,
 }
 
@@ -260,7 +264,7 @@ pub enum Effect {
     ReadLog {
         /// The id of this request. The answer has the same id.
         id: LogReadId,
-        /// The slots to read. The answer can be shorter.
+        /// The slots to read. The answer can contain fewer slots.
         range: SlotRange,
         /// Maximum size of the answer in bytes. If the first entry alone is larger, the answer
         /// contains only this entry.
@@ -418,17 +422,18 @@ pub struct Status {
 /// 2. **Order.** The `Write` and `Persist` effects of one group reach the log in the order in which
 ///    they were drained. The log applies each of them atomically.
 /// 3. **Completions**, such as [`Input::Persisted`], carry the [`Mark`] of their effect. The driver
-///    reports them in the order of the effects.
+///    reports completions in the order of their effects.
 /// 4. **Time.** The driver reads the clock *after* the input arrived. The time never goes backwards
 ///    within a boot.
 /// 5. **Application.** The driver applies the entries of each `Commit` in order and reports this
 ///    with [`Input::Applied`]. The core guarantees that the entries of successive `Commit`s are
-///    contiguous and durable on this replica. It also limits how many entries are delivered but not
-///    yet applied.
+///    contiguous and durable on this replica. The core also limits how many entries it has
+///    delivered in `Commit`s that are not applied yet.
 /// 6. **After a failed write or sync** the driver stops stepping the core, because the disk's state
 ///    is unknown.
 pub trait Consensus: Send + fmt::Debug {
-    /// Handles one input. The effects wait for [`drain`](Self::drain).
+    /// Handles one input. The core keeps the resulting effects until the driver calls
+    /// [`drain`](Self::drain).
     ///
     /// # Errors
     /// See [`StepError`]. The state is unchanged, and only `Broken` is fatal.
@@ -458,8 +463,8 @@ pub trait Consensus: Send + fmt::Debug {
     fn leader(&self) -> Option<ReplicaId>;
 
     /// Recovers a group that has permanently lost its quorum: this replica, on this node, becomes
-    /// the only member. Every entry in its log up to the first gap counts as chosen, even if it was
-    /// never acknowledged.
+    /// the only member. Every entry in this replica's log up to the first gap counts as chosen,
+    /// even if it was never acknowledged.
     ///
     /// The driver must follow these steps:
     ///
@@ -493,8 +498,8 @@ pub trait Consensus: Send + fmt::Debug {
         Err(StepError::Unsupported("learners with assigned ids"))
     }
 
-    /// Returns the rule that tells the leader's host whether a proposal of an earlier ballot is
-    /// lost. Only a lost proposal is safe to send again.
+    /// Returns the rule that tells the leader's host whether a proposal from before the leader's
+    /// ballot is *lost*: it can never be chosen. Only a lost proposal is safe to send again.
     ///
     /// Returns `None` if this replica does not lead, or if the engine has no such rule. The default
     /// is `None`.
@@ -519,13 +524,14 @@ pub trait Consensus: Send + fmt::Debug {
     ///
     /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
     ///
-    /// Unless the replica [yields](Self::yield_leadership), the log also keeps the entries that
-    /// live followers need. Without these entries, a follower might have to fetch one snapshot
-    /// after another.
+    /// The log also keeps the entries that live followers need, unless [the disks are almost
+    /// full](Self::yield_leadership). Without these entries, a follower might have to fetch one
+    /// snapshot after another.
     fn cut_log(&mut self, _below: Slot) {}
 }
 
-/// How a host finds out that a proposal of an earlier ballot is lost.
+/// How a host finds out that a proposal is lost if the proposal's ballot is earlier than the
+/// current leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossRule {
     /// A proposal of an earlier ballot can be chosen only at this slot or below. So the proposal is
@@ -553,7 +559,7 @@ pub struct Boot {
     ///   The replica learns the members from the leader.
     pub state: SnapshotMeta,
     /// The log's entries above `state.slot`, in slot order. Slots can be missing only if the engine
-    /// writes its log with gaps (Paxos). `ReadLog` reads older entries.
+    /// writes its log with gaps (Paxos). To get older entries, the core uses `ReadLog`.
     pub entries: Vec<Entry>,
     /// The lowest slot that the log still holds.
     pub first: Slot,
@@ -579,8 +585,8 @@ impl Timing {
     /// Duration of a leader's lease on the leader's clock: `election * (1 - drift) / (1 + drift)`.
     ///
     /// After a follower has confirmed the leader, it votes for no other replica for one election
-    /// timeout on its own clock. The lease must end before that, even if each clock is fast or slow
-    /// by `drift_ppm` parts per million.
+    /// timeout on its own clock. The lease must end before this timeout ends, even if each clock is
+    /// fast or slow by `drift_ppm` parts per million.
     #[must_use]
     pub fn lease_span(&self, drift_ppm: u32) -> Duration {
         let drift = u128::from(drift_ppm.min(1_000_000));

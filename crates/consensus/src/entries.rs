@@ -1,7 +1,8 @@
 //! The type [`Entries`]: a reference-counted sequence (*run*) of log entries.
 //!
 //! The entries of one batch go to the leader's log, its disk, each follower and the state machine.
-//! All of them share one run. A clone only increments the reference count, and copies no payload.
+//! All these receivers share one run. A clone only increments the reference count, and copies no
+//! payload.
 
 use std::{
     fmt,

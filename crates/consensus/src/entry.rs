@@ -65,7 +65,7 @@ impl Entry {
     }
 }
 
-/// A command that needs a slot.
+/// A proposed command, which has no slot in the log yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The id by which the proposer recognises the result.
@@ -114,8 +114,9 @@ pub enum LogOp {
     Meta(Bytes),
     /// Writes entries. Paxos can write slots out of order, and can overwrite entries.
     Put(Entries),
-    /// Writes entries that were all accepted in one ballot. The ballot is a separate field, so that
-    /// the log can share the entries with the state machine, which must not see a ballot.
+    /// Writes entries that were all accepted in one ballot. The state machine must not see a ballot
+    /// in its entries. So the ballot is a separate field, and the log can share the entries with
+    /// the state machine.
     Accept {
         /// The ballot of the entries in the log.
         ballot: Ballot,

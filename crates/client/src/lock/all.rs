@@ -98,8 +98,8 @@ pub async fn try_lock_all(mutexes: &[Mutex]) -> Result<Option<MultiGuard>, LockE
         for _ in 0..TRIES_MAX {
             let was_put;
             (was_put, queues) = locks.enter(&leases, Some(&queues)).await?;
-            // The conditions may have failed because this client's own keys already exist. This
-            // happens if an earlier attempt put the keys, but its answer was lost.
+            // The transaction's conditions may have failed because this client's own keys already
+            // exist. This happens if an earlier attempt put the keys, but its answer was lost.
             let held = locks.places.iter().zip(&queues).map(|(place, queue)| {
                 match queue.place(Want::Alone, &place.key(&leases))? {
                     OwnerState::Holds(token) => Ok(Some((token, queue.revision))),
@@ -150,10 +150,10 @@ pub(super) fn first_loss<'a>(
     }
 }
 
-/// The locks of one call.
+/// The locks that one call of `lock_all` or `try_lock_all` requests.
 struct Locks {
     stores: Vec<Client>,
-    /// The shortest TTL of the mutexes in each store.
+    /// For each store in `stores`, the shortest TTL among the requested mutexes of that store.
     ttls: Vec<Duration>,
     places: Vec<QueuedLock>,
     /// For each requested mutex, the index of its store in `stores`.
@@ -163,7 +163,7 @@ struct Locks {
 /// The call's place in one queue.
 struct QueuedLock {
     entry: Entry,
-    /// The index of the store.
+    /// The index of the queue's store in `Locks::stores`.
     store: usize,
 }
 

@@ -26,7 +26,7 @@ use super::{
 /// the queue at the same time.
 pub(super) const TRIES_MAX: usize = 8;
 
-/// Access to the queue of one lock.
+/// A handle with which a client enters the queue of one lock and waits in it.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     client: Client,
@@ -82,8 +82,8 @@ impl Entry {
         self.hold(lease, key, token, seen)
     }
 
-    /// Waits until the owner of `key` holds the lock. Returns the owner's token, and a revision at
-    /// which the owner held the lock.
+    /// Waits until the client that owns `key` holds the lock. Returns that client's fencing token,
+    /// and a revision at which the client held the lock.
     pub(super) async fn turn(
         &self,
         lease: &Lease,
@@ -118,8 +118,8 @@ impl Entry {
             let nobody_came = self.nobody_came(queue.revision);
             let was_put;
             (was_put, queue) = self.enter(&lease, want, nobody_came, put.clone()).await?;
-            // The condition may have failed because this client's own key already exists. This
-            // happens if an earlier attempt put the key, but its answer was lost.
+            // The condition `nobody_came` may have failed because this client's own key already
+            // exists. This happens if an earlier attempt put the key, but its answer was lost.
             match queue.place(want, &key)? {
                 OwnerState::Holds(token) => {
                     return self.hold(lease, key, token, queue.revision).map(Some);
@@ -134,7 +134,7 @@ impl Entry {
         Ok(None)
     }
 
-    /// Puts the owner's key if the condition holds, and reads the queue in the same transaction.
+    /// Puts this client's key if the condition holds, and reads the queue in the same transaction.
     /// Returns whether this attempt put the key.
     async fn enter(
         &self,

@@ -212,8 +212,8 @@ impl Guard {
     /// this call drops only this guard, and the lock stays held.
     ///
     /// # Errors
-    /// See [`Error`]. After an error, the client continues to try in the background. The lock ends
-    /// at the latest when its lease expires.
+    /// See [`Error`]. After an error, the client keeps trying to release the lock in the
+    /// background. At the latest, the lock is released when its lease expires.
     pub async fn unlock(self) -> Result<(), Error> {
         let hold = Arc::clone(&self.hold);
         drop(self);

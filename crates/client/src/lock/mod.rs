@@ -5,8 +5,8 @@
 //! A lock is a queue of keys, ordered by creation. Each key is attached to its owner's lease.
 //!
 //! 1. A client puts its key and reads the queue in one transaction.
-//! 2. If the lock is not free, the client watches one earlier key. For a semaphore, it watches all
-//!    earlier keys.
+//! 2. If the lock is not free, the client watches one key that is ahead of its own key in the
+//!    queue. For a semaphore, it watches all keys that are ahead of its own key.
 //! 3. When enough of the watched keys are deleted, the client reads the whole queue again.
 //!
 //! Locks use only keys, leases and watches, so they work with every server of the etcd v3 API. A
@@ -39,10 +39,10 @@
 //!
 //! The keys of lock `a` begin with `a/`.
 //!
-//! If the store distributes keys over several groups, keys with the same `{text}` in braces stay in
-//! one group. Use the same `{text}` in the lock's name and in the keys that it protects. For
-//! example, protect `{orders}/…` with the lock `{orders}/lock`. A guarded transaction then needs
-//! only one group.
+//! If the store distributes keys over several groups of replicas, keys that contain the same text
+//! in braces, `{text}`, stay in one group. Use the same `{text}` in the lock's name and in the keys
+//! that it protects. For example, protect `{orders}/…` with the lock `{orders}/lock`. A transaction
+//! of `Guard::txn` then needs only one group.
 
 mod all;
 mod entry;
@@ -77,10 +77,11 @@ pub enum LockError {
     /// The lock was not free within the given time.
     #[error("the lock was not free within {0:?}")]
     TimedOut(Duration),
-    /// The client lost its place in the queue. Call `lock` again to enter at the end.
+    /// The client lost its place in the queue. Call `lock` again to enter at the end of the queue.
     #[error("the place in the queue was lost: {0}")]
     Lost(Loss),
-    /// Another client uses a different number of permits. All clients must use the same number.
+    /// Another client gives the semaphore a different number of permits. All clients must use the
+    /// same number.
     #[error(
         "this client gives the semaphore {ours} permits, and another client {theirs}: use the same number"
     )]

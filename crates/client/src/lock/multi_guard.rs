@@ -31,7 +31,7 @@ pub struct MultiGuard {
 pub(super) struct StoreHold {
     store: Client,
     lease: Lease,
-    /// This client's key in each lock, with the key's create revision.
+    /// This client's key in the queue of each lock, with the key's create revision.
     keys: Vec<(Bytes, Revision)>,
     lookouts: Vec<Lookout>,
 }
@@ -92,10 +92,10 @@ impl MultiGuard {
         self.holds.iter().find_map(|hold| hold.lease.loss())
     }
 
-    /// Resolves when the first lock is lost; see [`Guard::lost`](super::Guard::lost). If a lease
-    /// was not renewed in time, the future resolves before the server can give the lock to another
-    /// client. If the server reports a missing lease or key, another client may already hold the
-    /// lock.
+    /// Resolves as soon as any of the locks is lost; see [`Guard::lost`](super::Guard::lost). If a
+    /// lease was not renewed in time, the future resolves before the server can give the lock to
+    /// another client. If the server reports a missing lease or key, another client may already
+    /// hold the lock.
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + 'static {
         first_loss(self.holds.iter().map(|hold| &hold.lease))
     }
@@ -109,8 +109,8 @@ impl MultiGuard {
     /// Releases all locks, and waits until the servers confirm it.
     ///
     /// # Errors
-    /// See [`Error`]. After an error, the client continues to try in the background. Each lock ends
-    /// at the latest when its lease expires.
+    /// See [`Error`]. After an error, the client keeps trying to release the locks in the
+    /// background. At the latest, each lock is released when its lease expires.
     pub async fn unlock(self) -> Result<(), Error> {
         let leases = self.holds.into_iter().map(|StoreHold { lease, lookouts, .. }| {
             drop(lookouts);

@@ -11,15 +11,15 @@
 //! name/s-<lease>   together with capacity − 1 others; the value is the capacity
 //! ```
 //!
-//! 1. The whole queue is read at one revision. After that, only the deletion of an earlier key can
-//!    change a client's position.
+//! 1. The whole queue is read at one revision. After that, a client's position changes only if a
+//!    key ahead of the client's key is deleted.
 //! 2. An exclusive owner holds the lock if its key is the first. A reader holds the lock if no
 //!    exclusive key is ahead. In a semaphore, an owner has a permit if fewer than `capacity` keys
 //!    are ahead.
 //! 3. A client whose key is not in the queue does not hold the lock. Usually its lease has expired.
-//! 4. The queue ignores other keys below `name/`, for example the keys of a lock `name/part`. The
-//!    queue does not check whether a key has a lease, because a server can omit the lease in an
-//!    answer without values.
+//! 4. The queue ignores keys below `name/` that have none of the forms above, for example the keys
+//!    of a lock `name/part`. The queue does not check whether a key has a lease, because a server
+//!    can omit the lease if the read asks only for keys, without their values.
 
 use bytes::Bytes;
 
@@ -114,7 +114,7 @@ pub(crate) enum OwnerState {
     Holds(Revision),
     /// The client waits for the deletion of these keys of other clients.
     Waits(Await),
-    /// The owner is not in the queue.
+    /// The client's key is not in the queue.
     Gone,
 }
 
@@ -129,7 +129,7 @@ impl Queue {
         Self { revision: found.revision, entrants }
     }
 
-    /// The first owner in the queue.
+    /// The first client in the queue.
     pub(crate) fn first(&self) -> Option<&Entrant> {
         self.entrants.first()
     }

@@ -34,8 +34,8 @@ pub const ATTEMPTS_MAX: u32 = 64;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StmError {
-    /// Each run conflicted with other writes. Reduce the number of clients that write the same
-    /// keys.
+    /// Each run of the body conflicted with writes of other clients. Reduce the number of clients
+    /// that write the same keys.
     #[error(
         "each of {ATTEMPTS_MAX} attempts conflicted with other writes: let fewer clients write the same keys"
     )]
@@ -61,7 +61,8 @@ impl From<Error> for StmError {
     }
 }
 
-/// A software transaction, before and during its run.
+/// A software transaction. You first configure it. While it runs, you read and write keys through
+/// it.
 ///
 /// The *body* of the transaction is the function that you pass to [`run`](Self::run). All reads of
 /// the body see the same revision. At the end, the server applies all writes of the body
@@ -214,13 +215,13 @@ impl Stm {
         Backoff::new(config.backoff_min / 4, config.backoff_max / 4, random_bits())
     }
 
-    /// Ends a run. Returns its result if the transaction committed, or `None` if the body must run
-    /// again.
+    /// Ends one run of the body. Returns the body's result if the transaction committed, or `None`
+    /// if the body must run again.
     async fn finish<T>(&self, outcome: Result<T, StmError>) -> Result<Option<T>, StmError> {
         match outcome {
             Ok(outcome) => Ok(self.commit().await?.then_some(outcome)),
-            // The snapshot's revision was compacted while the body was reading, so the body must
-            // run again.
+            // All reads of the body use one revision. This revision was compacted while the body
+            // was reading, so the body must run again.
             Err(StmError::Request(error)) if error.is(EtcdError::Compacted) => Ok(None),
             Err(error) => Err(error),
         }

@@ -1,4 +1,4 @@
-//! Watches keys: returns all events from now on, or since a revision.
+//! Watches keys. A watch returns all events from now on, or all events since a given revision.
 //!
 //! A watch survives a broken connection. If the stream breaks, or the server stops or loses its
 //! leader, the client continues on the next endpoint. The client asks for all events after the last
@@ -6,8 +6,8 @@
 //! events, the watch ends with [`WatchError::Compacted`]. In that case, read the current state, and
 //! watch from its revision.
 //!
-//! A watcher has no task and no queue. It reads its stream only when the program asks for more.
-//! HTTP/2 flow control keeps unread events at the server.
+//! A watcher has no task and no queue. It reads its stream only when the program asks for more
+//! events. HTTP/2 flow control keeps unread events at the server.
 
 mod resume;
 
@@ -64,8 +64,8 @@ impl Watch {
         Self { request, start: None }
     }
 
-    /// Lets the watch start after this revision. Pass the revision of a read to get all changes
-    /// since that read.
+    /// Starts the watch after this revision. Pass the revision of a read to get all changes since
+    /// that read.
     #[must_use]
     pub fn after(mut self, revision: Revision) -> Self {
         self.start = Some(revision.next());
@@ -87,14 +87,14 @@ impl Watch {
         self
     }
 
-    /// Lets the watch return only puts.
+    /// Restricts the watch to puts.
     #[must_use]
     pub fn puts_only(mut self) -> Self {
         self.request.filters = vec![FilterType::Nodelete as i32];
         self
     }
 
-    /// Lets the watch return only deletions.
+    /// Restricts the watch to deletions.
     #[must_use]
     pub fn deletes_only(mut self) -> Self {
         self.request.filters = vec![FilterType::Noput as i32];
@@ -371,8 +371,9 @@ impl Watcher {
         }
     }
 
-    /// Closes the stream and then renews the token, which the server has refused. Closing comes
-    /// first, because the caller can drop the future during the renewal.
+    /// Closes the stream and then renews the user's token, which the server has refused. The stream
+    /// is closed first, so that it is not used again if the caller drops the future during the
+    /// renewal.
     async fn log_in_again(&mut self, why: &str) {
         let token = self.open.as_ref().map(|open| open.token.clone());
         self.reopen(why);
@@ -383,9 +384,9 @@ impl Watcher {
 
     fn reopen(&mut self, why: &str) {
         if let Some(open) = self.open.take() {
-            // Set `asked` to the current time, so that this failure is recorded. `failed` ignores
-            // attempts that began before the endpoint's last failure, and a long-lived stream may
-            // have begun before that failure.
+            // `Shared::failed` ignores attempts that began before the endpoint's previous failure,
+            // and a long-lived stream may be such an attempt. So set `asked`, the start time of the
+            // attempt, to the current time. The new failure is then recorded.
             let attempt = Attempt { asked: crate::Moment::now(), ..open.attempt };
             self.client.shared.failed(&attempt, &why);
         }

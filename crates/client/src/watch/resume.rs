@@ -6,9 +6,10 @@
 //! 2. A new stream asks for everything after the last completely returned revision. A watch "from
 //!    now on" gets its start revision from the server's first response. Until that response, the
 //!    watch has not started, so it cannot miss an event.
-//! 3. A fragment can end in the middle of a revision. So the events of its last revision are held
-//!    back until the next fragment arrives. If the stream ends first, they are dropped, and the
-//!    next stream sends them again.
+//! 3. The server can split a large response into fragments, and a fragment can end in the middle of
+//!    a revision. So the events of a fragment's last revision are held back until the next fragment
+//!    arrives. If the stream ends first, these events are dropped, and the next stream sends them
+//!    again.
 //! 4. Events before the current position are dropped.
 
 use conclave_api::etcdserverpb::WatchResponse;
@@ -50,8 +51,8 @@ impl Resume {
         Self { next: start, kept_back: Vec::new(), created: false }
     }
 
-    /// Resets the state for a new stream. Returns its start revision; 0 means from now on, as in
-    /// the protocol.
+    /// Resets the state for a new stream. Returns the stream's start revision. As in etcd's API, 0
+    /// means from now on.
     pub(crate) fn open(&mut self) -> i64 {
         self.kept_back.clear();
         self.created = false;

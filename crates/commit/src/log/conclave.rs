@@ -19,9 +19,10 @@
 //!
 //! # The floor
 //!
-//! Each epoch has a *floor*, which is a sequence number. The log accepts no new commit below the
-//! floor. While the epoch is live, the log deletes only records below the floor. So a late commit
-//! request cannot recreate a deleted record.
+//! Each epoch numbers its transactions in sequence, and has a *floor*, which is such a sequence
+//! number. The log accepts no new commit of a transaction whose sequence number is below the floor.
+//! While the epoch is live, the log deletes only records below the floor. So a late commit request
+//! cannot recreate a deleted record.
 //!
 //! # The last agent
 //!
@@ -213,8 +214,8 @@ impl ConclaveLog {
             record = record.then(Put::new(commit, value));
         }
         let has_own = changes.is_some();
-        // Add the record as the first part. The code below expects the results of the record's
-        // reads at the start of the answer.
+        // Add the transaction that writes the commit record as the first part. The code below
+        // expects the results of that part's reads at the start of the answer.
         let record = MultiTxn::new().part(&self.client, record);
         let whole = changes.map_or(record.clone(), |changes| changes.add_to(record));
         let answer = match whole.run().await {
@@ -367,8 +368,8 @@ impl ConclaveLog {
                 let txn = self.txn_of(&kv.key)?;
                 after = txn;
                 if txn.epoch != own && alive.contains(&txn.epoch) {
-                    // The coordinator of this epoch is alive, and finishes the commits itself. Skip
-                    // all commits of this epoch.
+                    // The coordinator of this epoch is alive, and finishes the commits itself. So
+                    // skip all commits of this epoch.
                     (after.sequence, is_last) = (u64::MAX, false);
                     break;
                 }

@@ -9,14 +9,14 @@
 //! 3. The request is answered when its own record and all records that the answer depends on are
 //!    synced.
 //!
-//! An entry of the log is a *chunk*: one byte for the version, one for the kind, then a sequence of
-//! records. A *copy* is a snapshot of the whole state, stored as chunks between a begin marker and
-//! an end marker. When a copy is durable, all earlier entries are deleted. At startup, a copy
-//! without an end marker is removed.
+//! An entry of the log is a *chunk*: one byte for the format version, one for the kind of chunk,
+//! then a sequence of records. A *copy* is a snapshot of the whole state, stored as chunks between
+//! a begin marker and an end marker. When a copy is durable, all entries before the copy are
+//! deleted. At startup, a copy without an end marker is removed.
 //!
 //! An *epoch* is a session in which one coordinator may record decisions. When the log opens, it
-//! ends all earlier epochs. Their coordinators must be dead, because only one process at a time
-//! uses the log.
+//! ends all epochs that it finds on the disk. Their coordinators must be dead, because only one
+//! process at a time uses the log.
 
 use std::{
     fmt,
@@ -150,7 +150,8 @@ impl WalLog {
         Self::over(Arc::new(wal), GROUP)
     }
 
-    /// Opens a log in one group of a write-ahead log. Other groups can share that write-ahead log.
+    /// Opens a decision log that stores its entries in one group of a write-ahead log. Other groups
+    /// can share that write-ahead log.
     ///
     /// # Errors
     /// See [`WalLogError`].
@@ -341,8 +342,8 @@ impl Shared {
         self.log.append(&batch)?;
         self.log.sync()?;
         if is_copy {
-            // This deletion needs no sync. If a crash undoes it, the replay reads the old records
-            // first, and the copy then replaces their state.
+            // This deletion needs no sync. If a crash undoes the deletion, `replay` first builds a
+            // state from the old records, and then replaces that state with the copy.
             self.log.append(&[(self.group, vec![LogOp::CutBelow(first)])])?;
         }
         Ok(())

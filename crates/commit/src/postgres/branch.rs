@@ -24,7 +24,8 @@ const NUMBER: &str = "SELECT pg_current_xact_id()::text";
 /// Statements that run just before a branch is prepared or committed. A branch is this database's
 /// part of a transaction.
 ///
-/// 1. Check the deferred constraints while the branch still has its own role.
+/// 1. Check the deferred constraints while the branch still runs under the PostgreSQL role that the
+///    caller set.
 /// 2. Reset the role, so that the login user prepares the transaction. Only the same user can
 ///    finish it later, and the connections that finish transactions run as the login user.
 /// 3. Turn warnings on. The server sends a warning if its wait for a standby is cancelled.
@@ -121,9 +122,9 @@ fn number_in(answer: &[SimpleQueryMessage]) -> Result<Xid, PostgresError> {
 /// dereferences to the [`Client`] on which you run statements.
 ///
 /// - Pass the result of [`part`](Self::part) to the transaction manager.
-/// - Keep the branch until the manager has answered. Dropping the branch rolls back any work that
-///   is not prepared yet.
-/// - Do not run `COMMIT` or `ROLLBACK` yourself, or the manager refuses the branch.
+/// - Keep the branch until the manager has returned the outcome. Dropping the branch rolls back any
+///   work that is not prepared yet.
+/// - Do not run `COMMIT` or `ROLLBACK` yourself. If you do, the manager refuses the branch.
 #[derive(Debug)]
 pub struct Branch {
     session: Arc<Session>,

@@ -13,7 +13,7 @@ use super::PostgresError;
 /// prepared transaction. PostgreSQL limits the whole name to 199 bytes.
 const DOMAIN_BYTES_MAX: usize = 64;
 
-/// The common prefix of one participant's transaction names.
+/// The common prefix of the names of one participant's prepared transactions.
 #[derive(Clone, Debug)]
 pub(super) struct Naming(String);
 

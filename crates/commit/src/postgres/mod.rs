@@ -49,7 +49,7 @@
 //! reset: settings, the role, temporary tables, advisory locks, cursors, `LISTEN`, and statements
 //! that it prepared in SQL. The reset keeps what [`Connect`] has set on a new connection: the
 //! settings, the role and the session user. Custom settings such as `app.tenant` stay only if
-//! [`Connect::after_reset`] repeats them.
+//! [`Connect::after_reset`] sets them again.
 
 mod branch;
 mod gid;
@@ -85,9 +85,10 @@ pub use standby::drive;
 
 /// Maximum number of connections for branches. A branch is this database's part of a transaction.
 const BRANCHES_MAX: usize = 64;
-/// Maximum number of connections that commit or roll back prepared transactions. They are separate
-/// from the branches' connections to avoid a deadlock: all branches could be waiting for locks that
-/// a prepared transaction holds.
+/// Maximum number of connections that commit or roll back prepared transactions. These connections
+/// have their own pool, to avoid a deadlock. In a shared pool, branches could occupy all
+/// connections while they wait for the locks of a prepared transaction. No connection would be left
+/// to finish that transaction.
 const FINISHERS_MAX: usize = 8;
 /// Settings of the connections that commit or roll back prepared transactions.
 ///
@@ -96,8 +97,9 @@ const FINISHERS_MAX: usize = 8;
 /// - The role is reset, because only the user that prepared a transaction can finish it.
 const FINISHER_SETTINGS: &str =
     "SET statement_timeout = 0; SET client_min_messages = warning; RESET ROLE; ";
-/// Maximum time without an answer. After this time, a connection counts as dead, even if the
-/// operating system reports no error. Statements that the caller runs in a branch can take longer.
+/// Maximum time without an answer from the database. After this time, a connection counts as dead,
+/// even if the operating system reports no error. The limit does not apply to statements that the
+/// caller runs in a branch.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// A database that takes part in transactions. A clone is another handle to the same database.
@@ -162,7 +164,7 @@ fn with_cause(error: &tokio_postgres::Error) -> String {
 }
 
 impl Postgres {
-    /// Uses a database as participant `id`. Connections are opened on demand.
+    /// Creates the participant `id` for a database. Connections are opened on demand.
     ///
     /// `domain` identifies the decision log. Coordinators must use the same domain if they share a
     /// log, and different domains if they do not. Otherwise, a coordinator could ask the wrong log

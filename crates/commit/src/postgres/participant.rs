@@ -24,7 +24,7 @@ use super::{
 };
 
 /// Commits an empty transaction. With synchronous replication, this commit waits until the standby
-/// has everything that was written before.
+/// has everything that the server wrote before this commit.
 const REPLICATED: &str = "SELECT pg_logical_emit_message(true, 'conclave', '') \
                           WHERE current_setting('synchronous_standby_names') <> ''";
 /// Pause between two queries that find out how a branch ended.
@@ -234,7 +234,7 @@ impl Shared {
                 };
                 match (status, commits) {
                     // A late abort for a committed transaction is harmless. It occurs if recovery
-                    // asks the log after the log has forgotten the finished commit.
+                    // asks the log for the outcome after the log has forgotten the finished commit.
                     (Status::Committed, _)
                     | (Status::Aborted | Status::Forgotten | Status::Lost, false) => {}
                     (Status::Aborted | Status::Lost, true) => {
@@ -374,9 +374,9 @@ impl Participant for Postgres {
         part: Bytes,
         _: Patience,
     ) -> BoxFuture<'a, Result<OnePhase, ParticipantError>> {
-        // Evaluate the rule first, because it can decide to abort and a commit cannot be undone.
-        // The rule's input is the vote's value, which is known in advance: for a database, it is
-        // always empty.
+        // Evaluate the rule before the commit, because the rule can decide to abort, and a commit
+        // cannot be undone. The rule needs the value of the vote. This value is known in advance:
+        // for a database, it is always empty.
         let value = Bytes::new();
         let outcome = rule.outcome(&terms, std::slice::from_ref(&value));
         if outcome == Outcome::Abort {

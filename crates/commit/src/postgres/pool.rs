@@ -36,8 +36,8 @@ const READ_SETTINGS: &str = "SELECT concat(string_agg(format('SELECT set_config(
                              format('SET SESSION AUTHORIZATION %I; SET ROLE %I; ', session_user, current_setting('role'))) \
                              FROM pg_settings WHERE source = 'session'";
 /// Rolls back a transaction block that is still open, and then resets the session. This has the
-/// same effect as `DISCARD ALL`, except that prepared statements stay, because the client itself
-/// uses some.
+/// same effect as `DISCARD ALL`, except that prepared statements stay, because the `tokio-postgres`
+/// client itself uses some of them.
 const RESET: &str = "ROLLBACK; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *; DISCARD TEMP; \
                      DISCARD SEQUENCES; SELECT pg_advisory_unlock_all(); ";
 /// Counts the statements that a branch created with SQL's `PREPARE` and did not deallocate.
@@ -56,8 +56,8 @@ pub type Connected = (Client, BoxFuture<'static, Result<(), Error>>);
 /// Ok((client, drive(connection)))
 /// ```
 ///
-/// A connection occupies its place in the pool until it has ended. If the server has disappeared,
-/// only timeouts end the connection. So set `tcp_user_timeout`, `keepalives_idle` and
+/// A connection counts towards the pool's limit until the connection has ended. If the server has
+/// disappeared, only timeouts end the connection. So set `tcp_user_timeout`, `keepalives_idle` and
 /// `keepalives_interval`. If you use a [`Config`] directly, the default of each timeout is ten
 /// seconds.
 pub trait Connect: Send + Sync + fmt::Debug {
@@ -256,7 +256,8 @@ impl Connection {
     ///
     /// - If `is_running` is true, a statement might still be running. The connection returns to the
     ///   pool only after the reset.
-    /// - If it is false, the connection returns immediately, and its next user waits for the reset.
+    /// - If `is_running` is false, the connection returns immediately, and its next user waits for
+    ///   the reset.
     pub(super) fn reset(mut self, runtime: &Handle, is_running: bool) {
         let Some((link, _)) = &mut self.held else { return };
         let reset = reset(Arc::clone(&link.client), Arc::clone(&link.settings));

@@ -3,8 +3,8 @@
 //!
 //! With synchronous replication, `pg_cancel_backend` and `statement_timeout` can cancel the wait
 //! for the standby. The server then reports the transaction as prepared or committed, although no
-//! standby has it, and sends a warning. Warnings are not part of a statement's answer: only the
-//! connection receives them.
+//! standby has it, and sends a warning. Warnings are not part of a statement's answer:
+//! `tokio-postgres` delivers them only to the code that drives the connection.
 
 use std::{
     future::poll_fn,
@@ -20,8 +20,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{AsyncMessage, Connection, Error, error::DbError};
 
 /// The name of PostgreSQL's function that waits for a standby. The warning about a cancelled wait
-/// has this name as its source. The text of the warning cannot identify it, because some servers
-/// translate the text.
+/// has this name as its source. This crate cannot recognize the warning by its text, because some
+/// servers translate the text.
 const WAITS: &str = "SyncRepWaitForLSN";
 
 /// Counts how often the server canceled a wait for a standby on one connection.
@@ -63,7 +63,7 @@ impl Waits {
 /// Drives a connection until it has ended, and detects when the server cancels a wait for a
 /// standby. Call `drive` in your implementation of [`Connect`](super::Connect).
 ///
-/// A boxed connection without `drive` works too, but has two drawbacks:
+/// You can also return the connection as a boxed future, without `drive`. This has two drawbacks:
 ///
 /// - Each transaction needs an extra query, which waits for the standby a second time.
 /// - If the server cancels that second wait, this crate does not notice.

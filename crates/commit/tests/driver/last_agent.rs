@@ -27,8 +27,8 @@ use tokio::{
 
 use crate::store::{Store, transaction, until};
 
-/// A decision log that also takes part in transactions. All its parts share one lock. It refuses a
-/// part with the content `no`.
+/// A decision log that also takes part in transactions. Its own parts in all transactions need the
+/// same lock. The log refuses a part with the content `no`.
 struct Anchor {
     decisions: Mutex<Decisions>,
     is_free: watch::Sender<bool>,

@@ -75,8 +75,8 @@ async fn a_participant_that_was_away_learns_the_outcome() {
 #[tokio::test(start_paused = true)]
 async fn an_idle_manager_delivers_the_commits_of_a_dead_one() {
     let setup = Setup::of(2);
-    // The timeout is so long that the managers never ask the log for an outcome. So a participant
-    // can learn the outcome only from a repeated request.
+    // `in_doubt_after` is so long that the managers never ask the log for an outcome. So a
+    // participant can learn the outcome only if a manager sends the commit again.
     let options = |name: &'static str| Options {
         in_doubt_after: Duration::from_secs(3_600),
         ..Options::of(name)
@@ -175,7 +175,8 @@ async fn a_dropped_manager_ends_its_newest_epoch() {
     manager.commit(transaction(&["c", "d"])).await.unwrap_err();
     let last = manager.commit(transaction(&["e", "f"])).await.unwrap().txn;
     drop(manager);
-    // Other managers see a commit in the log's list only after the commit's epoch has ended.
+    // The log lists an unfinished commit for other managers only after the commit's epoch has
+    // ended.
     let another = setup.log.log.open(b"another").await.unwrap();
     until("the epoch has ended", || {
         let left =

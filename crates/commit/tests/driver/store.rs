@@ -164,7 +164,7 @@ impl State {
     fn finish(&mut self, txn: TxnId, outcome: Outcome) -> Result<(), ParticipantError> {
         if outcome == Outcome::Abort && self.finished.contains_key(&txn) {
             // Ignore a late abort for a committed transaction. It occurs if recovery asks the log
-            // after the log has forgotten the finished commit.
+            // for the outcome after the log has forgotten the finished commit.
             return Ok(());
         }
         let prepared = self.prepared.remove(&txn);

@@ -84,7 +84,7 @@ impl Cluster {
                 if self.engine.agreement == Agreement::Prefixes {
                     self.may_count(at, &membership);
                 }
-                // Create each added replica now, with an empty disk. The leader can send it
+                // Create each added replica now, with an empty disk, because the leader can send it
                 // messages before the change is committed.
                 for (added, node) in &membership.nodes {
                     if !self.nodes.contains_key(added) {

@@ -38,7 +38,8 @@ pub struct Words {
     pub take_over: &'static str,
 }
 
-/// The kind of agreement between replicas. It determines the invariants of their logs.
+/// What the replicas agree on: prefixes of the log, or single slots. This determines the invariants
+/// of their logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agreement {
     /// Replicas agree on the log up to a slot, as in Raft. If two logs have the same ballot at a

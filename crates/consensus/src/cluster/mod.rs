@@ -7,10 +7,10 @@
 //! panics and prints the last lines of its transcript.
 //! 1. Only one entry is chosen at a slot. The entry is chosen only after a quorum of the
 //!    configuration in force has made it durable.
-//! 2. A replica delivers every slot in order. It delivers only entries that its own disk holds
-//!    durably.
+//! 2. A replica *delivers* every slot in order: it passes the entries to its state machine. It
+//!    delivers only entries that its own disk holds durably.
 //! 3. A ballot has at most one leader. A leader serves requests only after it knows every entry
-//!    that was chosen earlier.
+//!    that was chosen in earlier ballots.
 //! 4. A proposal has one outcome. A proposal that is reported as dropped is never chosen.
 //! 5. A read sees every entry that was chosen before the read began.
 //! 6. After a replica has promised a ballot, it takes part in no lower ballot.
@@ -257,8 +257,8 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no replica {id}"))
     }
 
-    /// The core of a running replica. The cluster does not check the steps that a caller makes
-    /// directly on this core.
+    /// The core of a running replica. If a caller passes inputs directly to this core, the cluster
+    /// does not check its invariants after these inputs.
     pub fn core(&mut self, id: ReplicaId) -> &mut dyn Consensus {
         self.node(id).core.as_deref_mut().unwrap()
     }
@@ -342,9 +342,9 @@ impl Cluster {
         }
         self.nodes.retain(|other, _| *other == id);
         self.network.clear();
-        // Only the survivor's disk is left. So forget the first chosen entry that this disk lacks,
-        // and all later entries. From now on, the survivor alone is a quorum at every slot, even if
-        // its log contains configurations with more voters.
+        // Only the survivor's disk is left. So find the first chosen entry that this disk lacks,
+        // and remove that entry and all later ones from `chosen`. From now on, the survivor alone
+        // is a quorum at every slot, even if its log contains configurations with more voters.
         let disk = self.nodes[&id].disk.clone();
         let mut holds = true;
         self.chosen.retain(|_, entry| {
@@ -567,7 +567,7 @@ impl Cluster {
         self.alive.values().map(|(_, until)| *until).chain([self.next_alive]).min()
     }
 
-    /// Sends heartbeats between nodes and reports them to the replicas.
+    /// Sends heartbeats between nodes, and reports the received heartbeats to the replicas.
     fn exchange_heartbeats(&mut self) {
         let Some(alive_for) = self.alive_for else { return };
         if self.now >= self.next_alive {
@@ -642,7 +642,8 @@ impl Cluster {
 
     // ---- snapshots ----
 
-    /// Writes a durable checkpoint of all delivered entries, so that the core can cut its log.
+    /// Writes a durable checkpoint of all delivered entries, so that the core can remove old
+    /// entries from its log.
     pub fn checkpoint(&mut self, id: ReplicaId) {
         let node = self.node(id);
         if node.core.is_none() {

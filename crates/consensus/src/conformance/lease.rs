@@ -48,7 +48,7 @@ pub fn a_lease_ends_before_the_promises_of_the_followers(engine: Engine) {
     cluster.run(HEARTBEAT * 2);
     let sent = cluster.now;
     // The leader sends a heartbeat now, and the followers answer late. The lease must start when
-    // the heartbeat leaves, not when the answers arrive.
+    // the leader sends the heartbeat, not when the answers arrive.
     cluster.tick_at(cluster.now.after(HEARTBEAT));
     let left = cluster.now;
     assert!(left > sent);

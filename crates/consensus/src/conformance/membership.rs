@@ -212,8 +212,8 @@ pub fn a_removed_replica_that_missed_its_removal_disturbs_no_election(engine: En
     cluster.run(ELECTION * 10);
     assert_eq!((cluster.serving(), cluster.status(replica(1)).ballot), (Some(replica(1)), ballot));
     // In Paxos, replica 4 learns that it was removed: it asks the other replicas for a leader, and
-    // their answers show the removal. In Raft, it does not find out, because the leader has stopped
-    // contacting it during the long isolation.
+    // their answers show the removal. In Raft, replica 4 does not learn of its removal, because the
+    // leader has stopped contacting it during the long isolation.
     assert_eq!(knows_its_end(&cluster, replica(4)), engine.agreement == Agreement::Slots);
     // Replica 4 cannot win an election even after the leader has crashed, because it lacks entries
     // that a majority holds.
@@ -259,8 +259,8 @@ pub fn a_new_replica_catches_up_by_a_snapshot_that_does_not_name_it(engine: Engi
         committed && !membership.nodes.contains_key(&added) && !membership.has_removed(added),
         "not yet added"
     );
-    // After this restart, the added replica has only an old membership that does not contain it. It
-    // must wait for the leader, and must not conclude that it was removed.
+    // After this restart, the added replica knows only an old membership, in which it is not a
+    // member. The replica must wait for the leader, and must not conclude that it was removed.
     cluster.run_until_idle();
     cluster.crash(added);
     cluster.restart(added);

@@ -39,8 +39,9 @@ use proptest::{
 /// Runs the tests of [`conformance`](self) for an engine. The tests of one file form one module.
 ///
 /// With the word `optional` before the engine, the macro runs only the optional tests, in the
-/// module `optional`. They cover the optional methods of [`Consensus`](crate::Consensus), hanging
-/// disks, and sleeping groups. An engine that fails the optional tests can still be correct.
+/// module `optional`. These tests cover the optional methods of [`Consensus`](crate::Consensus),
+/// hanging disks, and sleeping groups. An engine that fails the optional tests can still be
+/// correct.
 #[macro_export]
 macro_rules! conformance {
     (optional $engine:expr) => {

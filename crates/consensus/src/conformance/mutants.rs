@@ -64,8 +64,8 @@ pub fn are_caught_by_chance(engine: Engine, mutants: &[Mutant]) {
     assert!(survived.is_empty(), "survived {SEEDS} schedules: {survived:?}");
 }
 
-/// Checks that each mutant makes its test fail. The function has a list of (mutant, test) pairs for
-/// all engines. `own` adds the pairs that are specific to this engine.
+/// Checks that each mutant makes its test fail. The function contains the (mutant, test) pairs that
+/// apply to every engine. `own` adds the pairs that are specific to this engine.
 pub fn are_caught_by_tests(engine: Engine, own: &[(Mutant, fn())]) {
     let common: &[(Mutant, Test)] = &[
         (Mutant::AcknowledgedBeforeDurable, wounds::nothing_is_acknowledged_before_it_is_durable),

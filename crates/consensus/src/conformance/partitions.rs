@@ -27,8 +27,8 @@ pub fn leave(cluster: &mut Cluster, links: &[(u64, u64)]) {
     }
 }
 
-/// Proposes at every serving replica until one of these proposals is chosen. Returns how many
-/// election timeouts this took.
+/// Proposes commands at every leader that serves requests, until one of these proposals is chosen.
+/// Returns how many election timeouts this took.
 pub fn until_chosen(cluster: &mut Cluster, within: u32) -> f64 {
     let begun = cluster.now;
     let mut ids = BTreeSet::new();

@@ -19,8 +19,8 @@ fn led_by_one(engine: Engine, settings: Settings) -> Cluster {
     cluster
 }
 
-/// Whether exactly `more` slots were chosen after `before`, and every replica has delivered all
-/// chosen entries.
+/// Whether exactly `more` slots were chosen after the slot `before`, and every replica has
+/// delivered all chosen entries.
 fn all_have(cluster: &Cluster, before: Slot, more: u64) -> bool {
     let last = Slot(before.0 + more);
     cluster.last_chosen() == last && cluster.nodes.values().all(|node| node.delivered == last)

@@ -64,7 +64,7 @@ pub fn act() -> impl Strategy<Value = Act> {
 /// because it names a removed replica.
 pub fn act_or_change(engine: Engine) -> impl Strategy<Value = Act> {
     // There are five kinds of changes, numbered 0 to 4. Kind 4 changes the quorum sizes. Only
-    // engines with `Agreement::Slots`, such as Paxos, support it.
+    // engines with `Agreement::Slots`, such as Paxos, support kind 4.
     let kinds = if engine.agreement == Agreement::Slots { 5_u8 } else { 4 };
     prop_oneof![
         9 => act(),
@@ -92,8 +92,8 @@ fn perform(cluster: &mut Cluster, act: &Act) {
     let place = |cluster: &Cluster, at: usize| at % cluster.network.len().max(1);
     match *act {
         Act::Deliver(at) => {
-            // One delivery in four takes a random message. The other three take the oldest message,
-            // so that most messages are not delayed for long.
+            // One of every four deliveries takes a random message. The other three take the oldest
+            // message, so that most messages are not delayed for long.
             let at = if at % 4 == 0 { place(cluster, at) } else { 0 };
             cluster.deliver_at(at);
         }
@@ -149,8 +149,8 @@ fn perform(cluster: &mut Cluster, act: &Act) {
     }
 }
 
-/// Returns very low limits if `tight` is true. If `tight` is false, returns the default limits,
-/// except that each replica keeps only a few old entries in its log.
+/// Returns settings with very low limits if `tight` is true. If `tight` is false, returns the
+/// default limits, except that each replica keeps only a few old entries in its log.
 #[must_use]
 pub fn settings(tight: bool) -> Settings {
     if !tight {

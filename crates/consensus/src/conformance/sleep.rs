@@ -151,8 +151,8 @@ pub fn another_replica_leads_after_the_leaders_replica_ended(engine: Engine) {
     }
 }
 
-/// Replica 3 looks for another leader, because it cannot reach replica 1. The other followers must
-/// not vote for replica 3.
+/// Replica 3 tries to start an election, because it cannot reach the leader, replica 1. The other
+/// followers must not vote for replica 3.
 pub fn a_sleeping_leader_stays_although_a_link_fails(engine: Engine) {
     for voters in [3, 5] {
         let mut cluster = asleep(engine, voters);
@@ -209,7 +209,7 @@ pub fn a_follower_that_missed_the_request_to_sleep_causes_no_election(engine: En
     assert_eq!((cluster.serving(), cluster.status(replica(1)).ballot), (Some(replica(1)), term));
 }
 
-/// Replica 3 has reported that it sleeps. Then a proposal wakes it.
+/// In this test, replica 3 first reports that it sleeps. Then a proposal wakes replica 3.
 pub fn a_leader_waits_until_woken_followers_sleep_again(engine: Engine) {
     let mut cluster = cluster(engine, 3, settings());
     while !sleeps(&cluster, replica(3)) {
@@ -270,9 +270,9 @@ pub fn a_sleeping_group_accepts_transfers_and_membership_changes(engine: Engine)
     );
 }
 
-/// While the cores sleep, the host does not tell them about node heartbeats. Much later, it reports
-/// the heartbeats of one node after another. These late reports must not wake a replica, because
-/// all nodes were alive the whole time.
+/// While the cores sleep, the host does not tell them about node heartbeats. Much later, the host
+/// reports these heartbeats, one node at a time. These late reports must not wake a replica,
+/// because all nodes were alive the whole time.
 pub fn late_reports_about_live_nodes_wake_no_replica(engine: Engine) {
     let mut cluster = asleep(engine, 5);
     let term = cluster.status(replica(1)).ballot;
@@ -301,8 +301,8 @@ pub fn a_node_that_returns_from_silence_wakes_the_leader(engine: Engine) {
     assert!(sleeps(&cluster, replica(1)), "the other nodes are a quorum");
     cluster.input(replica(1), word(back)).unwrap();
     assert!(!sleeps(&cluster, replica(1)), "the returning replica may lack entries");
-    // The leader must stay the leader. Its last reports about the other nodes have expired, but the
-    // host has not reported any node as silent.
+    // The leader must stay the leader. The last heartbeats that the host reported to the leader
+    // have expired, but the host has not reported any node as silent.
     cluster.now = cluster.now.after(ELECTION / 2);
     cluster.run_until_idle();
     cluster.input(replica(1), Input::Tick).unwrap();

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 
 use super::ConclaveLog;
 
-/// Number of finished commits at which the log starts to delete their records on its own. This is
-/// needed for commits that no participant had to carry out: the coordinator never asks the log to
-/// forget those.
+/// When this many finished commits have accumulated, the log deletes their records without being
+/// asked. The reason is that the coordinator never asks the log to forget a commit that no
+/// participant had to carry out.
 const FINISHED_MAX: usize = 100;
 
 /// Changes in stores of a Conclave cluster. [`ConclaveLog::own_part`] makes them part of a
@@ -77,7 +77,7 @@ impl OwnParts {
 }
 
 /// The decision log's own part of a transaction. Keep this value until the transaction manager has
-/// answered. If you drop the value earlier, the log refuses the part.
+/// returned the outcome. If you drop the value earlier, the log refuses the part.
 pub struct OwnPart {
     number: Bytes,
     parts: Arc<OwnParts>,
