@@ -83,14 +83,14 @@ impl Slot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ProposalId {
-    /// The node that made the proposal. The client waits there for the result.
+    /// The node that made the proposal. The client waits on this node for the result.
     pub node: NodeId,
     /// The upper 24 bits are the node's boot count, and the lower 40 bits are a counter.
     pub sequence: u64,
 }
 
 impl ProposalId {
-    /// The id that entries have if they have no proposer, such as a new leader's no-op.
+    /// The id of an entry that has no proposer. A new leader's no-op is such an entry.
     pub const NONE: Self = Self { node: NodeId(0), sequence: 0 };
     const COUNTER_BITS: u32 = 40;
 
@@ -126,7 +126,7 @@ impl ProposalId {
 pub struct Time(pub u64);
 
 impl Time {
-    /// The time `span` later. Saturates at the maximum.
+    /// This time plus `span`. Saturates at the maximum.
     #[must_use]
     pub fn after(self, span: std::time::Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)))
@@ -162,8 +162,8 @@ impl Ballot {
 }
 
 /// Identifies a request from the core to the driver. The driver reports the request's completion
-/// with the same mark. If the request was a write that a later write has replaced, the core ignores
-/// the report.
+/// with the same mark. The core ignores the report of a write if a later write has replaced that
+/// write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Mark {

@@ -2,9 +2,9 @@
 //!
 //! There are two kinds of quorums. An *elect* quorum elects a leader (by votes in Raft, by promises
 //! in Paxos). A *commit* quorum chooses an entry. For safety every elect quorum must intersect
-//! every commit quorum. With majorities both kinds are the same. Other sizes ([`Quorums`]) make the
-//! quorums of one kind smaller, and the quorums of the other kind larger (Howard, Malkhi and
-//! Spiegelman, *Flexible Paxos*, 2016).
+//! every commit quorum. If the quorums are majorities, both kinds are the same. Other sizes
+//! ([`Quorums`]) make the quorums of one kind smaller, and the quorums of the other kind larger
+//! (Howard, Malkhi and Spiegelman, *Flexible Paxos*, 2016).
 //!
 //! In a joint configuration (Ongaro's thesis, section 4.3) a quorum of either kind contains a
 //! quorum of the incoming voters and a quorum of the outgoing voters. A read barrier needs answers
@@ -183,9 +183,9 @@ impl Membership {
         Self { voters: nodes.keys().copied().collect(), nodes, next_replica, ..Self::default() }
     }
 
-    /// A configuration in which `replica` is the only member. It is used to recover after the group
-    /// has lost its quorum. Its quorums are majorities. Replicas that join later get ids that the
-    /// group has never used.
+    /// A configuration in which `replica` is the only member. A group that has lost its quorum
+    /// recovers with this configuration. The new quorums are majorities. Replicas that join later
+    /// get ids that the group has never used.
     #[must_use]
     pub fn sole_member(&self, replica: ReplicaId, node: NodeId) -> Self {
         let alone = Self::of_voters([(replica, node)]);
@@ -273,11 +273,11 @@ impl Membership {
         self.reached(at, |side| side.commit())
     }
 
-    /// Returns the time since which the leader has heard from enough replicas to intersect every
-    /// elect quorum. Of all such times, the result is the latest.
+    /// Returns the latest time `t` such that the leader has heard from at least one replica of
+    /// every elect quorum at `t` or later.
     ///
-    /// `at` gives the time of the leader's last contact with each replica. Returns `None` if too
-    /// few replicas were ever in contact.
+    /// `at` gives the time of the leader's last contact with each replica. Returns `None` if the
+    /// leader has never heard from enough replicas.
     #[must_use]
     pub fn heard_since(&self, at: impl Fn(ReplicaId) -> Option<Time>) -> Option<Time> {
         self.reached(at, |side| side.meets_elect()).flatten()

@@ -1,7 +1,7 @@
 //! Known bugs that can be switched on at run time, to show whether the tests find them.
 //!
 //! This module exists only with the feature `mutants`. Code that contains such a bug calls
-//! [`Mutant::is_on`] in one line under `#[cfg(feature = "mutants")]`.
+//! [`Mutant::is_on`], in one line that is marked with `#[cfg(feature = "mutants")]`.
 //!
 //! A simulator switches a bug on for its own thread, so that several seeds can run in parallel. A
 //! process with real threads switches the bug on for all its threads. A bug that is selected for a
@@ -16,7 +16,8 @@ static EVERYWHERE: OnceLock<Mutant> = OnceLock::new();
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// A known bug that a test can switch on. Similar systems had most of these bugs.
+        /// A known bug that a test can switch on. Most of these bugs have occurred in similar
+        /// systems.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $($(#[$doc])* $variant,)*
@@ -69,7 +70,7 @@ mutants! {
     PreVoteWithoutCheckQuorum = "pre-vote-without-check-quorum",
     /// Replicas do not tell a leader or candidate of an earlier term that its term has ended.
     StaleTermNotTold = "stale-term-not-told",
-    /// When a replica grants a pre-vote, it treats this as contact with a leader.
+    /// When a replica grants a pre-vote, it treats the pre-vote as contact with a leader.
     PreVoteRefreshesContact = "pre-vote-refreshes-contact",
     /// A replica votes immediately after a reboot, although it may have promised its leader that it
     /// would not vote.
@@ -88,8 +89,8 @@ mutants! {
 
     // Bugs of the consensus engines: membership changes.
 
-    /// A replica starts to use a new configuration only when it is committed. It should use the
-    /// configuration as soon as it is in the log.
+    /// A replica starts to use a new configuration only when the configuration is committed. The
+    /// replica should use the configuration as soon as its log contains it.
     ConfigActiveOnApply = "config-active-on-apply",
     /// A leader accepts a membership change before an entry of its term is committed.
     ChangeBeforeOwnTerm = "change-before-own-term",
@@ -108,7 +109,7 @@ mutants! {
     /// only the next configuration may decide these slots.
     RecoveredBeyondStop = "recovered-beyond-stop",
     /// A new leader fills every gap of its own log with a no-op, even if other replicas accepted an
-    /// entry there.
+    /// entry for that slot.
     GapOverwritten = "gap-overwritten-by-noop",
     /// An acceptor loses its promise at a restart.
     PromiseLostOnRestart = "promise-lost-on-restart",
@@ -117,8 +118,8 @@ mutants! {
 
     // Bugs of the consensus engines: reads.
 
-    /// A leader's lease lasts as long as the promises of its followers. It must be shorter, because
-    /// clocks drift.
+    /// A leader's lease lasts as long as the promises of its followers. The lease must be shorter,
+    /// because clocks drift.
     LeaseIgnoresDrift = "lease-ignores-drift",
     /// A leader keeps its lease although it has told a transfer target to start an election.
     LeaseKeptInTransfer = "lease-kept-in-transfer",
@@ -128,8 +129,9 @@ mutants! {
     LateHeirBreaksLease = "late-heir-breaks-lease",
     /// A leader confirms reads before it has committed an entry of its term.
     ReadBeforeCommitInTerm = "read-before-commit-in-term",
-    /// A follower uses the same id each time it asks the leader at which slot it can serve reads.
-    /// So it mistakes a late answer to an old request for the answer to a newer one.
+    /// A follower asks the leader for the slot at which reads are safe, and uses the same id for
+    /// all these requests. So the follower mistakes a late answer to an old request for the answer
+    /// to a newer one.
     ReadIdReused = "read-id-reused",
 
     // Bugs of the storage.
@@ -153,9 +155,9 @@ mutants! {
     ReclaimedBeforeFloor = "reclaimed-before-floor-is-durable",
     /// The log is cut at a checkpoint, although this checkpoint was never written to disk.
     LogCutBeforeState = "log-cut-before-state-is-persisted",
-    /// A checkpoint's position is not written atomically with its data.
+    /// A checkpoint's log position is not written atomically with its data.
     AppliedIndexNotAtomic = "applied-index-not-atomic",
-    /// A delayed snapshot replaces acknowledged entries.
+    /// A snapshot that arrives late replaces entries that the replica has already acknowledged.
     DelayedSnapshotForgets = "delayed-snapshot-forgets",
     /// A replica accepts the pieces of a snapshot without checking that they belong together. It
     /// also ignores the snapshot's trailer. So it can mix pieces of two snapshots.
@@ -191,11 +193,11 @@ mutants! {
     StoreReplicaIdReused = "store-replica-id-reused",
     /// A node that lost its disk returns with the id of its old data directory.
     DirectoryNumberKept = "directory-number-kept",
-    /// A node destroys a replica as soon as the catalog no longer wants it. But the store's group
-    /// still needs the replica.
+    /// A node destroys a replica as soon as the catalog no longer wants this replica. But the
+    /// store's group still needs the replica.
     DestroyedBeforeRemoved = "destroyed-before-removed",
     /// A node forgets too early that it has destroyed a replica. The node's copy of the catalog is
-    /// not durable yet, so a crash can bring back a version that lists the replica.
+    /// not durable yet, so a crash can bring back an older catalog that still lists the replica.
     TraceForgottenEarly = "trace-forgotten-early",
     /// After a restart, a node forgets that it has destroyed a replica, although its copy of the
     /// catalog has not caught up yet.
@@ -205,8 +207,8 @@ mutants! {
     /// The deletion of a store is acknowledged before the store's own log contains the seal. The
     /// seal is the command after which the store refuses requests.
     DeletedWithoutSeal = "deleted-without-seal",
-    /// An old seal arrives late and replaces a newer seal. A seal is the command that tells a store
-    /// whether it is deleted.
+    /// An old seal arrives late and replaces a newer seal. A seal is the command that marks a store
+    /// as deleted or as not deleted.
     OldSealWins = "old-seal-wins",
 
     // Bugs of transactions over several stores. In such a transaction, each store has a *part*, and
@@ -238,12 +240,13 @@ mutants! {
     OneBranchLocked = "one-branch-locked",
     /// A part of a transaction does not lock the keys of nested transactions.
     NestedNotLocked = "nested-not-locked",
-    /// A store votes without checking whether it can run its operations.
+    /// A store votes on a transaction without checking whether it can run the operations of its
+    /// part.
     BranchNotTried = "branch-not-tried",
     /// When a store is deleted, it forgets the transactions that it has promised or decided.
     SealEndsParts = "seal-ends-parts",
-    /// If the coordinator of a transaction does not answer, a store aborts its prepared part on its
-    /// own.
+    /// If the coordinator of a transaction does not answer, a store aborts its prepared part
+    /// without asking for the outcome.
     PartAbortsAlone = "part-aborts-alone",
     /// After the coordinator of a transaction is lost, a store with a prepared part never asks for
     /// the outcome. The store's leader should ask the anchor, which decides the outcome.
@@ -261,7 +264,8 @@ mutants! {
     /// A watch stream reports progress up to revision R, although some of its watches have not
     /// delivered all events up to R.
     ProgressAheadOfEvents = "progress-ahead-of-events",
-    /// A progress report that had to wait for events has revision 0.
+    /// A watch stream reports progress with revision 0 if the report had to wait until events were
+    /// delivered.
     ProgressOfRevisionZero = "progress-of-revision-0",
     /// A waiting client gets the lock when it is next in the queue, even if the client's lease has
     /// expired.
@@ -356,8 +360,8 @@ impl Mutant {
         )
     }
 
-    /// Whether only Raft can have the bug. The behaviour of these bugs is correct in Paxos: there,
-    /// a configuration takes effect only after it is chosen, and a new leader can accept a
+    /// Whether only Raft can have the bug. What is a bug in Raft is correct behaviour in Paxos: in
+    /// Paxos, a configuration takes effect only after it is chosen, and a new leader can accept a
     /// membership change immediately.
     #[must_use]
     pub fn is_of_raft(self) -> bool {

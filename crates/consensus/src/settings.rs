@@ -65,18 +65,18 @@ pub struct Settings {
     /// durable entries from memory even if it still needs them. Later it reads them back from the
     /// log. Default 32 MiB.
     pub cache_bytes_max: usize,
-    /// Number of entries below a checkpoint that stay in the log, for lagging followers. If the
-    /// disk is almost full, the host can [remove](crate::Consensus::cut_log) these entries. Default
-    /// 5,000.
+    /// Number of entries below a checkpoint that stay in the log, so that lagging followers can
+    /// catch up without a snapshot. If the disk is almost full, the host can
+    /// [remove](crate::Consensus::cut_log) these entries. Default 5,000.
     pub compaction_margin_entries: u64,
     /// Maximum number of entries below a checkpoint that the log keeps while a live follower still
     /// needs them. Default 100,000.
     pub compaction_lag_entries_max: u64,
-    /// The replica's priority to lead. A leader transfers leadership to a voter of higher priority
-    /// if this voter answers and holds every committed entry. The leader tries this at most once in
-    /// four election timeouts. In Multi-Paxos, the replica of highest priority also starts an
-    /// election before the other replicas. A leader does not transfer leadership to a voter of
-    /// equal priority. Default 0.
+    /// The replica's priority for becoming leader. A leader transfers leadership to a voter of
+    /// higher priority if this voter answers and holds every committed entry. The leader tries this
+    /// at most once in four election timeouts. In Multi-Paxos, the replica of highest priority also
+    /// starts an election before the other replicas. A leader does not transfer leadership to a
+    /// voter of equal priority. Default 0.
     pub priority: u8,
     /// Whether an idle group sleeps: it sends no messages and needs no ticks while the host reports
     /// that the nodes are alive (`Input::Peer`). Default `false`: leaders always send heartbeats,
@@ -84,13 +84,13 @@ pub struct Settings {
     pub quiesce: bool,
     /// Allows reads under a lease ([`ReadMode::Lease`](crate::ReadMode::Lease)). The value is the
     /// operator's guarantee that every clock of the group drifts by at most this many parts per
-    /// million. It must not exceed 100,000. The lease lasts slightly less than an election timeout.
-    /// Default `None`: a quorum confirms every read, and no clock is trusted.
+    /// million. The value must not exceed 100,000. The lease lasts slightly less than an election
+    /// timeout. Default `None`: a quorum confirms every read, and no clock is trusted.
     pub lease_drift_ppm: Option<u32>,
     /// The leader automatically promotes a live learner to a voter once the learner lags by at most
     /// this many entries. The new voter can delay commits until it has caught up. (Ongaro's thesis,
-    /// section 4.2.1, counts rounds of replication instead of entries.) Default `None`: learners
-    /// stay until an operator promotes them.
+    /// section 4.2.1, counts rounds of replication instead of entries.) Default `None`: a learner
+    /// stays a learner until an operator promotes it.
     pub promote_within_entries: Option<u64>,
 }
 
@@ -129,7 +129,7 @@ pub enum SettingsError {
     #[error("{0} must not be zero")]
     Zero(&'static str),
     /// The election timeout is shorter than five heartbeat intervals, so a single lost message
-    /// could depose a leader.
+    /// could cost a leader its leadership.
     #[error(
         "election timeout of {election_ms} ms is less than five heartbeats of {heartbeat_ms} ms"
     )]
@@ -239,7 +239,8 @@ impl Settings {
     }
 
     /// The duration of a follower's promise to elect no other leader. The leader's lease relies on
-    /// this promise. Equals the leader's own election timeout. Zero if leases are disabled.
+    /// this promise. The duration equals the leader's own election timeout. Zero if leases are
+    /// disabled.
     #[must_use]
     pub fn lease_promise(&self) -> Duration {
         self.lease_drift_ppm.map_or(Duration::ZERO, |_| self.timing.election)
@@ -260,10 +261,11 @@ impl Settings {
     /// Whether a core should drop the entries up to the slot `last` from memory. The answer depends
     /// on `cached_bytes`, the size of all entries in memory:
     ///
-    /// - Above `cache_kept_bytes`, the core drops the entries up to the slot `unneeded`. It no
-    ///   longer needs them.
-    /// - Above `cache_bytes_max`, the core drops all entries up to the slot `safe`. If it needs one
-    ///   of them later, it reads the entry back from the log.
+    /// - Above `cache_kept_bytes`, the core drops the entries up to the slot `unneeded`, which is
+    ///   the last slot that the core no longer needs.
+    /// - Above `cache_bytes_max`, the core drops all entries up to the slot `safe`, which is the
+    ///   last committed and durable slot. If the core needs one of them later, it reads the entry
+    ///   back from the log.
     #[must_use]
     pub fn releases(&self, cached_bytes: usize, last: Slot, unneeded: Slot, safe: Slot) -> bool {
         (cached_bytes > self.cache_kept_bytes && last <= unneeded)

@@ -17,7 +17,8 @@ const VERSION: u8 = 1;
 const FIXED_BYTES: usize = 1 + 8 + 24 + 8 + 4;
 
 impl SnapshotMeta {
-    /// The encoded record. Store it together with the state that it describes.
+    /// Encodes this metadata as a record. Store the record together with the state that it
+    /// describes.
     ///
     /// # Panics
     /// If [`Membership::encode`] panics.

@@ -93,11 +93,12 @@ impl Message {
         }
     }
 
-    /// Decodes the message at the front of `bytes` and removes it. Copies all payloads in one step.
+    /// Decodes the message at the front of `bytes`, and advances `bytes` past the message. Copies
+    /// all payloads in one step.
     ///
-    /// The transport must mark the end of each message and limit its length. Without a limit, a
-    /// message could fill the memory: an entry that needs only eight bytes in a message needs about
-    /// a hundred bytes in memory.
+    /// The transport must mark the end of each message and limit the length of messages. Without a
+    /// limit, a message could fill the memory: an entry that needs only eight bytes in a message
+    /// needs about a hundred bytes in memory.
     ///
     /// # Errors
     /// If the bytes are not a valid message, or the message is incomplete. After an error, `bytes`
@@ -115,7 +116,7 @@ impl Message {
 
     /// Decodes a message from its frame and its separate payloads. The entries share the memory of
     /// `payloads`. A small frame can announce very many entries, so this function checks the limit
-    /// `entries_max` before it allocates memory for them.
+    /// `entries_max` before it allocates memory for the entries.
     ///
     /// # Errors
     /// If the frame is invalid, the payloads do not match it, or there are more than `entries_max`
@@ -155,7 +156,7 @@ fn skipped(before: &Entry, entry: &Entry) -> Option<u32> {
 }
 
 /// The header of a *run*: a series of successive entries with the same ballot, kind and proposer.
-/// It stores these shared fields once, plus the slot and the id of the first entry.
+/// The header stores these shared fields once, plus the slot and the id of the first entry.
 #[derive(Clone, Copy)]
 struct Run {
     slot: Slot,

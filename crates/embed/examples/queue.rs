@@ -4,7 +4,7 @@
 //! `cargo run -p conclave-embed --example queue`
 //!
 //! A caller must be able to repeat a command whose outcome is unknown. So a worker that asks twice
-//! gets the same job, unless it has finished this job in between.
+//! for a job gets the same job, unless the worker has finished this job between the two requests.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
-    /// The names of all jobs so far. A repeated push adds nothing, even if the job is finished.
+    /// The names of all jobs that were ever pushed. So a repeated push adds nothing, even if the
+    /// job is finished.
     pushed: BTreeSet<String>,
     waiting: VecDeque<String>,
     /// The job of each busy worker.

@@ -119,9 +119,9 @@ impl Builder {
     /// - There are 250,000 unsaved commands, or the oldest unsaved command is one minute old. This
     ///   case applies only if the unsaved commands reach an eighth of the state's size.
     ///
-    /// The first save after each start is due at `first_percent` per cent of the limits for size
-    /// and number of commands. With the default of 0, each node chooses a different percentage,
-    /// so that the nodes do not all save at the same moment.
+    /// After each start, the first save comes earlier: the limits for the size and the number of
+    /// commands are reduced to `first_percent` per cent. With the default of 0, each node chooses a
+    /// different percentage, so that the nodes do not all save at the same moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);
@@ -132,8 +132,8 @@ impl Builder {
     /// not, the node applies all commands to `machine`, which is the state before the first
     /// command. So `machine` must be the same on all nodes and at every start.
     ///
-    /// At its first start, a node waits until all its listed peers are running. This keeps a node
-    /// that has lost its directory from creating a second group: it finds the existing group
+    /// At its first start, a node waits until all its listed peers are running. So a node that has
+    /// lost its directory does not create a second group. The node finds the existing group
     /// instead, provided that `peers` names another current member. At later starts, a node does
     /// not wait for its peers.
     ///

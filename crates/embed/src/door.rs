@@ -95,8 +95,8 @@ pub(crate) struct Door {
 }
 
 impl Doorkeeper for Door {
-    /// Accepts every node. This is safe: a node with a new data directory also has a new id, so the
-    /// group does not count its votes.
+    /// Accepts every node, even a node that has lost its data. This is safe: a node with a new data
+    /// directory also has a new id, so the group does not count its votes.
     fn recognises(&self, _: NodeId, _: u64) -> io::Result<bool> {
         Ok(true)
     }

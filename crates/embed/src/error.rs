@@ -61,7 +61,7 @@ pub enum StartError {
         /// The error of the last attempt.
         why: String,
     },
-    /// The group is running, but no member has added this node within the time limit.
+    /// The group is running, but no member has added this node to the group within the time limit.
     #[error(
         "the group of {} does not know the data directory of {address}; if the node used another \
          directory before, start it with that directory; if the node is new or has lost its \
@@ -130,7 +130,7 @@ pub enum StartError {
         /// The error of the operating system.
         why: io::Error,
     },
-    /// The port is in use, or the node cannot listen there.
+    /// The port is in use, or the node cannot listen on its address for another reason.
     #[error(transparent)]
     Listen(#[from] BindError),
     /// The log cannot be opened.

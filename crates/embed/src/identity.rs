@@ -6,7 +6,7 @@
 //!
 //! To prevent this, a node's id belongs to its directory, not to its address: every new directory
 //! gets a random id. A node that returns with an empty directory counts as a new node. The group
-//! does not accept its votes until it is [added](crate::Node::add) again.
+//! does not accept the votes of this node until the node is [added](crate::Node::add) again.
 
 use std::{
     fs::{self, File},
@@ -28,7 +28,7 @@ const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
 const FORMAT: u32 = 2;
 
-/// The field that the file must have in every format.
+/// The one field that every format of the file has: the number of the format.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,
@@ -107,7 +107,7 @@ impl Identity {
         let identity: Self = decode(&text).map_err(|why| failed(io::Error::other(why)))?;
         if identity.assignment.is_none() && identity.address != address {
             // It is still safe to change the address: the node has not joined a group yet, so no
-            // other node knows the old one.
+            // other node knows the old address.
             let moved = Self { address: address.to_owned(), ..identity };
             moved.write(directory).map_err(failed)?;
             return Ok(moved);

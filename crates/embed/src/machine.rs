@@ -14,7 +14,8 @@ use crate::lossless;
 ///
 /// - **Be deterministic.** [`apply`](Self::apply) must have the same effect on every node. It must
 ///   not use a clock, random numbers, files, or the iteration order of a `HashMap`. If a command
-///   needs the time or a random number, put it into the command before you propose the command.
+///   needs the time or a random number, put this value into the command before you propose the
+///   command.
 /// - **Do not panic.** A panic in `apply` stops the node. The other nodes apply the same command,
 ///   so they stop too. After a restart, each node applies the command again. Report an invalid
 ///   command in the reply instead.
@@ -28,16 +29,16 @@ use crate::lossless;
 ///   `Some(serde_json::Value::Null)` has the same problem. `propose` refuses a command with such a
 ///   value, even if serde attributes would preserve the value. If the state has such a value, every
 ///   node stops at its next save, until you correct the program. No command is lost, because the
-///   log keeps them all.
+///   log keeps all commands.
 ///
 /// # Compatibility
 ///
 /// Commands and state are stored in the [MessagePack](https://msgpack.org) format, with the names
 /// of fields and variants. So a new version of your program can add variants, and can add fields
 /// with `#[serde(default)]`. Install the new version on all nodes before you use the new variants
-/// and fields. A node with an older version stops at an unknown variant. But it ignores an unknown
-/// field, so its state would differ from that of the other nodes. To make it stop at unknown fields
-/// too, put `#[serde(deny_unknown_fields)]` on your commands.
+/// and fields. A node with an older version stops at an unknown variant. But such a node ignores an
+/// unknown field, so its state would differ from the state of the other nodes. To make the node
+/// stop at unknown fields too, put `#[serde(deny_unknown_fields)]` on your commands.
 ///
 /// Never change the effect of an existing command, not even to correct a mistake. After a restart,
 /// a node applies its most recent commands again, now with the new version. Other nodes have
@@ -55,7 +56,7 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
 }
 
 /// Saves and restores a state. Every type with serde's `Serialize` and `Deserialize` implements
-/// this trait automatically, and cannot have its own implementation.
+/// this trait automatically, so such a type cannot have its own implementation.
 ///
 /// To use a format other than MessagePack, implement this trait for a type without serde's traits,
 /// such as a struct that wraps your state.

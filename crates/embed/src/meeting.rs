@@ -7,7 +7,8 @@
 //!    group. So a member that lost its directory never creates a second group while another node of
 //!    the first group exists.
 //! 2. Only the node with the lowest address creates the group. It chooses the group's random id and
-//!    first members. The other nodes get the id and the members from this node.
+//!    first members. The other nodes get the id and the members from the node that created the
+//!    group.
 //! 3. A node that is not a member waits until a member [adds](crate::Node::add) it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -40,7 +41,7 @@ impl Inbound for Ignore {
 }
 
 /// Finds the [`Assignment`] of a node that does not belong to a group yet. Meanwhile, this node
-/// answers the questions of the other nodes.
+/// answers the other nodes, which ask for its group.
 ///
 /// # Errors
 /// See [`StartError`]. If the time limit expires, the error says what the node was waiting for.
@@ -84,7 +85,7 @@ enum Obstacle {
     Final(StartError),
 }
 
-/// Asks all other nodes once.
+/// Asks each of the other nodes once which group it belongs to.
 async fn meet(
     identity: &Identity,
     peers: &BTreeSet<String>,

@@ -55,13 +55,14 @@ impl<M: Machine> Node<M> {
     }
 
     /// Adds the node at an address to the group. First [start](crate::Builder::start) the new node
-    /// with an empty directory: it waits until it is added. There are two special cases:
+    /// with an empty directory. The new node waits until it is added. There are two special cases:
     ///
     /// - If the address belongs to a member that has lost its directory, the new node replaces that
     ///   member.
     /// - If the node's [removal](Self::remove) is still incomplete, this call cancels the removal.
     ///
-    /// Returns when the node is a member. The node becomes a voter as soon as it has caught up.
+    /// This call waits until the node is a member. The node becomes a voter as soon as it has
+    /// caught up.
     ///
     /// # Errors
     /// See [`MemberError`]. After an error, you can repeat the call.
@@ -104,9 +105,9 @@ impl<M: Machine> Node<M> {
     /// delete its directory.
     ///
     /// To complete a removal, the group needs more than half of the remaining members to be
-    /// running. As long as too few are running, the member still votes, and this call returns
-    /// [`MemberError::Incomplete`] after its time limit. Repeat the call to wait longer, or call
-    /// [`add`](Self::add) to keep the member.
+    /// running. As long as too few are running, the member that you remove still votes, and this
+    /// call returns [`MemberError::Incomplete`] after its time limit. Repeat the call to wait
+    /// longer, or call [`add`](Self::add) to keep the member.
     ///
     /// # Errors
     /// See [`MemberError`]. After an error, you can repeat the call. If the group has completed the
@@ -139,7 +140,7 @@ impl<M: Machine> Node<M> {
         Ok(self.replicate(command).await.map(drop)?)
     }
 
-    /// Waits until `outcome` returns the outcome of a change, or until the time limit.
+    /// Waits until `outcome` returns the outcome of a change, or until the time limit expires.
     async fn wait_for(
         &self,
         outcome: impl Fn(&Roster, &Membership) -> Option<Result<(), MemberError>>,
@@ -164,8 +165,8 @@ impl<M: Machine> Node<M> {
         found.ok().flatten().unwrap_or(Err(MemberError::Incomplete))
     }
 
-    /// The current members. The result includes every change that any node acknowledged before this
-    /// call.
+    /// The current members. The result includes every change of the members that any node
+    /// acknowledged before this call.
     async fn newest_members(&self) -> Result<(Roster, Membership), RequestError> {
         self.read(|_| ()).await?;
         self.known_members()

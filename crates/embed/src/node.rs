@@ -113,7 +113,8 @@ impl<M: Machine> Node<M> {
     /// Reads the state. The state contains the effect of every command that any node has
     /// acknowledged before this call. Any node can serve reads.
     ///
-    /// The closure `read` must return quickly, because this node applies no command while it runs.
+    /// The closure `read` must return quickly, because this node applies no command while the
+    /// closure runs.
     ///
     /// # Errors
     /// [`RequestError::Unavailable`] if no leader answers within the time limit, and
@@ -180,7 +181,7 @@ impl<M: Machine> Node<M> {
         self.inner.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The handle of the host. Drop it after use: it keeps the data directory open.
+    /// The handle of the host. Drop the handle after use, because it keeps the data directory open.
     pub(crate) fn handle(&self) -> Result<Handle, RequestError> {
         if let Some(why) = self.inner.failure.borrow().clone() {
             return Err(RequestError::Stopped(why));

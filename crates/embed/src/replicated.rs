@@ -25,8 +25,8 @@ use crate::{
     saved::{FORMAT, Record, SaveJob, check_header, load},
 };
 
-/// Maximum number of entries that the node applies while it holds the lock on the state. Then it
-/// releases the lock, so that readers can run.
+/// Maximum number of entries that the node applies while it holds the lock on the state. After this
+/// many entries, the node releases the lock, so that readers can run.
 const SLICE_ENTRIES: usize = 64;
 /// Estimated overhead of an entry in bytes, on top of its command. The node uses the estimate to
 /// decide when to save the state.
@@ -110,7 +110,7 @@ impl<M: Machine> Replicated<M> {
         saved.chain(added).collect()
     }
 
-    /// Records why this node cannot continue, and stops it.
+    /// Records why this node cannot continue, and stops the node.
     fn fail(&self, why: String) -> ! {
         tracing::error!("{why}");
         let _ = self.shared.failure.set(why.clone());

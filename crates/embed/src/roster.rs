@@ -8,8 +8,9 @@
 //! A removal must wait if too few other members are running. Meanwhile the member still votes and
 //! can lead, so the roster keeps its address. A caller can still cancel the removal.
 //!
-//! Before the leader removes the member from the membership, it makes the removal *final* with
-//! another command. A cancellation succeeds only if it comes before that command in the log.
+//! Before the leader removes the member from the membership, it proposes a second command, which
+//! makes the removal *final*. A cancellation succeeds only if it comes before that command in the
+//! log.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +22,10 @@ pub(crate) struct Roster {
     /// The address and the node id of each member that is not leaving. A node id belongs to one
     /// data directory. So a new directory at the same address counts as a different member.
     pub(crate) listed: BTreeMap<String, u64>,
-    /// The nodes that were taken off the list. A node is dropped from this map when its removal is
-    /// complete and the state is next saved.
+    /// The nodes that were taken off the list. After the removal of a node is complete, the next
+    /// save of the state drops the node from this map.
     leaving: BTreeMap<u64, Leaving>,
-    /// The slot of the last change.
+    /// The slot of the last change of this roster.
     changed_at: u64,
 }
 
@@ -38,7 +39,7 @@ struct Leaving {
 pub(crate) enum RosterChange {
     /// Adds the node at an address. If another node has this address, the new node replaces it.
     Put { address: String, node: u64 },
-    /// Takes a node off the list, unless it is the only one.
+    /// Takes a node off the list, unless it is the only node on the list.
     Remove { node: u64 },
     /// Cancels a removal that is not final yet: puts the leaving node back on the list.
     Keep { node: u64 },
@@ -84,8 +85,8 @@ impl Roster {
 
     /// Drops the nodes whose removals are complete.
     ///
-    /// Replicas call this method at different times. That is safe: it drops only nodes whose
-    /// removal is final, and no `RosterChange` depends on such a node.
+    /// Replicas call this method at different times. That is safe: the method drops only nodes
+    /// whose removal is final, and no `RosterChange` depends on such a node.
     pub(crate) fn forget_removed(&mut self, membership: &Membership) {
         self.leaving.retain(|node, leaving| !leaving.is_final || has(membership, NodeId(*node)));
     }

@@ -12,8 +12,8 @@ use crate::disk::Files;
 /// Maximum time that a shutdown waits for the disk.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// The runtime of the connections between the nodes. It is separate from the program's runtime, so
-/// that a busy program does not delay heartbeats.
+/// The tokio runtime that serves the connections between the nodes. It is separate from the
+/// program's runtime, so that a busy program does not delay heartbeats.
 #[derive(Debug)]
 pub(crate) struct Network(Option<Runtime>);
 

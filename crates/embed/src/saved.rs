@@ -1,4 +1,5 @@
-//! Saves the whole state as one checkpoint of the state engine, in pieces of equal size.
+//! Saves the whole state as one checkpoint, in pieces of equal size. The *state engine* of
+//! `conclave-storage` stores the pieces on disk.
 
 use std::{
     fmt,
@@ -20,9 +21,9 @@ use crate::{
     roster::Roster,
 };
 
-/// The number of the layout that this module describes.
+/// The version number of the format in which this module saves a state.
 pub(crate) const FORMAT: u32 = 2;
-/// The length of the pieces in which the engine stores a state. The last piece can be shorter.
+/// The length of the pieces in which a state is stored. The last piece can be shorter.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Describes the state in a checkpoint. The pieces of the state are stored under the 4-byte keys 0,
@@ -75,8 +76,8 @@ pub(crate) struct SaveJob<M> {
     store: Arc<dyn StateStore>,
     meta: SnapshotMeta,
     roster: Roster,
-    /// The state to save, shared by all copies of this job. If the disk was full, another copy
-    /// retries the save and reuses the encoded bytes.
+    /// The state to save, shared by all copies of this job. If a save fails because the disk is
+    /// full, another copy of the job retries the save and reuses the encoded bytes.
     state: Arc<Mutex<Option<Unsaved<M>>>>,
     saved_bytes: Arc<AtomicUsize>,
 }

@@ -1,5 +1,5 @@
-//! Changes the membership of the group and the connections of this node until they match the list
-//! of members, which is the [`Roster`](crate::roster).
+//! Changes the membership of the group and the connections of this node until they match the
+//! [`Roster`](crate::roster), which lists the members that the group should have.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,8 @@ pub(crate) const GROUP: GroupId = GroupId(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Interval at which a node without work checks its connections and its leader.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
-/// Time without a leader after which a node asks the others whether it was removed.
+/// Time without a leader after which a node asks the other members whether the group has removed
+/// it.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 /// How long this node stays connected to a removed member. The member needs this time to learn of
 /// its removal.
@@ -77,8 +78,8 @@ impl Upkeep {
     }
 
     /// The members according to the newest roster that this node knows. A node receives a roster
-    /// when it joins. For a short time, that roster is newer than the one in the node's replicated
-    /// state.
+    /// when it joins. For a short time, the received roster is newer than the roster in the node's
+    /// replicated state.
     fn members(&self, membership: &Membership) -> Vec<(String, NodeId)> {
         let roster = self.roster.borrow();
         let is_newer = roster.changed_at() >= self.assignment.members.changed_at();
@@ -135,7 +136,8 @@ impl Upkeep {
         false
     }
 
-    /// Makes removals final. After a failure, the next round of [`run`](Self::run) tries again.
+    /// Makes the removals of these nodes final, so that they can no longer be cancelled. After a
+    /// failure, the next round of [`run`](Self::run) tries again.
     async fn release(&self, nodes: Vec<u64>) {
         if let Ok(command) = encode_members(&RosterChange::Release { nodes }) {
             let _ = timeout(IDLE_PAUSE, self.handle.propose(GROUP, command)).await;

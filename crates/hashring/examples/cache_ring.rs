@@ -1,5 +1,5 @@
 //! Places the keys of a cache on several servers. The program saves its hash ring in a file, so it
-//! finds the keys again after a restart. Then servers join and leave, and few keys move.
+//! finds the keys again after a restart. Then servers join and leave, and only a few keys move.
 //!
 //! `cargo run -p conclave-hashring --example cache_ring`
 

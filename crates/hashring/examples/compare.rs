@@ -1,4 +1,5 @@
-//! Compares balance, movement and cost of all algorithms, as a table and as a chart.
+//! Compares all algorithms: how evenly they spread keys, how many keys they move, and what they
+//! cost. Shows the results as a table and as a chart.
 //!
 //! `cargo run --release -p conclave-hashring --example compare [FILE.svg]`. Without an argument,
 //! the program writes the chart to `docs/hashring.svg`.

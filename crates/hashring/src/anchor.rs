@@ -7,14 +7,15 @@
 //!
 //! A lookup hashes the key to a bucket B. If B is removed, the lookup hashes the key again, but
 //! only over the buckets that were working right after B's removal. This repeats until the lookup
-//! finds a working bucket. With `a` buckets and `n` nodes, it takes about `1 + ln(a/n)` steps.
+//! finds a working bucket. With `a` buckets and `n` nodes, a lookup takes about `1 + ln(a/n)`
+//! steps.
 //!
 //! The keys of a removed node spread evenly over the remaining nodes (*balance*), and no other keys
-//! move (*minimal disruption*). Adding a node undoes the last removal.
+//! move (*minimal disruption*). A new node gets the bucket that was removed last.
 //!
-//! The bucket of a node depends on the order of earlier changes, so all programs must apply the
-//! same changes in the same order. Weights are not supported. As a substitute, give a node several
-//! ids, or choose another algorithm.
+//! The bucket of a node depends on the order in which nodes were added and removed, so all programs
+//! must apply the same changes in the same order. Weights are not supported. If you need weights,
+//! give a node several ids, or choose another algorithm.
 
 use std::collections::BTreeMap;
 

@@ -2,16 +2,17 @@
 //!
 //! A [ring](crate::Ring) on which each node has a maximum load, its *bound*:
 //! `⌈(1 + ε) · load · weight / total⌉`. Here `load` is the load of all nodes, `weight` the weight
-//! of this node, and `total` the weight of all nodes.
+//! of this node, and `total` the weight of all nodes. ε is the fraction by which a node's load can
+//! exceed its fair share.
 //!
 //! If a node has reached its bound, further keys go clockwise to the next node with room. The
-//! search visits about `1/ε²` nodes, so a smaller ε makes it slower.
+//! search visits about `1/ε²` nodes, so a smaller ε makes the search slower.
 //!
 //! Releasing keys or adding a node lowers the bounds, so a node's load can end up above its bound.
 //! The node takes no key until its load is below the bound again.
 //!
-//! This structure is for changing loads, such as open requests or connections. The caller remembers
-//! the node of each key, and later releases the key.
+//! This structure is for loads that come and go, such as open requests or connections. The caller
+//! remembers the node of each key, and later releases the key.
 
 use crate::{
     hash::KeyHash,
@@ -20,13 +21,14 @@ use crate::{
     ring::Ring,
 };
 
-/// How far a node's load can exceed its share, in thousandths of the share: from 1 to 10,000.
+/// How far a node's load can exceed its fair share of the total load, in thousandths of the share:
+/// from 1 to 10,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Excess(u32);
 
 impl Excess {
-    /// Creates a value from thousandths of the share. Returns `None` if the number is not between 1
-    /// and 10,000.
+    /// Creates an `Excess` from a number of thousandths of a node's share. Returns `None` if the
+    /// number is not between 1 and 10,000.
     #[must_use]
     pub fn thousandths(excess: u32) -> Option<Self> {
         (1..=10_000).contains(&excess).then_some(Self(excess))

@@ -1,5 +1,5 @@
-//! The encoding of a table. The encoding is compact, each table has exactly one encoding, and the
-//! decoder checks every limit.
+//! The encoding of a table of slots. The encoding is compact, each table has exactly one encoding,
+//! and the decoder checks every limit.
 //!
 //! ```text
 //! magic     4 bytes, "CKST"
@@ -18,8 +18,9 @@
 //! - Numbers are little-endian.
 //! - `epoch` is the lowest epoch of all slots. Each slot's epoch is stored as the difference from
 //!   `epoch`, in `width` bits.
-//! - A cell holds an index into `ids`. The value `nodes` marks a vacant place. Each cell has just
-//!   enough bits to store that value.
+//! - Each slot has one cell per replica. A cell holds the node of this replica, as an index into
+//!   `ids`. If the replica has no node, the cell holds the number `nodes`. Each cell has just
+//!   enough bits to store this number.
 //! - In `bits`, each byte is filled from its lowest bit. Unused bits of the last byte are zero.
 //! - The checksum is the XXH3 hash of all bytes before it.
 
@@ -217,8 +218,8 @@ fn epochs(
         .collect()
 }
 
-/// The number of bits in a cell. A cell contains the index of a node. If the place is vacant, the
-/// cell contains the number of nodes instead.
+/// The number of bits in a cell. A cell contains the index of a node. A vacant cell has no node,
+/// and contains the number of nodes instead.
 fn cell_bits(nodes: usize) -> u32 {
     nodes.checked_ilog2().map_or(0, |bits| bits + 1)
 }
@@ -269,7 +270,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads at most 32 bits. After the last bit, it returns zeros.
+    /// Reads at most 32 bits. Beyond the end of the input, all bits are read as zero.
     fn take(&mut self, bits: u32) -> u64 {
         while self.count < bits {
             let (byte, rest) =

@@ -1,10 +1,11 @@
-//! The hash functions of this crate. These functions are part of the format: two programs agree on
-//! the node of a key only if their hashes are equal.
+//! The hash functions of this crate. These functions must never change: two programs agree on the
+//! node of a key only if their hashes are equal.
 //!
 //! - A key or a node's name is hashed with XXH3 (64 bits, seed 0, default secret): [`KeyHash::of`].
 //!   XXH3 has been stable since xxHash 0.8.0 and is available in most languages.
-//! - A *draw* is a number that depends on a key and a node. A draw is computed as a 128-bit product
-//!   whose two halves are combined by XOR. This takes one multiplication and no table.
+//! - A *draw* is a pseudo-random number that depends on a key and a node. A draw is computed as a
+//!   128-bit product whose two halves are combined by XOR. This takes one multiplication and no
+//!   table.
 //!
 //! | input | XXH3, 64 bits |
 //! |---|---|
@@ -12,7 +13,7 @@
 //! | `a` | `e6c632b61e964e1f` |
 //! | `abc` | `78af5f94892f3950` |
 //!
-//! The unit tests contain longer vectors, one for each code path of XXH3. The module
+//! The unit tests contain longer test vectors, one for each code path of XXH3. The module
 //! [`key`](crate::key) shows how a hash becomes a slot.
 
 use std::fmt;
@@ -64,8 +65,9 @@ pub(crate) fn fold(a: u64, b: u64) -> u64 {
     (product as u64) ^ ((product >> 64) as u64)
 }
 
-/// Draws a number for `key`. Over all keys, the numbers are evenly distributed. Numbers for
-/// different seeds are independent if the bits of the seeds are well mixed.
+/// Computes a pseudo-random number from `key` and `seed`. Over all keys, the numbers are evenly
+/// distributed. Numbers for different seeds are independent if the bits of the seeds are well
+/// mixed.
 #[inline]
 pub(crate) fn draw(key: u64, seed: u64) -> u64 {
     fold(key ^ seed, seed | 1)
@@ -80,7 +82,8 @@ pub(crate) fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Converts a draw to a number between 0 and 1 with 53 bits. The result is never exactly 0 or 1.
+/// Converts a draw to a number between 0 and 1, with a precision of 53 bits. The result is never
+/// exactly 0 or 1.
 #[inline]
 pub(crate) fn unit(draw: u64) -> f64 {
     ((draw >> 11) as f64 + 0.5) * (1.0 / (1_u64 << 53) as f64)

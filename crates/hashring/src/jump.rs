@@ -1,10 +1,10 @@
 //! Jump (Lamping & Veach, *A Fast, Minimal Memory, Consistent Hash Algorithm*, 2014).
 //!
 //! Buckets are numbered from 0, and only the last one can be removed. When the number of buckets
-//! grows from `n` to `n + 1`, each key either moves to the new bucket, with probability
-//! `1/(n + 1)`, or stays in its bucket. The algorithm does not try every number of buckets: it
-//! directly computes the next number at which the key moves. So a lookup takes about `ln n` steps
-//! and needs no memory.
+//! grows from `n` to `n + 1`, each key either moves to the new bucket, with probability `1/(n +
+//! 1)`, or stays in its bucket. The algorithm does not try every number of buckets: it directly
+//! computes the next number of buckets at which the key moves. This step is a *jump*. So a lookup
+//! takes about `ln n` steps and needs no memory.
 //!
 //! This code gives the same buckets as the paper's code, so it agrees with implementations in other
 //! languages.
@@ -30,9 +30,9 @@ pub fn jump(key: KeyHash, buckets: u32) -> u32 {
         let count = (bucket + 1) << 32;
         let product = u128::from(count) * u128::from((1 << 63) / divisor(state));
         next = (product >> 64) as u64;
-        // The quotient was rounded down, so `product` can be slightly too low. If it is just below
-        // a whole number, its integer part may be wrong. In that case, compute the product as the
-        // paper does.
+        // The quotient was rounded down, so `product` can be slightly too low. If `product` is just
+        // below a whole number, its integer part may be wrong. In that case, compute the product as
+        // the paper does.
         if (product as u64).checked_add(count).is_none() {
             next = rounded(bucket, divisor(state));
         }
@@ -66,10 +66,10 @@ fn rounded(bucket: u64, divisor: u64) -> u64 {
     ((bucket + 1) as f64 * ((1_u64 << 31) as f64 / divisor as f64)) as u64
 }
 
-/// An ordered list of nodes. Memory: 8 bytes per node.
+/// Maps keys to an ordered list of nodes. Memory: 8 bytes per node.
 ///
-/// The order matters, so all programs must have the same list. A node can only be added at the end,
-/// and only the last node can be removed.
+/// The node of a key depends on the order of the list, so all programs must have the same list. A
+/// node can only be added at the end, and only the last node can be removed.
 #[derive(Clone, Debug)]
 pub struct Jump {
     nodes: Vec<NodeId>,
@@ -173,8 +173,8 @@ mod tests {
         assert_eq!(jump(KeyHash(5), 0), 0);
     }
     /// Each jump computes a product. If the exact product is a whole number, the paper's code can
-    /// return one less, because of a rounding error. This crate must then return the same result as
-    /// the paper's code.
+    /// return the product minus one, because of a rounding error. This crate must then return the
+    /// same result as the paper's code.
     ///
     /// In this test, the exact product of each key's second jump is a whole number. The first jump
     /// leads to bucket `count - 1`, and the second jump multiplies `count` by `2³¹/(count · 2ᵏ)`.

@@ -27,7 +27,7 @@ use crate::hash::KeyHash;
 
 /// Default number of slots of a table.
 pub const SLOTS_DEFAULT: u32 = 16_384;
-/// Maximum number of slots in a table. Each slot is a row.
+/// Maximum number of slots in a table. Each slot is one row of the table.
 pub const SLOTS_MAX: u32 = 65_536;
 /// Maximum number of prefixes with a policy.
 pub const PREFIXES_MAX: usize = 4_096;
@@ -91,12 +91,13 @@ pub enum Policy {
     /// The slot of a key depends on all bytes of the key.
     Hash,
     /// Keys whose first `depth` parts are equal get the same slot. Each part ends with `/`, as in a
-    /// path. A key with fewer parts is placed by all its bytes. `depth` must be at least 1.
+    /// path. If a key has fewer parts, its slot depends on the whole key. `depth` must be at least
+    /// 1.
     Colocate {
         /// The number of parts.
         depth: u32,
     },
-    /// All keys are in one slot.
+    /// All keys with the prefix are in one slot.
     Pin {
         /// The slot of all these keys.
         slot: Slot,
@@ -117,7 +118,7 @@ pub enum KeyError {
         /// The number of slots that exist.
         slots: u32,
     },
-    /// The depth is 0.
+    /// The `depth` of a `Policy::Colocate` is 0.
     DepthZero,
     /// There are too many prefixes.
     TooMany(usize),

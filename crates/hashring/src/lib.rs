@@ -15,13 +15,13 @@
 //!
 //! All structures except [`Anchor`] and [`Jump`] support weights.
 //!
-//! Each algorithm has a page with its paper, the guarantees and the costs: [`ring`],
-//! [`rendezvous`], [`skeleton`], [`mod@jump`], [`maglev`], [`anchor`], [`bounded`]. The pages
-//! [`hash`], [`key`] and [`codec`] describe the formats on which different programs must agree.
-//! [`planner`] describes the planner.
+//! Each algorithm has a page that names its paper, and gives its guarantees and its costs:
+//! [`ring`], [`rendezvous`], [`skeleton`], [`mod@jump`], [`maglev`], [`anchor`], [`bounded`]. The
+//! pages [`hash`], [`key`] and [`codec`] describe the formats on which different programs must
+//! agree. [`planner`] describes the planner.
 //!
-//! In the table above, `a` is the number of buckets of an [`Anchor`]. *Random* means that loads
-//! differ by about `√k` if nodes have `k` keys on average. The command
+//! In the table above, `a` is the number of buckets of an [`Anchor`]. A *random* balance means that
+//! the loads of the nodes differ by about `√k` if nodes have `k` keys on average. The command
 //! `cargo run --release -p conclave-hashring --example compare` draws the charts in
 //! `docs/hashring.svg`.
 

@@ -8,7 +8,8 @@ use crate::{hash::KeyHash, node::NodeId};
 ///
 /// Every structure has at least one node, so a lookup always succeeds. Structures built from the
 /// same nodes give the same answers on every machine. For some algorithms, the answers also depend
-/// on the order of earlier changes. The documentation of these algorithms says so.
+/// on the order in which nodes were added and removed. The documentation of these algorithms says
+/// so.
 pub trait Lookup {
     /// The node of a key.
     fn node(&self, key: KeyHash) -> NodeId;
@@ -54,9 +55,9 @@ impl TooFewNodes {
 /// the rest of `out` from the list of all nodes.
 const DRAWS_A_PLACE: u64 = 16;
 
-/// Fills `out` with distinct nodes, using `node`, a lookup that returns only one node per key.
-/// Repeats the lookup with other hashes of the key, a limited number of times. If `out` is still
-/// not full, takes nodes from `all` in order, starting at a position that depends on the key.
+/// Fills `out` with distinct nodes. The lookup `node` returns only one node per key, so this
+/// function repeats the lookup with other hashes of the key, a limited number of times. If `out` is
+/// still not full, takes nodes from `all` in order, starting at a position that depends on the key.
 pub(crate) fn redraw(
     key: KeyHash,
     all: &[NodeId],

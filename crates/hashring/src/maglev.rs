@@ -3,9 +3,10 @@
 //!
 //! The structure is a table with a prime number of entries. The nodes take turns to fill the table.
 //! Each node has its own permutation of the entries, and takes the next free entry of this
-//! permutation. A lookup is one multiplication and one memory access. Two nodes of equal weight
-//! differ by at most one entry. With a hundred entries per node, this is one percent. In exchange
-//! for this good balance, a few more entries than necessary change when a node is added or removed.
+//! permutation. A lookup is one multiplication and one memory access. If two nodes have equal
+//! weights, their numbers of entries differ by at most one. With a hundred entries per node, this
+//! difference is one percent. In exchange for this good balance, adding or removing a node changes
+//! a few more entries than necessary.
 //!
 //! Heavier nodes get more turns. In one *round*, the heaviest node has one turn. Each other node
 //! has `weight / heaviest` turns on average, where `heaviest` is the largest weight.
@@ -72,7 +73,7 @@ impl Maglev {
 }
 
 /// A node's permutation of all entries. In each step, the permutation moves by a fixed number of
-/// entries. It reaches every entry, because the number of entries is prime.
+/// entries. The permutation reaches every entry, because the number of entries is prime.
 struct Walk {
     at: u64,
     skip: u64,

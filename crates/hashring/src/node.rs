@@ -5,7 +5,7 @@ use std::fmt;
 use crate::hash::{KeyHash, mix};
 
 /// Maximum number of nodes in one structure, such as [`Maglev`](crate::Maglev). The index of a node
-/// has two bytes, and one value means "no node".
+/// has two bytes, and one value of the index is reserved for "no node".
 pub const NODES_MAX: usize = 65_534;
 
 /// The id of a node. Placement depends on this number, never on the node's position in a list.
@@ -35,7 +35,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The share of a node relative to other nodes, in thousandths of a normal node: from 1 to
+/// The share of a node relative to other nodes, in thousandths of a normal node's share: from 1 to
 /// [`Weight::MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Weight(u32);

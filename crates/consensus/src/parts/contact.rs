@@ -14,7 +14,7 @@ pub struct Contact {
     /// The number of the heartbeat round in which the follower last reported that it
     /// [sleeps](super::Sleep). `None` if the follower's last answer says that it is awake.
     pub sleeps_since: Option<u64>,
-    /// The follower's priority to lead, from its own settings.
+    /// The follower's priority for becoming leader, from the follower's own settings.
     pub priority: u8,
 }
 
@@ -46,7 +46,7 @@ impl Contact {
         (self.heard, self.sleeps_since) = (now, None);
     }
 
-    /// Whether the follower has answered within an election timeout.
+    /// Whether the follower has answered within the last election timeout.
     #[must_use]
     pub fn is_active(&self, now: Time, settings: &Settings) -> bool {
         now.since(self.heard) < settings.timing.election

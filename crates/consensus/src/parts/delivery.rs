@@ -97,7 +97,8 @@ impl Delivery {
     /// that the core can deliver now.
     ///
     /// # Errors
-    /// [`StepError::Broken`] if the log returned other slots, or no longer has them.
+    /// [`StepError::Broken`] if the log did not return the requested slots, or no longer has these
+    /// slots.
     pub fn read_back(
         &mut self,
         result: LogSlice,

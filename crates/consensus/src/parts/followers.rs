@@ -3,14 +3,14 @@
 
 use crate::{ChangeError, Membership, MembershipChange, ReplicaId, Settings, Slot, StepError};
 
-/// A follower that has answered its leader within an election timeout.
+/// A follower that has answered its leader within the last election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveFollower {
     /// The follower.
     pub replica: ReplicaId,
     /// The follower durably holds the leader's entries up to this slot.
     pub matched: Slot,
-    /// The follower's priority to lead, from its own settings.
+    /// The follower's priority for becoming leader, from the follower's own settings.
     pub priority: u8,
     /// Whether the leader sends new entries to this follower immediately. False if the leader does
     /// not know which entries the follower holds, or if the follower needs a snapshot.
@@ -21,7 +21,7 @@ impl LiveFollower {
     /// Whether the leader has nothing more to do for this follower. This requires both:
     ///
     /// - The follower holds the whole log, up to the slot `last`.
-    /// - The follower's priority does not call for a transfer of leadership.
+    /// - The follower's priority gives the leader no reason to transfer leadership to it.
     #[must_use]
     pub fn needs_nothing(&self, membership: &Membership, last: Slot, settings: &Settings) -> bool {
         self.is_replicating

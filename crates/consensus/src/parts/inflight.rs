@@ -15,7 +15,7 @@ pub struct Inflight {
 
 impl Inflight {
     /// Whether the leader can send another message. The byte limit counts only the messages that
-    /// are already sent, so the new message can exceed it.
+    /// are already sent, so the new message can exceed the limit.
     #[must_use]
     pub fn has_room(&self, settings: &Settings) -> bool {
         self.messages.len() < settings.inflight_messages_max

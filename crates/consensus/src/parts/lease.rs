@@ -18,8 +18,8 @@ const SENT_MAX: usize = 64;
 ///
 /// A replica that answers a heartbeat makes a promise: for the duration of the *leader's* election
 /// timeout, it does not help to elect another leader. The heartbeat carries this duration
-/// ([`Settings::lease_promise`]), and the replica uses it instead of its own setting. The promise
-/// does not apply if the leader itself transfers its leadership.
+/// ([`Settings::lease_promise`]), and the replica uses this duration instead of its own election
+/// timeout. The promise does not apply if the leader itself transfers its leadership.
 ///
 /// Assume that the replicas that answered recent heartbeats intersect every elect quorum. Then no
 /// other leader can be elected before the shortest of their promises ends. Until then, this leader
@@ -28,22 +28,24 @@ const SENT_MAX: usize = 64;
 /// # The clocks
 ///
 /// The leader counts its lease from the *sending* of a heartbeat, and a follower counts its promise
-/// from the arrival. The rate of each clock can be wrong by up to *d*, so the lease must be shorter
-/// than the promise *E*. The lease lasts *E* (1 − *d*) / (1 + *d*) ([`Settings::lease_span`]). The
-/// operator states *d* in [`Settings::lease_drift_ppm`]. If the real drift is higher, reads can be
-/// stale, but nothing else breaks.
+/// from the arrival. Each clock can run too fast or too slow by up to a fraction *d*, so the lease
+/// must be shorter than the promise *E*. The lease lasts *E* (1 − *d*) / (1 + *d*)
+/// ([`Settings::lease_span`]). The operator states *d* in [`Settings::lease_drift_ppm`]. If the
+/// real drift is higher, reads can be stale, but nothing else breaks.
 ///
 /// # What the engine must ensure
 ///
-/// 1. A leader uses its lease only while it serves and no transfer of leadership is under way.
+/// 1. A leader uses its lease only while it serves requests and no transfer of leadership is under
+///    way.
 /// 2. The leader [gives up](Self::give_up) the lease before it tells a transfer target to start an
 ///    election. The message can be late, so the target can start the election at any later time.
 /// 3. Before a replica makes a longer promise than ever before, it stores the new duration durably.
 ///    After a reboot, the replica acts as if it had just made a promise of the stored duration.
-/// 4. A promise holds even if the replica enters another ballot. It also holds for a sole voter,
-///    because the leader that removed the other voters can still use its lease.
+/// 4. A promise holds even if the replica enters another ballot. It also holds if the replica
+///    becomes the only voter, because the old leader, which removed the other voters, can still use
+///    its lease.
 /// 5. A replica starts an election only after its promises have ended, or when the leader tells it
-///    to. So no promise stops a candidate.
+///    to. So a candidate's own promises never block its election.
 #[derive(Clone, Debug, Default)]
 pub struct Lease {
     /// The [round](super::ReadRounds) and the sending time of each heartbeat, in order.

@@ -1,8 +1,9 @@
 //! Parts from which engines are built. Their rules are the same in every engine.
 //!
 //! [`Reads`] contains all rules for reads. The functions [`preferred_voter`], [`due_promotions`]
-//! and [`check_promotions`] choose among the followers of a leader. Every other part only keeps
-//! data. The engine decides what to do with this data, by the rules of its protocol.
+//! and [`check_promotions`] help a leader to choose the next leader and the learners to promote.
+//! Every other part only keeps data. The engine decides what to do with this data, by the rules of
+//! its protocol.
 //!
 //! | part | what it keeps |
 //! |---|---|

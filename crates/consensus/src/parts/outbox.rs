@@ -25,7 +25,7 @@ const WRITES_MAX: usize = 4_096;
 /// Some messages must not be sent before a write is durable. If the write is not durable yet, the
 /// message goes into the batch. The driver sends the messages of a batch only after the sync.
 ///
-/// Batches are numbered from 1. The batch's [`Mark`] has the same sequence number.
+/// Batches are numbered from 1. The number of a batch is also the sequence number of its [`Mark`].
 #[derive(Clone, Debug)]
 pub struct Outbox {
     effects: Vec<Effect>,
@@ -112,7 +112,7 @@ impl Outbox {
         self.effects.push(Effect::Send(message));
     }
 
-    /// Sends the message as soon as all writes up to now are durable.
+    /// Sends the message as soon as all writes that were added before this call are durable.
     pub fn send_after_writes(&mut self, message: Message) {
         if self.is_pending() || !self.outstanding.is_empty() {
             self.then.push(message)
@@ -145,8 +145,8 @@ impl Outbox {
         self.meta.get_or_insert_with(meta);
     }
 
-    /// The number of these entries that fit into the batch. Zero if the batch must be
-    /// [closed](Self::flush) first. At least one if the batch has no entries yet.
+    /// How many of `entries` fit into the batch. Zero if the batch must be [closed](Self::flush)
+    /// first. At least one if the batch has no entries yet.
     #[must_use]
     pub fn room_for(&self, entries: &Entries, batch_bytes_max: usize) -> usize {
         let mut bytes = self.bytes;

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use super::ends::{pop_back_if, pop_front_if};
 use crate::{Entry, ProposalId, Slot};
 
-/// The slots of this replica's open proposals since its boot. A proposal is open until the replica
-/// reports its outcome.
+/// The slots of the open proposals that this replica has made since its boot. A proposal is open
+/// until the replica reports its outcome.
 ///
-/// The id of a proposal is usually in its entry in memory. `OwnProposals` stores the id only if the
-/// entry leaves memory before its delivery.
+/// Usually the entry of a proposal is still in memory, and contains the proposal's id.
+/// `OwnProposals` stores the id only if the entry leaves memory before its delivery.
 #[derive(Clone, Debug, Default)]
 pub struct OwnProposals {
     /// The ranges of slots with open proposals, each as its first and last slot, in order.
@@ -66,7 +66,7 @@ impl OwnProposals {
         }
     }
 
-    /// Forgets the proposals at all slots above this slot.
+    /// Forgets the proposals at all slots above `slot`.
     pub fn forget_above(&mut self, slot: Slot) {
         while pop_back_if(&mut self.runs, |(first, _)| *first > slot).is_some() {}
         if let Some((_, last)) = self.runs.back_mut() {

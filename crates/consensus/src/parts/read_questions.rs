@@ -24,8 +24,8 @@ pub struct Question {
 }
 
 /// A follower's reads that wait for a read slot from the leader. The follower must apply the log up
-/// to this slot before it serves the reads. It sends one question to the leader for all waiting
-/// reads.
+/// to this slot before it serves the reads. The follower asks for the slot with one `Question` for
+/// all waiting reads.
 #[derive(Clone, Debug)]
 pub struct ReadQuestions {
     life: u64,
@@ -46,7 +46,7 @@ struct Asked {
 }
 
 impl ReadQuestions {
-    /// The state at boot. `life` is a random number.
+    /// The state at boot. `life` is a random number that identifies this boot.
     #[must_use]
     pub fn new(life: u64) -> Self {
         Self { life, last: 0, waiting: Vec::new(), asked: VecDeque::new(), count: 0 }

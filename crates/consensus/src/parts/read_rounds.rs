@@ -1,7 +1,7 @@
 //! Tracks the linearizable reads of a leader until a quorum has confirmed them.
 //!
-//! A follower asks the leader at which slot it can serve its own reads. Such a request is called a
-//! *question*.
+//! A follower asks the leader for the slot at which the follower can serve its own reads. Such a
+//! request is called a *question*.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub(super) enum Reader {
 /// (ReadIndex, Ongaro's thesis, section 6.4).
 ///
 /// For each *round*, the leader stores its last committed slot and sends heartbeats. It waits until
-/// enough replicas have answered to intersect every elect quorum. Their answers prove that no newer
+/// at least one replica of every elect quorum has answered. These answers prove that no newer
 /// leader existed at the start of the round. So all reads that arrived before the round can be
 /// served at the stored slot.
 ///
@@ -54,7 +54,8 @@ struct Round {
 }
 
 impl ReadRounds {
-    /// The number of the last round. The leader's heartbeats carry it, and the answers repeat it.
+    /// The number of the last round. The leader's heartbeats carry this number, and the answers
+    /// repeat it.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.last

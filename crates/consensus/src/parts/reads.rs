@@ -2,12 +2,12 @@
 //!
 //! To confirm reads, the leader sends a heartbeat to every follower and waits for the answers of a
 //! quorum. This is a *round* ([`ReadRounds`]). A new leader might not know every chosen entry, so
-//! it begins no round for reads until it is serving.
+//! it begins no round for reads until it knows all of them. From then on, the leader is *serving*.
 //!
-//! A follower sends its leader one question for all waiting reads ([`ReadQuestions`]). The question
-//! also proves that the follower supported no newer leader when it sent the question. If the leader
-//! and this follower together intersect every elect quorum, as in a group of three, the leader
-//! answers without a round.
+//! A follower asks its leader for the slot at which reads are safe. It sends one such *question*
+//! for all waiting reads ([`ReadQuestions`]). The question also proves that the follower supported
+//! no newer leader when it sent the question. If the leader and this follower together intersect
+//! every elect quorum, as in a group of three, the leader answers without a round.
 
 use super::{Outbox, Question, ReadQuestions, ReadRounds, read_rounds::Reader};
 #[cfg(feature = "mutants")]
@@ -36,7 +36,7 @@ pub struct Reads<'a, M> {
     pub now: Time,
     /// The settings of this replica.
     pub settings: &'a Settings,
-    /// The configuration in force.
+    /// The current membership.
     pub membership: &'a Membership,
     /// The leader, which can be this replica.
     pub leader: Option<ReplicaId>,
@@ -89,8 +89,8 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
     /// waiting, if too many rounds are open, or if this replica cannot confirm reads.
     ///
     /// If this method returns true, the engine must send the heartbeats and then call
-    /// [`confirm`](Self::confirm). The call matters for a sole voter: no answers arrive, so nothing
-    /// else would serve the reads.
+    /// [`confirm`](Self::confirm). A leader that is the only voter gets no answers, so without the
+    /// call of `confirm` it would never serve the reads.
     #[must_use]
     pub fn begin_round(&mut self) -> bool {
         self.may_confirm()

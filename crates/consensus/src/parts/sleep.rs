@@ -9,11 +9,12 @@ use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Time};
 /// counts if the group is idle when the leader sends it.
 const IDLE_BEATS: u32 = 3;
 
-/// Maximum number of nodes for which a replica remembers the host's last liveness report. This
-/// includes nodes that have no replica of the group, because they may get one later.
+/// Maximum number of nodes for which a replica remembers the host's last liveness report. The
+/// replica also remembers reports about nodes outside the group, because these nodes may join the
+/// group later.
 const NODES_MAX: usize = 4 * MEMBERS_MAX;
 
-/// Whether a replica sleeps, and the host's reports about nodes.
+/// Whether a replica sleeps, and the host's reports about which nodes are alive.
 ///
 /// While a group is idle, its replicas can sleep: they send no messages and need no ticks. This is
 /// enabled by [`Settings::quiesce`](crate::Settings::quiesce).
@@ -27,7 +28,8 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///
 /// A group is idle if all of these hold:
 ///
-/// * The leader serves, and no read, transfer or removal is pending.
+/// * The leader serves requests, and no read, transfer of leadership or removal of a replica is
+///   pending.
 /// * No membership change is under way.
 /// * The whole log is committed, and durable on the leader.
 /// * Every member whose node is alive holds the whole log, knows that all of it is committed, and
@@ -48,14 +50,15 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    5 and for retries of reads.
 /// 4. A follower wakes if its leader's node is no longer alive or has restarted, or if its leader
 ///    sends any message other than a request to sleep. It also wakes if its leader asks for votes,
-///    because only a replica that no longer leads does so.
+///    because this request shows that the leader no longer leads.
 /// 5. The leader's replica can stop while its node stays alive. So if another replica looks for a
-///    leader, a sleeping follower sends a message to its own leader. If the leader still runs, the
-///    message wakes it, and it sends a heartbeat. If the follower hears nothing from its leader for
-///    an election timeout, the follower wakes and no longer ignores candidates. The follower also
-///    wakes if it has asked its leader for a read slot and hears nothing. Without this rule, a
-///    group could stay without a leader forever. But the follower must ask and wait before it
-///    wakes, or the group could replace a leader that is merely asleep.
+///    leader, a sleeping follower sends a message to its own leader. If the leader still runs, it
+///    wakes and sends a heartbeat. If the follower hears nothing from its leader for an election
+///    timeout, the follower wakes and no longer ignores candidates. The follower also wakes if it
+///    has asked its leader for a read slot and hears nothing. If followers did not wake in these
+///    cases, a group could stay without a leader forever. But a follower must first send the
+///    message and wait for an answer. Otherwise the group could replace a leader that is merely
+///    asleep.
 /// 6. A leader wakes if too few members are on live nodes, or if a node restarts or becomes alive
 ///    again. It also wakes for every request, and for every message from another replica, unless
 ///    this message reports that the sender sleeps.
@@ -66,16 +69,16 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///
 /// # The host's duties
 ///
-/// * The host sends `Peer` in three cases: it hears from a node for the first time, the epoch of
-///   the node changes, or `alive_until` has passed without a message from the node. The host can
-///   delay the reports for a sleeping core until it steps that core for another reason. There is
-///   one exception: the host must report a silent node immediately if the core leads, or if the
-///   core's leader is on that node.
-/// * Before the host steps a sleeping core with any other input, it sends a new `Peer` for each
-///   node of the group. The earlier reports may have expired, which would wake the core
+/// * The host sends `Input::Peer` in three cases: it hears from a node for the first time, the
+///   epoch of the node changes, or `alive_until` has passed without a message from the node. The
+///   host can delay the reports for a sleeping core until it steps that core for another reason.
+///   There is one exception: the host must report a silent node immediately if the core leads, or
+///   if the core's leader is on that node.
+/// * Before the host steps a sleeping core with any other input, it sends a new `Input::Peer` for
+///   each node of the group. The earlier reports may have expired, which would wake the core
 ///   unnecessarily.
-/// * A node must send heartbeats only while its groups can be stepped. A node whose disk or host
-///   thread hangs must go silent.
+/// * A node must send heartbeats only while its host can step the cores of its groups. A node whose
+///   disk or host thread hangs must go silent.
 #[derive(Clone, Debug, Default)]
 pub struct Sleep {
     is_asleep: bool,
@@ -103,7 +106,7 @@ pub struct Sleeper<'a> {
     pub replica: ReplicaId,
     /// The current time.
     pub now: Time,
-    /// The configuration in force.
+    /// The current membership.
     pub membership: &'a Membership,
     /// The leader, which can be this replica.
     pub leader: Option<ReplicaId>,
@@ -197,9 +200,10 @@ impl Sleep {
         } else {
             has_restarted && is_leaders
         };
-        // Also wake after reports of silent nodes. A follower wakes if its leader's node is silent.
-        // A leader wakes if the nodes of too many followers are silent. A report that has merely
-        // expired does not count, because the host may be delaying a newer report.
+        // A report that a node is silent can also wake the replica. A follower wakes if its
+        // leader's node is silent. A leader wakes if the nodes of too many followers are silent. A
+        // report that has merely expired does not count, because the host may be delaying a newer
+        // report.
         self.is_asleep
             && (concerns || !sleeper.relies_on(|replica| self.was_alive(membership, replica)))
     }
@@ -251,8 +255,8 @@ impl IdleProgress {
         self.asked.is_some()
     }
 
-    /// Whether a follower sleeps at this leader's request. `sleeps_since` is the round in which the
-    /// follower last reported that it sleeps.
+    /// Whether a follower sleeps because this leader asked it to. `sleeps_since` is the round in
+    /// which the follower last reported that it sleeps.
     #[must_use]
     pub fn is_granted(&self, sleeps_since: Option<u64>) -> bool {
         self.asked.is_some_and(|asked| sleeps_since.is_some_and(|round| round >= asked))

@@ -105,7 +105,8 @@ impl Transfers {
         self.current.take_if(|transfer| now >= transfer.until)?.report(Outcome::Dropped)
     }
 
-    /// Ends the transfer because leadership has ended. [`Effect::Role`] shows the new leader.
+    /// Ends the transfer because this replica no longer leads. [`Effect::Role`] shows the new
+    /// leader.
     pub fn leadership_ended(&mut self) -> Option<Effect> {
         self.current.take()?.report(Outcome::Unknown)
     }

@@ -193,7 +193,8 @@ impl Group {
     }
 }
 
-/// Executes a command. Ignores refused requests, because the transcript shows the refusals.
+/// Executes a command. If a core refuses a request, this function ignores the error, because the
+/// transcript shows the refusal.
 fn perform(cluster: &mut Cluster, command: Command) {
     match command {
         Command::Group { .. } => {}

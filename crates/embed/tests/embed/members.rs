@@ -79,8 +79,8 @@ async fn a_member_that_was_down_learns_that_it_was_removed() {
     put(&nodes[0], "a", "1").await;
     shut_down(nodes.split_off(2)).await;
     within(nodes[0].remove(&group.addresses[2])).await.unwrap();
-    // Only the leader that removes a member tells it about the removal. Restart the nodes to get a
-    // new leader, so that the removed member has to ask.
+    // A member hears of its removal only from the leader that removed it. Restart the nodes to get
+    // a new leader, so that the removed member has to ask the other members.
     shut_down(nodes).await;
     let mut nodes = vec![group.restart(0).await.unwrap(), group.restart(1).await.unwrap()];
     assert_eq!(get(&nodes[0], "a").await.as_deref(), Some("1"));

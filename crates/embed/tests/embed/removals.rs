@@ -46,8 +46,8 @@ fn leaving(node: &Node<Words>) -> Vec<String> {
     node.members().into_iter().filter(|member| member.leaves).map(|member| member.address).collect()
 }
 
-/// A group of three nodes, one of which is down. The group has recorded a request to remove
-/// `leaves`, but still needs that node's vote.
+/// A group of three nodes, one of which is down. The group has recorded a request to remove the
+/// node `leaves`, but still needs that node's vote.
 struct Stuck {
     group: Group,
     stays: Node<Words>,

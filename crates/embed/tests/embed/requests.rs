@@ -20,8 +20,8 @@ async fn a_group_without_a_quorum_refuses_requests_without_an_effect() {
     }
     while nodes[0].propose(Command::Put("a".to_owned(), "1".to_owned())).await.is_err() {}
     shut_down(nodes.split_off(1)).await;
-    // The last leader can still accept a command before it notices that it is alone. The outcome of
-    // such a command is unknown.
+    // If the remaining node was the leader, it can still accept a command before it notices that it
+    // is alone. The outcome of such a command is unknown.
     let refused = async {
         loop {
             match nodes[0].propose(Command::Put("a".to_owned(), "2".to_owned())).await {

@@ -2,8 +2,8 @@
 //!
 //! [`HashRing`] is a [`Ring`] that also stores a value for each node, and returns this value from
 //! each lookup. The ring identifies a node by its name. If the type of your nodes implements
-//! [`Display`], [`HashRing::add`] uses this text as the name. With [`HashRing::insert`], you choose
-//! the name, the weight and the zone yourself.
+//! [`Display`], [`HashRing::add`] uses the `Display` text as the name. With [`HashRing::insert`],
+//! you choose the name, the weight and the zone yourself.
 //!
 //! The nodes of a key depend only on the key, and on the names, weights and zones of the nodes. So
 //! all programs with the same nodes get the same answers, on every machine and with every version
@@ -57,8 +57,8 @@ pub struct HashRing<T> {
     ring: Option<Ring>,
     /// The zone of each node on the ring, as a number.
     zones: Vec<usize>,
-    /// `reach[i]` is the maximum number of nodes for a key if each zone supplies at most `i + 1`
-    /// nodes.
+    /// `reach[i]` is the maximum number of nodes that a key can get if each zone supplies at most
+    /// `i + 1` nodes.
     reach: Vec<usize>,
     /// The most recently removed nodes. They are kept so that plans can show their names.
     pub(crate) former: Vec<Member>,
@@ -116,8 +116,8 @@ impl<T> HashRing<T> {
         }
     }
 
-    /// Adds a node of weight one. The text of the node is its name. If the ring already has a node
-    /// with this name, the new node replaces it, and the method returns the old node.
+    /// Adds a node of weight one. The node's `Display` text becomes its name. If the ring already
+    /// has a node with this name, the new node replaces it, and the method returns the old node.
     ///
     /// # Panics
     /// If the ring is [full](RingError::Full).
@@ -193,11 +193,11 @@ impl<T> HashRing<T> {
         Some(&self.nodes[ring.owner(KeyHash::of(key.as_ref()))].1)
     }
 
-    /// `count` different nodes for a key, or all nodes if there are fewer. The first node is the
-    /// result of [`Self::get`].
+    /// Returns `count` different nodes for a key, or all nodes if the ring has fewer than `count`.
+    /// The first node is the result of [`Self::get`].
     ///
-    /// The result uses a zone twice only after it has used every zone. A node without a zone counts
-    /// as its own zone.
+    /// The result has two nodes from one zone only if it has a node from every zone. A node without
+    /// a zone counts as a separate zone.
     pub fn get_n(&self, key: impl AsRef<[u8]>, count: usize) -> Vec<&T> {
         let Some(ring) = &self.ring else { return Vec::new() };
         let key = KeyHash::of(key.as_ref());
@@ -265,7 +265,7 @@ impl<T> HashRing<T> {
         find(on_ring).or_else(|_| find(draining).map(|at| on_ring.len() + at)).ok()
     }
 
-    /// Puts a node into the list. The caller must then call [`Self::count_zones`].
+    /// Puts a node into the list `nodes`. The caller must then call [`Self::count_zones`].
     fn place(&mut self, member: Member, node: T) -> Option<T> {
         let old = self.position(member.id).map(|at| self.nodes.remove(at).1);
         self.former.retain(|other| other.id != member.id);

@@ -1,8 +1,9 @@
 //! Computes the target load of each node, so that the plan needs as few changes as possible.
 //!
 //! A *place* is the position of one replica in the row of a slot. `load` is the number of places
-//! that a node has and can keep. Each additional place that the node gets costs one change. So each
-//! node's target starts as its `load`, clamped to the node's bounds.
+//! that a node has and can keep. Each additional place that the node gets costs one change of the
+//! table. So each node's target starts as its `load`, clamped to the lower and the upper bound for
+//! this node.
 //!
 //! The targets are then adjusted until their sum equals the number of places. If the sum is too
 //! low, the nodes with the lowest load relative to their share get more places. If the sum is too

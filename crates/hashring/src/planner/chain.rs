@@ -1,13 +1,13 @@
-//! Finds chains of moves to fill places that zone limits block. A *place* is the position of one
-//! replica of a slot in the table.
+//! Finds chains of moves for places that the planner cannot fill directly because of zone limits. A
+//! *place* is the position of one replica of a slot in the table.
 //!
-//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits
-//! block all nodes that are below their target. In that case, a node at its target takes the place
-//! and gives away another slot. The chain continues until it reaches a node below its target. This
-//! is an augmenting path, as in a flow from slots through zones to nodes.
+//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits do
+//! not let any node below its target take a certain place. In that case, a node at its target takes
+//! the place and gives away another slot. The chain continues until it reaches a node below its
+//! target. This is an augmenting path, as in a flow from slots through zones to nodes.
 //!
-//! The search prefers chains that change the fewest places of the table. A place that changes
-//! anyway costs nothing extra.
+//! The search prefers chains that change the fewest places of the table. Moving a place costs
+//! nothing extra if the plan already changes this place.
 
 use std::collections::VecDeque;
 
@@ -49,8 +49,8 @@ pub(super) fn finish(problem: &mut Problem) -> Result<(), PlanError> {
     let mut search = Search::new(problem);
     for cell in vacant {
         // The search tries three limits for a node's load, in this order: its target, its upper
-        // bound, and no limit. The last is needed because, with pinned slots, all candidates for
-        // the cell may be full.
+        // bound, and no limit. The search without a limit is needed because, with pinned slots, all
+        // candidates for the cell may be full.
         let limits: [fn(&Problem, usize) -> u32; 3] =
             [|p, node| p.aim[node], |p, node| p.bounds[node].most, |p, _| p.rows as u32];
         if !limits.iter().any(|limit| search.extend(problem, Start::Vacant(cell), limit)) {
@@ -88,8 +88,8 @@ impl Search {
         Self { held, cost: vec![0; nodes], link: vec![None; nodes], had: problem.load.clone() }
     }
 
-    /// Fallback if some nodes cannot reach their targets: brings all loads at least within their
-    /// bounds.
+    /// Fallback if some nodes cannot reach their targets: at least brings each node's load between
+    /// its lower and its upper bound.
     ///
     /// - A node above its upper bound gives slots to any node with room.
     /// - A node below its lower bound takes slots from any node above its lower bound.
@@ -137,7 +137,7 @@ impl Search {
     }
 
     /// Finds the nearest node with room. After the call, the entries of `link` lead from this node
-    /// back to the start.
+    /// back to the start of the chain.
     fn shortest(
         &mut self,
         problem: &Problem,

@@ -35,7 +35,8 @@ pub enum PlanError {
         /// The number of zones with a node that is not draining.
         zones: usize,
     },
-    /// A pin is impossible: its slot or its node does not exist, or its node is draining.
+    /// A pin is impossible: its slot or its node does not exist, or its node is draining. A pin
+    /// demands that a slot has a replica on a certain node.
     Pin {
         /// The pinned slot.
         slot: Slot,

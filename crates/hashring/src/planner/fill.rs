@@ -1,5 +1,6 @@
 //! Fills vacant places with nodes that are below their targets. Then moves places away from nodes
-//! that are above their targets.
+//! that are above their targets. A *place* is the position of one replica in the row of a slot, and
+//! a node's *target* is the number of places that it should get.
 //!
 //! Both steps use rendezvous hashing: for each slot, every node gets a pseudorandom number, its
 //! *draw*. The candidates for a place are the nodes that are below their target and fit into the
@@ -18,19 +19,19 @@ use crate::{
 };
 
 /// Base length of a row's shortlist of best nodes. On average, the list has `LISTED + 2 * replicas`
-/// nodes. If it cannot fill the row, the planner computes the scores of all nodes.
+/// nodes. If the listed nodes cannot fill the row, the planner computes the scores of all nodes.
 const LISTED: usize = 6;
 /// Threshold for recomputing the limits in [`BelowTarget`]. They are recomputed when
 /// `weight < WEIGHT_LEFT * weight_then`.
 const WEIGHT_LEFT: f64 = 0.8;
 
-/// The nodes below their target load, with their data in separate arrays.
+/// The nodes below their target load. Each property of these nodes has its own array.
 ///
 /// For each row, every node gets a pseudorandom number, its *draw*. The draw and the node's weight
 /// give its *score*, and the lowest score is the best. Each score needs a logarithm, but only the
-/// few scores below `horizon` matter. So the planner first compares each draw with a precomputed
-/// limit, and computes the score only if the draw passes. The limit depends on the node's weight,
-/// but not on the row.
+/// few scores below the threshold `horizon` matter. So the planner first compares each draw with a
+/// precomputed limit, and computes the score only if this comparison shows that the score can be
+/// below `horizon`. The limit depends on the node's weight, but not on the row.
 ///
 /// If the total weight of the nodes is `W`, on average `W · t` nodes have a score below `t`.
 struct BelowTarget {
@@ -152,7 +153,7 @@ impl BelowTarget {
     }
 }
 
-/// Fills vacant places as far as zones allow.
+/// Fills vacant places as far as the zone limits allow.
 pub(super) fn vacant(problem: &mut Problem) {
     let mut below = BelowTarget::new(problem);
     let mut pressing = Pressing::new(problem);
@@ -164,8 +165,8 @@ pub(super) fn vacant(problem: &mut Problem) {
             continue;
         }
         pressing.next(problem, row, &mut demands);
-        // Serve the demands of nodes before the demands of zones, because a node's new place also
-        // counts towards the demand of its zone.
+        // `demands` lists the nodes and zones that must get a place in this row. Serve the nodes
+        // first, because a node's new place also counts towards the demand of its zone.
         demands.sort_unstable();
         let mut given = 0;
         while let Some(cell) = empty(problem) {

@@ -1,19 +1,20 @@
 //! Removes unnecessary moves that the planner added because of zones. The unnecessary moves are
 //! found as cycles with a negative cost, as in a minimum-cost flow.
 //!
-//! An edge from one node to another is a possible move of a slot. Call a node *original* if it had
-//! the slot before the plan. A move costs:
+//! In the graph of this flow, an edge from one node to another is a possible move of a slot. Call a
+//! node *original* if it had the slot before the plan. A move costs:
 //!
 //! - 1 from an original node to a node that is not original,
 //! - −1 in the opposite direction,
 //! - 0 in all other cases.
 //!
-//! Some nodes can lose a slot and stay within their bounds, and some can gain one. A special vertex
-//! links these two sets of nodes. The planner finds a cycle with a negative cost and carries out
-//! its moves. It repeats this until no negative cycle is left.
+//! Some nodes can lose a slot and stay within their bounds, and other nodes can gain a slot and
+//! stay within their bounds. A special vertex links these two sets of nodes. The planner finds a
+//! cycle with a negative cost and carries out its moves. It repeats this until no negative cycle is
+//! left.
 //!
-//! This step runs only if a plan has more moves than the bounds require, and its work is limited.
-//! Most plans have nothing to improve.
+//! This step runs only if a plan has more moves than the bounds require. The step does only a
+//! limited amount of work. Most plans have nothing to improve.
 
 use super::{Reason, problem::Problem};
 
@@ -25,8 +26,8 @@ const EDGES_MAX: u64 = 20_000_000;
 const CONFLICTS_MAX: u32 = 32;
 
 /// Maximum number of vertices in the graph. With more vertices, the first passes over the graph
-/// would already reach `EDGES_MAX`. This also limits the memory: each pair of vertices takes 12
-/// bytes.
+/// would already reach `EDGES_MAX`. This maximum also limits the memory: each pair of vertices
+/// takes 12 bytes.
 const VERTICES_MAX: usize = 1_100;
 /// The value of `cell` for edges that move no slot. These are the edges from and to the special
 /// vertex (see the module's documentation).
@@ -39,7 +40,7 @@ struct Edge {
 }
 
 /// The edges between all pairs of vertices, as a matrix. The last vertex is the special vertex,
-/// which stands for no node.
+/// which does not represent a node.
 struct Graph {
     vertices: usize,
     edges: Vec<Option<Edge>>,
@@ -70,7 +71,7 @@ pub(super) fn improve(problem: &mut Problem) {
 }
 
 /// The cost of a move: its effect on the number of places that the plan changes. Add 1 if `to` did
-/// not have the slot before the plan. Subtract 1 if `from` did not have it.
+/// not have the slot before the plan. Subtract 1 if `from` did not have the slot before the plan.
 fn cost(problem: &Problem, cell: usize, from: usize, to: usize) -> i8 {
     let row = &problem.before[problem.places(cell / problem.replicas)];
     i8::from(!row.contains(&(to as u16))) - i8::from(!row.contains(&(from as u16)))

@@ -1,23 +1,25 @@
 //! The planner computes the steps from the current table to a table for the desired cluster.
 //!
-//! The result of a plan:
+//! After all steps of a plan, the table follows these rules:
 //!
 //! 1. Every slot has one *place* per replica, and every place has a node. The node is a member, is
 //!    not draining, and occurs only once in the slot.
 //! 2. Each node's load is between two *bounds*.
-//!    - A node's *share* is `slots × replicas × weight / total`. The share is lower if the node or
-//!      its zone cannot hold that many slots: for example, a node can hold each slot only once.
+//!    - A node's *share* is `slots × replicas × weight / total`, where `total` is the weight of all
+//!      nodes. The share is lower if the node or its zone cannot hold that many slots: for example,
+//!      a node can hold each slot only once.
 //!    - The upper bound is the greater of `⌈share⌉` and `⌊(1 + ε) share⌋`, and the lower bound is
-//!      `⌊(1 − ε) share⌋`. Without a lower bound, a new node could stay empty.
-//!    - Pins have precedence over zones, and zones have precedence over bounds. If pins or zones
-//!      make a bound impossible, the plan reports a wider bound. So loads are always within the
-//!      reported bounds.
+//!      `⌊(1 − ε) share⌋`, where ε is the cluster's `slack`. Without a lower bound, a new node
+//!      could stay empty.
+//!    - A *pin* demands that a slot has a replica on a certain node. Pins have precedence over
+//!      zones, and zones have precedence over bounds. If pins or zones make a bound impossible, the
+//!      plan reports a wider bound. So loads are always within the reported bounds.
 //! 3. The replicas of a slot are in different zones if there are enough zones. If there are fewer
 //!    zones than replicas, the replicas are spread over the zones as evenly as possible. A node
-//!    without a zone counts as its own zone.
+//!    without a zone counts as a separate zone.
 //! 4. The number of changed places is the minimum that these rules allow. If zones block many
 //!    places, the number can be slightly higher, because the work of `improve` is limited. If a
-//!    place cannot keep its node, it goes to the node with the best
+//!    place cannot keep its node, the place goes to the node with the best
 //!    [rendezvous](crate::Rendezvous) draw among the nodes that should get more slots.
 //!
 //! The modules, in the order in which a plan uses them:
@@ -30,14 +32,14 @@
 //!   it takes places from nodes above their targets.
 //! * `chain` finds the shortest chain of moves (an augmenting path) if zones block a place.
 //! * `improve` removes unnecessary moves that the chains added.
-//! * `steps` orders the moves and limits each step.
+//! * `steps` orders the moves and groups them into steps of limited size.
 //!
 //! The planner uses only integer arithmetic and the four basic floating-point operations, which
 //! IEEE 754 defines exactly. So every machine computes the same plan.
 //!
 //! Memory during planning: about 25 bytes per slot and replica, 300 per node, and 120 per changed
 //! place. The finished plan keeps about 60 bytes per changed place. If zones block places and there
-//! are up to 1,100 nodes, the planner also needs 12 bytes per pair of nodes.
+//! are at most 1,100 nodes, the planner also needs 12 bytes per pair of nodes.
 
 mod aim;
 mod chain;
@@ -126,8 +128,8 @@ impl Member {
 pub struct Slack(pub(crate) u32);
 
 impl Slack {
-    /// Creates the slack from thousandths of a node's share. Returns `None` if the number is above
-    /// 1,000.
+    /// Creates a `Slack` from a number of thousandths of a node's share. Returns `None` if the
+    /// number is above 1,000.
     #[must_use]
     pub fn thousandths(slack: u32) -> Option<Self> {
         (slack <= 1_000).then_some(Self(slack))
@@ -170,7 +172,7 @@ impl Cluster {
 pub enum Reason {
     /// The place was vacant.
     Vacant,
-    /// The previous node is not a member.
+    /// The previous node is not a member of the desired cluster.
     Gone,
     /// The previous node is draining.
     Drains,
@@ -210,7 +212,7 @@ pub struct Move {
     pub to: NodeId,
     /// Why the place gets a new node.
     pub reason: Reason,
-    /// The size of the transferred data, if sizes were given.
+    /// The size of the transferred data, if the caller gave the sizes of the slots.
     pub bytes: u64,
 }
 

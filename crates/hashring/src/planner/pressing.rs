@@ -2,18 +2,18 @@
 //! little room for them.
 //!
 //! A row has one *place* for each replica of a slot. A node can take at most one place of a row,
-//! and a zone at most as many places as its limit. A node or zone is *pressing* if it needs every
-//! place that it can still get in the remaining rows. If it missed one of these places, the planner
-//! would have to correct that later with extra moves.
+//! and each zone has a limit on the places that it can take in one row. A node or zone is
+//! *pressing* if it needs every place that it can still get in the remaining rows. If it missed one
+//! of these places, the planner would have to correct that later with extra moves.
 //!
-//! If all rows to fill are empty, it is enough to serve the pressing nodes and zones first. All
-//! other nodes and zones then fit into the remaining rows, because each node belongs to only one
-//! zone. If rows are partly filled, this is only a heuristic, and [`chain`](super::chain) fills the
-//! places that remain vacant.
+//! If the rows that the planner must fill are completely empty, it is enough to give places to the
+//! pressing nodes and zones first. All other nodes and zones then fit into the remaining rows,
+//! because each node belongs to only one zone. If rows are partly filled, this is only a heuristic,
+//! and [`chain`](super::chain) fills the places that remain vacant.
 //!
-//! The planner does not check every row. Each filled row reduces a zone's room by at most the
-//! zone's limit. So one check shows the earliest row at which the zone or node can become pressing.
-//! The next check is at that row.
+//! The planner does not look for pressing nodes and zones at every row. Each filled row reduces a
+//! zone's room by at most the zone's limit. So one check shows the earliest row at which the zone
+//! or node can become pressing. The next check is at that row.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
