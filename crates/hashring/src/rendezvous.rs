@@ -2,11 +2,11 @@
 //! to Increase Hit Rates*, 1998; with weights from Schindelhauer & Schomaker, *Weighted Distributed
 //! Hash Tables*, SPAA 2005).
 //!
-//! Every node draws a number for every key, and the best draw wins. When a node leaves, each of its
-//! keys goes to the second best node, and no other key moves. A node of weight `w` out of `W` gets
-//! `w/W` of the keys on average. The best R nodes hold the R replicas. When another node joins or
-//! leaves, the order of these nodes does not change. The score of a draw `u` is `−ln(u)/w`, and the
-//! lowest score wins.
+//! Every node draws a pseudorandom number for every key, and the node with the best draw gets the
+//! key. When a node leaves, each of its keys goes to the second best node, and no other key moves.
+//! If the sum of all weights is `W`, a node of weight `w` gets `w/W` of the keys on average. The
+//! best R nodes hold the R replicas. When another node joins or leaves, the order of these nodes
+//! does not change. The score of a draw `u` is `−ln(u)/w`, and the lowest score wins.
 //!
 //! A lookup visits every node, but computes a logarithm for only a few nodes. If the lowest score
 //! so far is `best`, a node with `1 − u ≥ best · w` cannot win, because `−ln(u) ≥ 1 − u`. For many
@@ -151,9 +151,9 @@ impl Lookup for Rendezvous {
         for (place, (_, id)) in out.iter_mut().zip(best) {
             *place = id;
         }
-        // Make sure that `out[0]` is the result of the method `node`. The two can differ: with
-        // equal weights, `node` compares draws instead of scores, and two different draws can round
-        // to the same score.
+        // Make sure that `out[0]` is the result of the method `node`. The node with the lowest
+        // score can differ from that result: with equal weights, `node` compares draws instead of
+        // scores, and two different draws can round to the same score.
         let first = self.node(key);
         if out[0] != first {
             let was = out[0];

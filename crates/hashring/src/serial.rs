@@ -24,7 +24,7 @@ impl<'de> Deserialize<'de> for Weight {
     }
 }
 
-/// Serializes the number of thousandths.
+/// Serializes a slack as a number of thousandths.
 impl Serialize for Slack {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)

@@ -5,8 +5,8 @@
 //! eight children each. The tree never changes: each virtual node keeps the weight that its
 //! clusters had when the tree was built. A lookup starts at the top. At each level, the lookup
 //! selects one of the children by weighted [rendezvous](crate::Rendezvous) hashing. In the last
-//! step, the lookup selects one of the nodes in the cluster. This takes about 32 draws for 1,000
-//! nodes, and 40 for 4,000.
+//! step, the lookup selects one of the nodes in the cluster. A whole lookup draws about 32
+//! pseudorandom numbers for 1,000 nodes, and 40 for 4,000.
 //!
 //! When a node leaves, its keys go to the other nodes of its cluster. A new node takes keys only
 //! from its cluster. No other key ever moves. The disadvantage is that load spreads only within
@@ -15,8 +15,8 @@
 //! weight, do not add the node, but build a new tree with [`Skeleton::new`]. In a new tree, the
 //! shares match the weights again.
 //!
-//! The cluster of a node depends on the order of earlier changes. So all programs must apply the
-//! same changes in the same order, or copy [`Skeleton::clusters`].
+//! The cluster that a node joins depends on the order in which nodes were added and removed. So all
+//! programs must apply the same changes in the same order, or copy [`Skeleton::clusters`].
 
 use crate::{
     hash::{KeyHash, draw, mix},
@@ -53,8 +53,8 @@ impl Cluster {
 #[derive(Clone, Debug)]
 pub struct Skeleton {
     clusters: Vec<Cluster>,
-    /// The weights of each level of the tree. The first level has the clusters, and the next levels
-    /// have the virtual nodes above them.
+    /// The weights in the tree, level by level. The first level has the weights of the clusters.
+    /// The next levels have the weights of the virtual nodes above the clusters.
     levels: Vec<Vec<f64>>,
     count: usize,
 }

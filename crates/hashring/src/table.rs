@@ -10,7 +10,7 @@
 //! each request, the owner can tell whether the slot has changed since the client got its table. So
 //! the owner refuses only requests for changed slots.
 //!
-//! Only a [`Step`] changes a table. Each step names the version that it changes.
+//! Only a [`Step`] changes a table. Each step names the version of the table to which it applies.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -26,7 +26,8 @@ pub const REPLICAS_MAX: u8 = 8;
 /// The value of a vacant cell.
 pub(crate) const VACANT: u16 = u16::MAX;
 
-/// The nodes of each slot. Memory: 2 bytes per slot and replica, 4 per slot, and 8 per node.
+/// The nodes of each slot. Memory: 2 bytes for each replica of each slot, plus 4 bytes per slot and
+/// 8 bytes per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     pub(crate) version: u64,

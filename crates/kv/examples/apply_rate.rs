@@ -1,7 +1,7 @@
 //! Measures how fast a store applies commands and answers reads, and how much memory it uses:
 //! `cargo run --release -p conclave-kv --example apply_rate [keys] [memory|lsm] [values] [blocks]
-//! [pending]`. The last three arguments are limits in MiB: cached values, the engine's cached
-//! blocks, and pending changes.
+//! [pending]`. The last three arguments are memory limits in MiB: for cached values, for the
+//! engine's cached blocks, and for pending changes (changes that wait for a checkpoint).
 //!
 //! Each put has a value of 256 bytes. Puts are encoded and applied in batches of 512, like the
 //! entries of a log. A caller waits for the answer to every third put. The engine stores its data
@@ -131,7 +131,7 @@ fn scattered(count: u64, keys: u64) -> impl Iterator<Item = u64> {
     (0..count).map(move |at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys)
 }
 
-/// The CPU time of this thread. Other programs on the same cores do not increase it.
+/// The CPU time of this thread. Other programs on the same CPU cores do not increase it.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0))

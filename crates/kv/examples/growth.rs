@@ -204,7 +204,8 @@ fn main() -> Outcome<()> {
     let total = keys + overwrites;
     for part in 0..PARTS {
         let (from, to) = (total * part / PARTS, total * (part + 1) / PARTS);
-        // The factor is prime. So the loop writes every key once before it writes any key again.
+        // The factor 999,999,937 is prime. So the loop writes every key once before it writes any
+        // key again.
         let place =
             |at: u64| if is_ascending { at % keys } else { at.wrapping_mul(999_999_937) % keys };
         host.put((from..to).map(place), per_second)?;

@@ -15,7 +15,8 @@
 //!
 //! The members themselves raise `CORRUPT` if they compare their data and find a difference
 //! ([`Alarm::by_comparison`]). Unlike a `CORRUPT` alarm from a client, this alarm refuses no
-//! commands, because most members have the right data. A member can have both alarms at once.
+//! commands, because most members have the right data. A member can have both kinds of `CORRUPT`
+//! alarm at once.
 //!
 //! An alarm ends through a command ([`command::end_alarm`]), or when its member is removed from the
 //! group.
@@ -51,9 +52,9 @@ use crate::{
 /// Maximum number of alarms in a group. At this limit, the group refuses further alarms.
 pub const ALARMS_MAX: usize = 2 * NODES_MAX;
 /// Clients can raise an alarm only while fewer than this many alarms are active. The remaining
-/// places, up to [`ALARMS_MAX`], are reserved for alarms that members raise themselves. Without the
-/// reserve, clients could use up all places: as in etcd, they can raise alarms even for members
-/// that do not exist.
+/// capacity, up to [`ALARMS_MAX`], is reserved for alarms that members raise themselves. Without
+/// this reserve, clients could use up the whole capacity: as in etcd, they can raise alarms even
+/// for members that do not exist.
 const ALARMS_OF_CLIENTS_MAX: usize = ALARMS_MAX - NODES_MAX;
 
 /// The kind of an alarm, the id of its member, and `by_comparison`. `by_comparison` is true if the
@@ -137,7 +138,7 @@ impl Alarms {
         self.active.values().copied().collect()
     }
 
-    /// Whether an alarm of this kind refuses commands.
+    /// Whether an active alarm of this kind currently refuses commands.
     fn refuses(&self, kind: AlarmType) -> bool {
         self.active.keys().any(|(of, _, by_comparison)| *of == kind && !by_comparison)
     }

@@ -2,8 +2,8 @@
 //! pages.
 //!
 //! A page with the newest changes comes from the [`head`](crate::head) in memory. A page with older
-//! changes comes from the engine's [`history`]. A page contains whole revisions. A new page can
-//! lack two things: values that only the engine has, and the previous state of keys.
+//! changes comes from the engine's [`history`]. A page contains whole revisions. At first, a page
+//! can lack two things: values that only the engine has, and the previous state of keys.
 //! [`Reader::complete`] fetches the missing data, but only for changes that a watch needs.
 //!
 //! Compaction affects two kinds of watches differently:
@@ -35,8 +35,8 @@ use crate::{
     watch::{Needs, Now},
 };
 
-/// Number of changes that a reader copies before it releases the lock, so that other threads can
-/// take the lock.
+/// Number of changes that a reader copies before it releases the lock of the state, so that other
+/// threads can take this lock.
 const SLICE_CHANGES: usize = 1024;
 /// Estimated memory of a change in addition to its key and value.
 const CHANGE_COST_BYTES: usize = 128;
@@ -176,8 +176,9 @@ pub struct Changes {
     pub(crate) changes: Vec<Change>,
     span: Span,
     is_from_engine: bool,
-    /// A clone of [`State::pages`]. While it exists, the state knows that this page may still use
-    /// the state's payloads. `None` if the page shares no payloads with the state.
+    /// A clone of [`State::pages`]. While this clone exists, the state knows that this page may
+    /// still share the payloads of changes with the state. `None` if the page shares no payloads
+    /// with the state.
     ///
     /// Keep this field last: it must be dropped after the payloads, and Rust drops fields in order.
     _pages: Option<Arc<()>>,
@@ -321,8 +322,8 @@ impl Shared {
         self.changes_in_slices(span, from, bytes_max, |state| RwLockReadGuard::bump(state))
     }
 
-    /// Copies the changes in small slices. Calls `between` before each further slice, so that other
-    /// threads can take the lock.
+    /// Copies the changes in small slices. Calls `between` between two slices, so that other
+    /// threads can take the lock of the state.
     fn changes_in_slices(
         &self,
         span: Span,
@@ -413,9 +414,9 @@ impl Shared {
         }
     }
 
-    /// Whether compaction has made the state before `revision` unavailable. For [`Span::Readable`],
-    /// a compacted state is unavailable at once. For [`Span::Kept`], it stays available until a
-    /// checkpoint removes it.
+    /// Whether compaction has made the data from before `revision` unavailable. For
+    /// [`Span::Readable`], compacted data is unavailable at once. For [`Span::Kept`], it stays
+    /// available until a checkpoint removes it.
     fn is_superseded(&self, span: Span, revision: i64) -> bool {
         let is_compacted = self.state.read().compacted >= revision;
         is_compacted && (span == Span::Readable || self.garbage.may_lack(revision))

@@ -29,7 +29,8 @@ const ARENA_BYTES: usize = 64 << 10;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
-/// A large store begins a checkpoint once it has this many pending bytes for each of its keys.
+/// A large store begins a checkpoint once its pending changes (the changes that are only in memory)
+/// reach this size: this many bytes times the number of keys in the store.
 const PENDING_BYTES_A_KEY: u64 = 12;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
@@ -37,8 +38,8 @@ const BYTES_MIN_MAX: u64 = 24 << 20;
 /// Returns how many bytes must be pending before a store with `keys` keys begins a checkpoint.
 ///
 /// A large store waits for more bytes, to limit write amplification. Each checkpoint adds a sorted
-/// run to the engine, and the engine merges small runs into large ones. Many small runs would make
-/// it rewrite the large runs too often.
+/// run to the engine, and the engine merges small runs into large ones. With many small runs, the
+/// engine would rewrite the large runs too often.
 pub(crate) fn bytes_min(keys: u64) -> usize {
     if keys < LARGE_KEYS {
         return 0;
@@ -150,8 +151,8 @@ fn order_of(entries: &[HeadEntry]) -> Order {
         keymap::common_bytes(&first.key()[..shared], entry.key())
     });
     // Sort by digest (eight bytes of the key) first, which decides most comparisons. Comparing
-    // digests is faster: they lie side by side in this list, while the keys are scattered over
-    // memory.
+    // digests is faster than comparing keys: the digests lie side by side in this list, while the
+    // keys are scattered over memory.
     let mut order: Vec<(u64, u32)> = (0..)
         .zip(entries)
         .map(|(at, entry)| (keymap::digest(entry.key(), shared_bytes), at))
@@ -185,9 +186,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
     Order { order: order.into_iter().map(|(_, at)| at).collect(), firsts, superseded }
 }
 
-/// Preserves old versions of keys that are stored only in the index. This checkpoint replaces their
-/// index entries, which would destroy them. Returns these versions as separate key-value pairs,
-/// which the checkpoint must write too.
+/// Preserves the old versions that this checkpoint replaces in the index. If such a version is
+/// stored only in the index, it would be lost. So the function returns these versions as separate
+/// key-value pairs, which the checkpoint must write too.
 fn replaced_alone(
     store: &dyn StateStore,
     entries: &[HeadEntry],

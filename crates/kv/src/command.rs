@@ -92,8 +92,8 @@ pub fn unregister_node(id: NodeId) -> Bytes {
 }
 
 /// Encodes a command that allows the group to use all features up to a level. The command creates
-/// no revision. Propose the command only after older versions can no longer take part in the group;
-/// see [`feature`](crate::feature).
+/// no revision. Propose the command only after members that run older versions of Conclave can no
+/// longer take part in the group; see [`feature`](crate::feature).
 #[must_use]
 pub fn raise_feature_level(level: u32) -> Bytes {
     encode(Revision::Next, 13, &RaiseFeatureLevel { level })
@@ -115,8 +115,8 @@ pub fn lease_revoke(revision: Revision, request: &LeaseRevokeRequest) -> Bytes {
 /// Encodes a command that ends expired leases. The keys of all these leases are deleted at one
 /// revision. The command skips leases that have already ended.
 ///
-/// The leader must find the expired leases and propose the command within one ballot. Between two
-/// ballots of this leader, another leader may have renewed the leases.
+/// The leader must find the expired leases and propose the command within one ballot. If it loses
+/// the leadership in between, another leader may renew the leases.
 #[must_use]
 pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
     let leases = leases.iter().copied().map(Into::into).collect();
@@ -126,8 +126,8 @@ pub fn expire_leases(revision: Revision, leases: &[Granted]) -> Bytes {
 /// Encodes a command that records the remaining seconds of leases; 0 means the full time to live.
 /// The command creates no revision, and skips leases that have already ended.
 ///
-/// The leader must compute the remaining seconds and propose the command within one ballot. Between
-/// two ballots of this leader, another leader may have renewed the leases.
+/// The leader must compute the remaining seconds and propose the command within one ballot. If it
+/// loses the leadership in between, another leader may renew the leases.
 #[must_use]
 pub fn checkpoint_leases(leases: &[(Granted, i64)]) -> Bytes {
     let remaining = |(lease, remaining_seconds): &(Granted, i64)| LeaseRemaining {
@@ -228,7 +228,7 @@ pub fn is_ordinary_write(mut command: &[u8]) -> bool {
     use field::{DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, REVISION, TXN};
 
     let mut key = decode_key(&mut command);
-    // A chosen revision precedes the operation.
+    // If the caller has chosen a revision, the field of this revision precedes the operation.
     if matches!(key, Ok((REVISION, _))) && decode_varint(&mut command).is_ok() {
         key = decode_key(&mut command);
     }
@@ -251,7 +251,7 @@ pub(crate) fn encode(revision: Revision, field: u32, request: &impl Message) -> 
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum AnyOperation {
-    /// An operation that every version knows.
+    /// An operation that every version of Conclave knows.
     Basic(Operation),
     /// An operation that the first released version does not know.
     Feature(FeatureOperation),
@@ -350,8 +350,8 @@ impl KvError {
     }
 }
 
-/// The reply of a replica to the client that waits for a command. Headers contain only the
-/// revision.
+/// The reply of a replica to the client that waits for a command. In the header of each response,
+/// only the revision is set.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// The reply to a put.

@@ -111,8 +111,8 @@ impl Execution<'_> {
     }
 
     /// Applies a command that has a client's request id. A repeated command has no effect, and gets
-    /// the outcome of the original command. Every replica must store this outcome, so it computes
-    /// the complete answer even if no caller waits for it.
+    /// the outcome of the original command. Every replica must store this outcome, so every replica
+    /// computes the complete answer even if no caller waits for it.
     fn named_command(
         &mut self,
         state: &mut StateGuard<'_>,
@@ -182,8 +182,8 @@ impl Execution<'_> {
         };
         let before = View { revision: state.top, incarnation: state.incarnation };
         let minted = || match revision {
-            // In practice, this addition never overflows, so it does not matter which error it
-            // returns.
+            // In practice, this addition never overflows, so it does not matter which error an
+            // overflow gives.
             Revision::Next => before.revision.checked_add(1).ok_or(KvError::RevisionPassed),
             Revision::At(revision) if revision > before.revision => Ok(revision),
             Revision::At(_) => Err(KvError::RevisionPassed),

@@ -4,8 +4,8 @@
 //! A replica skips commands that it does not know. If only some replicas know a command, the states
 //! of the replicas diverge. So a group has a replicated *feature level*, and a feature's commands
 //! have no effect until the group has reached that feature's level.
-//! [`command::raise_feature_level`] raises the level. The proposer must first make sure that older
-//! versions can no longer take part in the group.
+//! [`command::raise_feature_level`] raises the level. The proposer must first make sure that
+//! members with older versions of Conclave can no longer take part in the group.
 //!
 //! # To add a feature
 //!

@@ -2,16 +2,16 @@
 //! does not have to know where a generation is stored.
 //!
 //! Usually each generation is a separate key-value pair in the engine. In addition, the *index*
-//! contains the newest generation of each key. A small value is therefore written twice, but a
+//! contains the newest generation of each key. So a small value is written twice. In return, a
 //! range read does not have to skip older generations.
 //!
 //! A large store writes the first generation of a key *only* to the index. This avoids the second
 //! copy for most keys, because most keys of a large store are never written again. If a later
 //! checkpoint replaces the index entry, it writes the old generation as a separate pair.
 //!
-//! A lookup that reads both places must read the separate pair last. Checkpoints move generations
-//! from the index to separate pairs, never back. So the lookup finds a generation even if a
-//! checkpoint moves it between the two reads.
+//! A lookup that reads both the index and the separate pair must read the separate pair last.
+//! Checkpoints move generations from the index to separate pairs, never back. So the lookup finds a
+//! generation even if a checkpoint moves it between the two reads.
 
 use std::{cmp::Ordering, iter::Peekable, ops::Bound};
 
@@ -198,9 +198,9 @@ impl Iterator for Generations {
     type Item = Result<Pair, StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // Merge two scans: `index`, and `own` with the generations stored outside the index.
-        // Advance `index` only up to the next key of `own`. Index-only generations may be rare, so
-        // a search for the next one could read the whole index.
+        // Merge two scans: `index` reads the index, and `own` reads the generations that are
+        // separate pairs. Advance `index` only up to the next key of `own`. Index-only generations
+        // may be rare, so a search for the next index-only generation could read the whole index.
         loop {
             let order = match (self.index.peek(), self.own.peek()) {
                 // Skip the first byte, which only says whether a pair belongs to the index. Without

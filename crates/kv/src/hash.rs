@@ -13,8 +13,8 @@
 //! only this index. If an index entry contradicts the history, the checksum includes that entry
 //! too. So the checksum also reveals a wrong index.
 //!
-//! A calculation can cover only a *part* of the keys. A part begins after a given key. Once it has
-//! reached the requested size, it ends with the current key. Ignored generations do not count
+//! A calculation can cover only a *part* of the keys. A part begins after a given key. The part
+//! ends with the key at which it reaches the requested size. Ignored generations do not count
 //! towards this size. So replicas with the same history end the part at the same key.
 
 mod mark;
@@ -37,9 +37,9 @@ use crate::{
     state::{Shared, State},
 };
 
-/// Fixed cost of hashing one version of a key, in bytes. It counts towards the size of a *part*,
-/// the range of keys that one calculation covers. Without this cost, a part with many tiny versions
-/// would take too long.
+/// Number of bytes that each version of a key adds to the size of a *part*, in addition to its
+/// data. A part is the range of keys that one calculation covers. Without this fixed cost, a part
+/// with many tiny versions would take too long.
 const GENERATION_BYTES: usize = 100;
 
 /// A checksum and the revisions that it covers.
@@ -69,15 +69,16 @@ pub(crate) fn history(shared: &Shared, asked: i64) -> Result<Hashed, KvError> {
     Ok(Hashed { hash, revision, compact_revision, newest_revision })
 }
 
-/// A running calculation of the checksum. The calculation reads a view of the history, which later
-/// changes do not affect. As long as this value exists, the state engine keeps the data of the
-/// view.
+/// A running calculation of the checksum. The calculation reads a view of the history. Later
+/// changes do not affect this view. As long as this value exists, the state engine keeps the data
+/// of the view.
 pub(crate) struct Hashing {
     /// The generations that the state engine might not have yet, ordered by key and revision.
     pending: Peekable<vec::IntoIter<HeadEntry>>,
     engine: Engine,
     counted: Counted,
-    /// A clone of [`State::pages`], which tells the state that `pending` still uses its payloads.
+    /// A clone of [`State::pages`], which tells the state that `pending` still shares payloads with
+    /// the state.
     ///
     /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     _pages: Arc<()>,
@@ -139,8 +140,8 @@ impl Hashing {
                 let Some(stored) = self.engine.take(&mut self.counted.hasher)? else { continue };
                 bytes += stored.key.len() + stored.value.len();
                 // A generation can be both in memory and in the state engine. Hash it only once.
-                // The overlap begins when a checkpoint writes the generation, and ends when it is
-                // removed from memory.
+                // The overlap begins when a checkpoint writes the generation, and ends when the
+                // generation is removed from memory.
                 if order.is_gt() && !self.counted.add(&stored.key, &stored.numbers, &stored.value) {
                     return Ok(false);
                 }
@@ -167,8 +168,8 @@ struct Counted {
     hasher: Hasher,
     compacted: i64,
     revision: i64,
-    /// The newest generation of the current key found so far at or below the compaction revision.
-    /// The checksum ignores all older generations of the key.
+    /// Of the current key's generations at or below the compaction revision, the newest one found
+    /// so far. The checksum ignores all older generations of the key.
     candidate: Option<(Bytes, Numbers, Bytes)>,
     /// The number of bytes left until the current part (range of keys) is full.
     bytes_left: usize,

@@ -13,8 +13,8 @@
 //!                 being removed       a checkpoint's job     last freeze
 //! ```
 //!
-//! Entries are removed in small batches, so that no reader waits until all entries of a checkpoint
-//! are freed.
+//! After a checkpoint, its entries are removed from the head in small batches. So a reader never
+//! has to wait for the removal of all these entries.
 
 use std::{collections::VecDeque, sync::Arc, vec};
 

@@ -9,11 +9,11 @@
 //! value  for each change: revisions since the previous change << 1 | 1 if it is a deletion,
 //!        length of the prefix shared with the previous key, length of the rest, the rest
 //! ```
-//! Numbers are LEB128 varints. A block ends as soon as it has [`BLOCK_BYTES`], even within a
-//! revision. A new checkpoint continues the last block of the previous checkpoint. So the blocks
-//! depend only on the changes, not on when each replica took its checkpoints. If a key changes
-//! several times in one revision, the block contains only the last change, because the engine
-//! stores only that change.
+//! Numbers are LEB128 varints. A block ends as soon as its length reaches [`BLOCK_BYTES`], even in
+//! the middle of a revision. A new checkpoint continues the last block of the previous checkpoint.
+//! So the blocks depend only on the changes, not on when each replica took its checkpoints. If a
+//! key changes several times in one revision, the block contains only the last change, because the
+//! engine stores only that change.
 //!
 //! A compaction makes blocks obsolete if all their changes are older than the compaction revision.
 //! Each checkpoint removes some of the obsolete blocks, oldest first.
@@ -188,9 +188,9 @@ impl Names {
 /// Reads the changes of the revisions `from..to`, in order. Also returns the last revision that the
 /// result covers.
 ///
-/// The result contains only whole revisions. Once it takes `bytes_max` bytes of memory, it ends
-/// with the current revision. After the call, the caller must check that no compaction has removed
-/// changes during the read.
+/// The result contains only whole revisions. It ends with the revision in which it reaches
+/// `bytes_max` bytes of memory. After the call, the caller must check that no compaction has
+/// removed changes during the read.
 pub(crate) fn names(
     store: &dyn StateStore,
     from: i64,

@@ -4,15 +4,15 @@
 //! The [`Lessor`] knows when leases expire. To end an expired lease, the leader needs two more
 //! steps. First, a quorum must confirm that there is no other leader. Then a command that ends the
 //! lease must be chosen and applied. Meanwhile, the leader can pause, lose an election or get no
-//! answer. The keeper decides what to do in each of these cases. The keeper's driver only carries
-//! out the duties.
+//! answer. The keeper decides what to do in each of these cases. The caller of the keeper only
+//! carries out these decisions, which are called *duties*.
 //!
 //! # How to drive the keeper
 //!
 //! Create a keeper when a member starts to serve as leader, and drop it when the leader's ballot
 //! ends. [`next`](Keeper::next) returns the next duty. Report the outcome of the duty, then call
-//! `next` again. Also report each granted or ended lease when the change is applied. To answer a
-//! renewal, use the [`Lessor`] that [`answering`](Keeper::answering) returns.
+//! `next` again. Also report each grant or end of a lease as soon as this replica has applied it.
+//! To answer a renewal, use the [`Lessor`] that [`answering`](Keeper::answering) returns.
 //!
 //! ```text
 //! Confirm ──► TakeOver ──► Rest … Propose(checkpoint) … Confirm ──► Propose(end) … Rest
@@ -63,8 +63,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The next action for the caller of [`Keeper::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Wait until a lease changes, a client requests a renewal, or this time is reached. `None`
-    /// means no time limit.
+    /// Wait until a lease changes, a client requests a renewal, or the given time is reached.
+    /// `None` means no time limit.
     Rest(Option<Time>),
     /// Start a read barrier now. Report to [`Keeper::confirmed`] whether the barrier was confirmed
     /// and this member still leads in its ballot.
@@ -111,14 +111,14 @@ pub struct Keeper {
     patience: Duration,
     /// The lessor, which knows the deadlines. `None` until this leader has taken over the leases.
     lessor: Option<Lessor>,
-    /// Lease changes that were applied during [`Duty::TakeOver`]. The keeper passes them to the new
-    /// lessor once it exists.
+    /// Lease changes that were applied during [`Duty::TakeOver`]. The keeper passes them on as soon
+    /// as the new lessor exists.
     untold: Vec<LeaseChange>,
     doing: Doing,
     /// Leases that the last applied command tried to end. They may still exist, because the store
     /// skips a lease while a transaction uses it.
     ended: Vec<Granted>,
-    /// End of the pause after a failure or after a batch of expired leases.
+    /// End of the pause after a failure or after a command that ended expired leases.
     rests_until: Time,
 }
 

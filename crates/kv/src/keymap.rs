@@ -1,14 +1,14 @@
 //! An ordered map of byte strings that is fast to search even if it is large.
 //!
 //! A search in a large ordered map mostly waits for memory, because each key that it compares is in
-//! a different place. So each node of this map keeps eight bytes of each key in one array. These
-//! are the bytes that follow the common prefix of the node's keys. A search compares whole keys
-//! only if these eight bytes are equal. In a map of a million keys, a search reads three or four
-//! whole keys.
+//! a different part of the memory. So each node of this map keeps eight bytes of each key in one
+//! array. These are the bytes that follow the common prefix of the node's keys. A search compares
+//! whole keys only if these eight bytes are equal. In a map of a million keys, a search reads three
+//! or four whole keys.
 //!
 //! The tree has three levels of the same structure: the root contains branches, a branch contains
 //! leaves, and a leaf contains values. Nodes are filled and split like those of a B+-tree. If keys
-//! are inserted in ascending order, the leaves become full.
+//! are inserted in ascending order, the map fills each leaf almost completely.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -181,7 +181,7 @@ impl<T> Node<Node<T>> {
     }
 
     /// Call this after a removal from the child at `at`. Removes the child if it is empty. If the
-    /// child and a neighbour are both small, merges them.
+    /// child and a neighbour both have few items, merges the two.
     fn tidy(&mut self, at: usize, len_max: usize) {
         let len = self.items[at].len();
         if len == 0 {

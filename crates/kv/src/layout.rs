@@ -2,8 +2,8 @@
 //! shows its kind:
 //!
 //! - `g`, escaped key, revision (8 bytes, big-endian): a generation, which is the result of one
-//!   change of a key. The value is tag 0 (deletion) and operation index, or tag 1, operation index,
-//!   creation revision, version, lease, and then the key's value.
+//!   change of a key. For a deletion, the stored value is tag 0 and the operation index. For a put,
+//!   it is tag 1, operation index, creation revision, version, lease, and then the key's value.
 //! - `h`, revision, operation index: a list of the keys that changed from this operation on, see
 //!   [`history`](crate::history).
 //! - `n`, escaped key: the newest generation of a key that exists. The value has one of three
@@ -14,21 +14,21 @@
 //!     generation, which has no pair under `g` ([`generations`](crate::generations)).
 //! - `o`, client (16 bytes), sequence (8 bytes, big-endian): the outcome of a client's request, an
 //!   encoded reply.
-//! - `r`, client (16 bytes): a client with kept outcomes. The value is the slot of its last request
-//!   and the kept sequences in ascending order. Each sequence after the first is stored as the
-//!   difference from the previous sequence.
+//! - `r`, client (16 bytes): a client whose requests have stored outcomes. The value is the slot of
+//!   the client's last request, and then the sequence numbers of these requests in ascending order.
+//!   Each sequence number after the first is stored as the difference from the previous one.
 //! - `t`, lease (8 bytes, big-endian, sign bit inverted): a lease. The value is the slot of its
 //!   grant, its time to live in seconds, and the remaining seconds that the leader last recorded in
 //!   the log; 0 means the full time.
-//! - `u`, `r`, name: a role. `u`, `s`: the data that concerns all users. `u`, `u`, name: a user.
-//!   The values are messages of `conclave/auth.proto`.
+//! - `ur`, name: a role. `us`: the data that concerns all users. `uu`, name: a user. The values are
+//!   messages of `conclave/auth.proto`.
 //! - `x`, number (4 bytes, big-endian): a record about transactions across stores, a
-//!   `TransactionRecord` of `conclave/across.proto`. Only a store at the level of this feature has
-//!   such records.
+//!   `TransactionRecord` of `conclave/across.proto`. A store has such records only if its feature
+//!   level allows these transactions.
 //!
 //! Numbers in a value are LEB128 varints. Escaping keeps the order of the keys: a zero byte becomes
-//! `00 ff`, and the end is `00 00`. If a key changes several times in one revision, only the last
-//! generation is stored.
+//! `00 ff`, and `00 00` marks the end of the key. If a key changes several times in one revision,
+//! only the last generation is stored.
 //!
 //! The pairs under `n` are the *index*. The index also stores values of at most
 //! [`INDEXED_BYTES_MAX`] bytes. So the newest values of a range of keys are in adjacent pairs, even

@@ -43,8 +43,8 @@ pub const LEASE_TTL_MAX_SECONDS: i64 = 9_000_000_000;
 /// checkpoint writes for it.
 const CHANGE_COST_BYTES: usize = 96;
 
-/// Identifies one grant of a lease. The lease's id alone is not enough, because it can be granted
-/// again after the lease has ended.
+/// Identifies one grant of a lease. The lease's id alone is not enough, because a new lease can get
+/// the same id after this lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Granted {
     /// The lease id, which is never 0.
@@ -74,8 +74,8 @@ pub enum LeaseChange {
     Ended(Granted),
 }
 
-/// An observer that is told when leases are granted or end. The apply thread calls it once readers
-/// can see the changes, so it must not block.
+/// An observer that is told when leases are granted or end. The observer is called after readers
+/// can see the changes. It runs on the apply thread, so it must not block.
 pub trait LeaseObserver: Send + Sync + std::fmt::Debug {
     /// Called after leases were granted or have ended. The changes are in the order in which they
     /// were applied, and include changes that are replayed at startup. Changes that come from a
@@ -221,8 +221,8 @@ impl Leases {
         self.all.range(from..).take(leases_max).map(|(id, lease)| lease.info(*id)).collect()
     }
 
-    /// At most `keys_max` keys of a lease, in order. If `after` is given, only later keys are
-    /// included. `None` if the lease does not exist.
+    /// At most `keys_max` keys of a lease, in order. If `after` is given, only keys greater than
+    /// `after` are included. `None` if the lease does not exist.
     pub(crate) fn keys(
         &self,
         granted: Granted,

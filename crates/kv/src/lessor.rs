@@ -1,9 +1,10 @@
-//! Finds expired leases for the leader. The caller passes in the time. The lessor only finds the
-//! leases. The [`Keeper`](crate::Keeper) proposes the commands that end these leases.
+//! The *lessor* finds expired leases for the leader. It has no clock: the caller passes in the
+//! time. The lessor does not end the expired leases: the [`Keeper`](crate::Keeper) proposes the
+//! commands that end them.
 //!
 //! An expired lease ends when a command of the leader is applied
 //! ([`command::expire_leases`](crate::command::expire_leases)). Only the leader has the deadlines,
-//! and it keeps them only in memory. So renewals do not use the log.
+//! and it keeps them only in memory. So a renewal needs no log entry.
 //!
 //! # Vocabulary
 //!
@@ -13,10 +14,11 @@
 //!
 //! # Invariants
 //!
-//! 1. A lease never ends early. Under one leader, a lease lasts at least its full time after the
-//!    last answered renewal. A new leader starts with the full time, or with the time in the
-//!    checkpoint, plus the `extension` of [`new`](Lessor::new). The extension covers the last
-//!    renewals that the previous leader answered.
+//! 1. A lease never ends early. Under one leader, a lease lasts at least its *full time* (the
+//!    granted time to live) after the last answered renewal. A new leader gives each lease the time
+//!    in its checkpoint, or the full time if there is no checkpoint. In both cases, the leader adds
+//!    the `extension` of [`new`](Lessor::new). The extension covers the last renewals that the
+//!    previous leader answered.
 //! 2. An expiring lease is not renewed. A client that wants to renew the lease waits until the
 //!    lease has ended, or until the proposal to end it has certainly failed.
 //! 3. The checkpoint of a lease can be shorter than the full time. Such a lease is renewed only
@@ -28,11 +30,11 @@
 //!
 //! A leader creates a lessor for its ballot after it has begun to serve and has applied all
 //! proposals of earlier leaders. From then on, no decision of an earlier leader is pending. Drop
-//! the lessor when the ballot ends. Report each granted or ended lease when the change is applied
-//! ([`changed`](Lessor::changed)). Confirm leadership before each renewal, and before you propose
-//! to end a lease. For a renewal, start the confirmation after the request has arrived, and read
-//! the clock after the confirmation. To end a lease, start the confirmation after the deadline has
-//! passed.
+//! the lessor when the ballot ends. Report each grant or end of a lease as soon as this replica has
+//! applied it ([`changed`](Lessor::changed)). Confirm leadership before each renewal, and before
+//! you propose to end a lease. For a renewal, start the confirmation after the request has arrived,
+//! and read the clock after the confirmation. To end a lease, start the confirmation after the
+//! deadline has passed.
 //!
 //! ```text
 //!            grant                  deadline              expiring()             Ended
@@ -72,8 +74,8 @@ pub enum Renewal {
     /// The lease cannot be renewed now, so retry in a moment. There are two possible reasons:
     ///
     /// - The leader has proposed to end the lease.
-    /// - The log records a shorter remaining time for the lease. A command must first reset it to
-    ///   the full time.
+    /// - The log records a shorter remaining time for the lease. A command must first reset this
+    ///   recorded time to the full time.
     Later,
 }
 
@@ -264,7 +266,7 @@ impl Lessor {
     }
 
     /// Call this function if the last proposal to end these leases can never be chosen. Clients can
-    /// then renew the leases again, except those that an earlier proposal may still end.
+    /// then renew the leases again, except the leases that an earlier proposal may still end.
     pub fn not_expired(&mut self, leases: &[Granted]) {
         self.put_off(leases, |held| {
             held.expiring = held.in_doubt;
@@ -322,8 +324,8 @@ impl Lessor {
         told
     }
 
-    /// Call this function after the last result of [`checkpoints_due`](Self::checkpoints_due) was
-    /// proposed and applied.
+    /// Call this function after this replica has applied the command that records the last result
+    /// of [`checkpoints_due`](Self::checkpoints_due).
     pub fn checkpointed(&mut self, told: &[(Granted, i64)]) {
         for (granted, remaining_seconds) in told {
             if let Some(held) =

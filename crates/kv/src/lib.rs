@@ -2,7 +2,7 @@
 //!
 //! # Vocabulary
 //!
-//! A *revision* is the number of a transaction that changed the store. All changes of the
+//! Each transaction that changes the store gets a number, its *revision*. All changes of the
 //! transaction have this revision. A *generation* is the result of one change of one key: a value
 //! with its *numbers* (revisions, version and lease), or a *deletion*. A store that is *compacted*
 //! to `c` can be read at `c` and later revisions, but not at earlier revisions.
@@ -39,17 +39,17 @@
 //!
 //! # How to drive the state machine
 //!
-//! Call [`Machine::open`] on a [`StateStore`](conclave_storage::StateStore). Replay the log above
-//! the checkpoint through [`apply`](conclave_storage::StateMachine::apply). Give clones of the
-//! [`Reader`] to all readers. Before proposing a request, check it with [`validate`] and encode it
-//! with [`command`]. [`Reply::decode`] decodes the replies of `apply`.
+//! Call [`Machine::open`] on a [`StateStore`](conclave_storage::StateStore). Pass the log entries
+//! that follow the checkpoint to [`apply`](conclave_storage::StateMachine::apply). Give clones of
+//! the [`Reader`] to all readers. Before proposing a request, check it with [`validate`] and encode
+//! it with [`command`]. [`Reply::decode`] decodes the replies of `apply`.
 //!
 //! # Leases
 //!
 //! Leases and their attached keys are replicated. The leader's [`Lessor`] finds expired leases. The
 //! lessor has no clock: the caller passes in the time. A lease ends only by a command in the log.
 //! For expired leases, the leader's [`Keeper`] prepares this command ([`command::expire_leases`])
-//! after it has confirmed that the leader still leads.
+//! after a quorum has confirmed that the leader still leads.
 //!
 //! # Locks and elections
 //!

@@ -31,8 +31,8 @@ use crate::{
     unloading::{LoadJob, StateLock},
 };
 
-/// Number of applied entries after which the apply thread releases the lock, so that readers do not
-/// wait for long.
+/// Number of applied entries after which the apply thread releases the lock of the state, so that
+/// readers do not wait for long.
 const SLICE_ENTRIES: usize = 64;
 /// Maximum number of entries to remove from the head (the newest changes, in memory) in one step.
 /// The removal follows a checkpoint, and releases the lock between its steps.
@@ -108,8 +108,8 @@ impl Machine {
     }
 
     /// Like [`open`](Self::open), but a new store starts at the given [feature level](feature). All
-    /// replicas of the group must start at the same level, whatever version they run. A store with
-    /// a checkpoint uses the checkpoint's level instead.
+    /// replicas of the group must start at the same level, whatever version of Conclave they run. A
+    /// store with a checkpoint uses the checkpoint's level instead.
     ///
     /// # Errors
     /// The same errors as [`open`](Self::open).
@@ -207,7 +207,7 @@ impl Machine {
 
     /// Notifies the key observer of the changes from the position `from` on. The changes are still
     /// in the head (the recent changes in memory), because only this thread removes entries from
-    /// it.
+    /// the head.
     fn notify_keys_changed(&self, from: u64) {
         let Some(observer) = &self.options.key_observer else { return };
         let state = self.shared.state.read();
@@ -389,7 +389,8 @@ impl StateMachine for Machine {
             let state = state.peek();
             state.live_keys > 0 || state.lease_count() > 0
         };
-        // Loading a store without keys and leases takes no time, so such a store needs no job.
+        // Loading a store without keys and leases takes no time, so such a store needs no
+        // background job for loading.
         let takes_time = !state.is_loaded() && has_data();
         takes_time.then(|| Box::new(LoadJob(Arc::clone(&self.shared))) as Box<dyn Job>)
     }
@@ -407,9 +408,9 @@ impl StateMachine for Machine {
     /// Builds the new state while readers still use the old state. Then takes the lock briefly, and
     /// replaces both the engine's data and the map of keys.
     ///
-    /// A read that overlaps the switch may combine the old map with the engine's new data. The
-    /// reader detects this afterwards and starts again. A checkpoint job must not be running during
-    /// the call.
+    /// A read that runs during this replacement may combine the old map with the engine's new data.
+    /// The reader detects this afterwards and starts again. A checkpoint job must not be running
+    /// during the call.
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
         let Shared { state, store, garbage, .. } = &*self.shared;
         let incarnation = state.peek().incarnation + 1;

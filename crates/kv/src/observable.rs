@@ -27,7 +27,8 @@ pub(crate) struct Moment {
     view: Arc<dyn StateView>,
     pub(crate) compacted: i64,
     pub(crate) newest: i64,
-    /// A clone of [`State::pages`], which tells the state that `pending` still uses its payloads.
+    /// A clone of [`State::pages`], which tells the state that `pending` still shares payloads with
+    /// the state.
     ///
     /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     pages: Arc<()>,
@@ -43,9 +44,9 @@ pub(crate) struct Generation {
 }
 
 impl Moment {
-    /// Captures the current moment. The caller must hold the lock of `state`. Without the lock, a
-    /// generation could move from memory to the engine during the call, and the result would miss
-    /// it.
+    /// Captures the current data of the store. The caller must hold the lock of `state`. Without
+    /// the lock, a generation could move from memory to the engine during the call, and the result
+    /// would miss it.
     pub(crate) fn of(shared: &Shared, state: &State) -> Self {
         Self {
             pending: state.head.pending().cloned().collect(),
@@ -148,7 +149,8 @@ impl Iterator for Merged {
             return self.stored.take().map(Ok);
         }
         // A generation can be both in memory and in the engine. Return it only once. The overlap
-        // begins when a checkpoint writes the generation, and ends when it is removed from memory.
+        // begins when a checkpoint writes the generation, and ends when the generation is removed
+        // from memory.
         if order.is_eq() {
             self.stored = None;
         }

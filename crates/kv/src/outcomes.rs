@@ -6,12 +6,13 @@
 //! Every replica follows the same rules, without a clock.
 //! 1. For each client, the outcomes of the [`OUTCOMES_MAX`] highest sequence numbers are kept. A
 //!    further outcome replaces the outcome with the lowest number.
-//! 2. If a client already has this many outcomes, a request with a lower sequence number than all
-//!    of them is too old. Such a request is refused, because it may have been applied before.
+//! 2. If a client already has the maximum number of outcomes, a request is *too old* if its
+//!    sequence number is lower than the numbers of all these outcomes. Such a request is refused,
+//!    because it may have been applied before.
 //! 3. Outcomes are kept for at most [`CLIENTS_MAX`] clients. When a further client appears, the
-//!    least recently active client is removed, with all its outcomes. The order in the log decides,
-//!    and repeated or refused requests also count as activity. A removed client that returns is
-//!    treated as a new client.
+//!    least recently active client is removed, with all its outcomes. The order of the requests in
+//!    the log decides which client this is. Repeated or refused requests also count as activity. A
+//!    removed client that returns is treated as a new client.
 //!
 //! # Where data is stored
 //!
@@ -19,9 +20,9 @@
 //! memory   each client's sequences and last use; the outcomes since the last checkpoint
 //! engine   each client's sequences and last use; all outcomes of the last checkpoint
 //! ```
-//! The sequences of a client take at most 512 bytes, and its other data takes about 150 bytes. So
-//! [`CLIENTS_MAX`] clients take at most 66 MB. Outcomes in memory are pending until a checkpoint
-//! writes them. Only the apply thread uses this data, so it needs no lock.
+//! The sequence numbers of a client take at most 512 bytes, and its other data takes about 150
+//! bytes. So [`CLIENTS_MAX`] clients take at most 66 MB. Outcomes in memory are pending until a
+//! checkpoint writes them. Only the apply thread uses this data, so it needs no lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +48,7 @@ pub const CLIENTS_MAX: usize = 100_000;
 /// together take at most 25 GiB in the engine. For a larger answer only the revision is kept.
 pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum number of clients in a store that may be unloaded from memory. With more clients,
+/// A store may be unloaded from memory only if it has at most this many clients. With more clients,
 /// reloading would take too long.
 const UNLOADED_CLIENTS_MAX: usize = 10_000;
 
@@ -233,8 +234,9 @@ impl Outcomes {
         }
     }
 
-    /// Keeps the outcome of a new request. If this exceeds a limit, drops the client's outcome with
-    /// the lowest sequence number, or the least recently active client.
+    /// Keeps the outcome of a new request. If the client then has too many outcomes, drops the
+    /// outcome with the lowest sequence number. If the store then has too many clients, drops the
+    /// least recently active client.
     pub(crate) fn keep(&mut self, id: RequestId, slot: Slot, outcome: Bytes) {
         let outcomes_max = self.bounds.outcomes_max;
         let new = || Client { used: slot, sequences: Vec::new() };
@@ -326,8 +328,8 @@ mod tests {
 
     const SMALL: Bounds = Bounds { clients_max: 3, outcomes_max: 3 };
 
-    /// A simple model of [`Outcomes`]: the clients with their sequences and outcomes. The client
-    /// with the latest request is at the end.
+    /// A simple model of [`Outcomes`]: the clients with their sequence numbers and outcomes. The
+    /// client with the latest request is at the end.
     #[derive(Default)]
     struct Twin(Vec<(ClientId, Vec<(u64, Bytes)>)>);
 

@@ -181,8 +181,8 @@ impl Problem {
         if zones < self.replicas && !may_share {
             return Err(PlanError::TooFewZones { replicas, zones });
         }
-        // If no smaller value lets all replicas be placed, the limit is `replicas`. One zone can
-        // then hold all replicas.
+        // If the replicas do not fit with any lower limit, the limit is `replicas`. With that
+        // limit, one zone can hold all replicas.
         let holds = |limit: u32| sizes.iter().map(|size| (*size).min(limit)).sum::<u32>();
         let limit = (1..u32::from(replicas)).find(|limit| holds(*limit) >= u32::from(replicas));
         let limit = limit.unwrap_or(u32::from(replicas));
@@ -383,7 +383,7 @@ impl Problem {
     }
 
     /// Whether the node can take the cell (one place in a row). The node must not be in the row
-    /// yet, and its zone must be below its limit in the row.
+    /// yet, and the node's zone must have room for another replica of this slot.
     #[inline]
     pub(super) fn fits(&self, cell: usize, node: usize) -> bool {
         let (row, zone) = (cell / self.replicas, self.zone[node]);
@@ -415,7 +415,7 @@ impl Problem {
         self.load[node] += 1;
     }
 
-    /// The places that differ from the table, grouped by row. A node that stays in a row keeps its
+    /// The places that the plan changes, grouped by row. A node that stays in a row keeps its
     /// place. A new node takes the place of a leaving node in the same zone, if there is one.
     pub(super) fn differences(&self) -> Vec<Change> {
         let mut changes = Vec::with_capacity(self.changes());

@@ -3,8 +3,8 @@
 //! Shares are proportional to weights, with three limits:
 //!
 //! - A node never holds the same slot twice.
-//! - A zone holds only a limited number of each slot's replicas, so that they are in different
-//!   zones.
+//! - A zone holds only a limited number of each slot's replicas. This limit spreads the replicas
+//!   over different zones.
 //! - A node holds at least its pinned slots.
 //!
 //! If a limit reduces a node's share, the other nodes get the difference in proportion to their

@@ -16,8 +16,9 @@ use crate::table::TableError;
 ///   get several in one step.
 /// - The number of a slot's replicas in one zone is at most
 ///   `max(zone limit, number before the plan)`.
-/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: if all remaining
-///   target nodes are full and must exchange slots, one of them gets one extra slot.
+/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: if the target
+///   nodes of all remaining moves are full and must exchange slots, one of these nodes gets one
+///   extra slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Step {
@@ -35,8 +36,8 @@ impl Step {
     }
 }
 
-/// Limits for each step of a plan. The limits do not apply to the first replicas of a slot, because
-/// a slot without replicas has no data to copy.
+/// Limits for each step of a plan. The limits do not apply when a slot without replicas gets its
+/// first replicas, because such a slot has no data to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(default))]
@@ -196,9 +197,9 @@ pub(super) fn schedule(
         blocked.append(&mut waiting);
         waiting = blocked;
         if taken.is_empty() {
-            // All remaining target nodes are full and wait for each other. To break the deadlock,
-            // one of them must exceed its limit by one slot. Choose a node that is not above its
-            // limit yet; there is always at least one.
+            // The target nodes of all remaining moves are full and wait for each other. To break
+            // the deadlock, one of them must exceed its limit by one slot. Choose a node that is
+            // not above its limit yet; there is always at least one.
             let at = waiting
                 .iter()
                 .position(|next| load[usize::from(next.to)] <= limit[usize::from(next.to)]);

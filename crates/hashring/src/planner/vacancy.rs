@@ -50,8 +50,8 @@ impl fmt::Display for Vacancy {
     }
 }
 
-/// Keeps only `placed` places of each row, and prefers the nodes with the lowest `rank`. Nodes of
-/// rank 0 always stay.
+/// Shortens each row to `placed` places, and keeps the nodes with the lowest `rank`. Nodes of rank
+/// 0 always stay.
 ///
 /// # Errors
 /// [`PlanError::TooFewZones`] if a row has more than `placed` nodes of rank 0. The cluster has at

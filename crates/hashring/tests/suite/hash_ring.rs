@@ -1,4 +1,4 @@
-//! Tests the ring that holds the caller's own nodes.
+//! Tests `HashRing`, the ring whose nodes are values of the caller's own type.
 
 use std::collections::BTreeSet;
 
@@ -111,8 +111,8 @@ fn a_ring_refuses_nodes_that_need_too_much_memory() {
     assert_eq!(ring.insert(Member::new("b").weighing(weight(533.0)), 1), Ok(None));
 }
 
-/// Compares the zones of the nodes with the best possible spread. Also checks that a shorter result
-/// of `get_n` is a prefix of a longer one.
+/// Checks that `get_n` spreads the nodes of a key over the zones as evenly as possible. Also checks
+/// that a shorter result of `get_n` is a prefix of a longer one.
 #[test]
 fn several_nodes_are_spread_over_the_zones() {
     let mut rng = Rng(8);
@@ -123,7 +123,7 @@ fn several_nodes_are_spread_over_the_zones() {
             let member = Member::new(&format!("n{number}"));
             let zone = rng.index(sizes.len() + 1);
             if zone == sizes.len() {
-                // A node without a zone counts as a zone.
+                // A node without a zone counts as a zone of its own.
                 ring.insert(member, 100 + number as usize).unwrap();
             } else {
                 sizes[zone] += 1;

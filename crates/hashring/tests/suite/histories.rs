@@ -64,7 +64,7 @@ fn member(rng: &mut Rng, shape: &Shape, number: u64) -> Member {
     member
 }
 
-/// Changes the cluster randomly, but keeps enough nodes.
+/// Changes the cluster randomly, but keeps enough nodes for all replicas of a slot.
 fn change(rng: &mut Rng, shape: &Shape, cluster: &mut Cluster, next: &mut u64) {
     let many =
         if rng.below(3) == 0 { rng.between(1, 1 + cluster.members.len() as u64 / 3) } else { 1 };

@@ -150,8 +150,8 @@ proptest! {
         }
     }
 
-    /// Mendelson et al.: minimal disruption and balance for removals in any order. Adding nodes
-    /// undoes the removals.
+    /// Mendelson et al.: nodes can be removed in any order. A removal moves only the keys of the
+    /// removed node, and the loads stay balanced. Adding nodes undoes the removals.
     #[test]
     fn anchor_supports_arbitrary_removals(seed in any::<u64>(), count in 2..60_u64) {
         let mut rng = Rng(seed);
@@ -274,7 +274,8 @@ fn ring_is_balanced_by_its_points() {
     assert!((0.01..0.05).contains(&many), "{many}");
 }
 
-/// `node` and `replicas` find the first node in different ways. Both must find the same node.
+/// The methods `node` and `replicas` find the first node of a key in different ways. Both must find
+/// the same node.
 #[test]
 fn ring_lookup_agrees_with_its_replicas() {
     for count in [1, 2, 9, 60] {

@@ -43,7 +43,7 @@ fn change(rng: &mut Rng, cluster: &mut Cluster, next: &mut usize, zones: u64) {
     *next += 1;
 }
 
-/// Carries out the plan and compares the result with the reported bounds.
+/// Carries out the plan and checks the load of each node against the bounds that the plan reports.
 fn carry_out(table: &mut Table, cluster: &Cluster, plan: &Plan, context: &str) {
     let loads = |table: &Table| -> BTreeMap<NodeId, u32> {
         plan.bounds.keys().map(|node| (*node, table.load(*node))).collect()

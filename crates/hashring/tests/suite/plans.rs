@@ -323,7 +323,8 @@ fn a_partly_filled_slot_gets_one_replica_per_step() {
     assert!(all.iter().all(|node| (3..=4).contains(&table.load(*node))));
 }
 
-/// A node that is both in the table and in the cluster counts only once towards the maximum.
+/// A node that is both in the table and in the cluster counts only once towards the maximum number
+/// of nodes.
 #[test]
 fn a_cluster_of_maximum_size_can_be_planned_again() {
     let mut cluster = cluster(members(NODES_MAX));

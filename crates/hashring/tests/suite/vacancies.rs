@@ -90,7 +90,7 @@ fn replicas_that_must_not_share_a_zone_stay_vacant() {
     assert_eq!(shared.vacancy, None);
     carry_out(&mut table, &shared);
     // Each slot now has a third replica, in the same zone as another replica. The planner cannot
-    // remove a replica, so planning fails if sharing a zone is forbidden.
+    // reduce the number of replicas, so planning fails if sharing a zone is forbidden.
     cluster.may_share_zones = false;
     let error = Plan::best_effort(&table, &cluster, &[], &Throttle::NONE).map(|_| ());
     assert_eq!(error, Err(PlanError::TooFewZones { replicas: 3, zones: 2 }));

@@ -37,7 +37,7 @@ pub enum Answer {
     Decided(Decision),
     /// The decision log has refused the request, and has recorded nothing. Contains the reason.
     LogRefused(LogRefusal),
-    /// The log has assigned this epoch to the coordinator.
+    /// The decision log has assigned this epoch to the coordinator.
     Epoch(Epoch),
     /// The store has carried out the requested step of the commit protocol, and this step has no
     /// result.

@@ -30,8 +30,9 @@ impl Rule for Branch {
     }
 }
 
-/// Finds the first vote whose store cannot run the chosen operations. Such a vote aborts the
-/// transaction. Returns the vote's index and its error, or `None` if there is no such vote.
+/// Finds the first vote whose store cannot run the operations of the chosen path. Such a vote
+/// aborts the transaction. Returns the vote's index and its error, or `None` if there is no such
+/// vote.
 #[must_use]
 pub fn refusal_in(votes: &[Bytes]) -> Option<(usize, KvError)> {
     let succeeds = all_hold(votes);

@@ -33,7 +33,8 @@ pub fn prepare(txn: TxnId, part: &TxnRequest, patience: Patience) -> Bytes {
 }
 
 /// Like [`prepare`], but also names the node that coordinates the transaction. With this node id,
-/// the store's leader can detect a lost coordinator: see [`Reader::parts`](crate::Reader::parts).
+/// the store's leader can detect that the coordinator has failed: see
+/// [`Reader::parts`](crate::Reader::parts).
 #[must_use]
 pub fn prepare_for(
     coordinator: NodeId,
@@ -98,8 +99,8 @@ pub fn decide_encoded(proposal: &Proposal, own: Bytes) -> Bytes {
 /// epochs. The answer is [`Epoch`](super::Answer::Epoch) or
 /// [`LogRefused`](super::Answer::LogRefused).
 ///
-/// An epoch is a number that the coordinator includes in its transaction ids. The epoch in turn
-/// includes `log`, the number of this store's log.
+/// An epoch is a number that the coordinator includes in its transaction ids. The upper bits of the
+/// epoch hold `log`, the number that identifies this store's decision log.
 #[must_use]
 pub fn open_epoch(log: u32, owner: &[u8]) -> Bytes {
     step(Step::OpenEpoch(OpenEpoch { log, owner: Bytes::copy_from_slice(owner) }))

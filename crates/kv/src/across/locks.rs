@@ -3,7 +3,8 @@
 //! Keys and leases share one lock table. A shared lock protects what a command reads or compares,
 //! and an exclusive lock protects what it writes. A put that names a lease needs a shared lock for
 //! this lease, so that the lease cannot end before the put. A transaction locks the keys of both
-//! branches and of nested transactions, because the branch is chosen later.
+//! branches and of nested transactions, because the store chooses the branch only after it has
+//! taken the locks.
 
 use std::ops::Bound;
 
@@ -36,8 +37,9 @@ pub(super) fn keys_of(leases: &Leases, id: i64) -> Vec<Bytes> {
     leases.attached(id).map(Bytes::copy_from_slice).collect()
 }
 
-/// The locks of an ordinary command. A command without locks never waits. The argument
-/// `revoked_keys` must be the result of the function [`revoked_keys`].
+/// The locks of an ordinary command, which is not a step of a transaction across stores. A command
+/// without locks never waits. The argument `revoked_keys` must be the result of the function
+/// [`revoked_keys`].
 pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec<Lock> {
     let mut locks = Vec::new();
     match operation {
@@ -62,7 +64,7 @@ pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec
     locks
 }
 
-/// Whether a part can change keys.
+/// Whether this part of a transaction can change keys.
 pub(super) fn writes(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => true,
@@ -71,7 +73,7 @@ pub(super) fn writes(txn: &TxnRequest) -> bool {
     })
 }
 
-/// The key at which a lock begins. `None` for the lock of a lease.
+/// The key at which the locked range begins. `None` for the lock of a lease.
 pub(super) fn first_key(lock: &Lock) -> Option<Bytes> {
     let (Span::Key(from) | Span::Range(from, _)) = &lock.span;
     (from.first() == Some(&KEYS)).then(|| from.slice(1..))

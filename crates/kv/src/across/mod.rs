@@ -18,26 +18,26 @@
 //!     │ ── forget ───────────────────────────────────────────────►
 //! ```
 //!
-//! Each replica has the state machines of `conclave-twopc`, and changes them when it applies a log
-//! entry. These state machines ask their caller to write records. The store does not write these
-//! records, because the log entry itself is already durable and replicated.
+//! Each replica runs the state machines of `conclave-twopc`, and passes inputs to them when it
+//! applies a log entry. These state machines ask their caller to write records. The store does not
+//! write these records, because the log entry itself is already durable and replicated.
 //!
 //! # Rules
-//! 1. The anchor is the store with the highest id. So at its anchor, a transaction waits only for
-//!    the locks of transactions whose anchors have higher ids. Without this rule, two transactions
-//!    could wait for each other.
+//! 1. The anchor is the store with the highest id. So a transaction that waits for locks at its
+//!    anchor can wait only for transactions whose anchors have higher ids. Without this rule, two
+//!    transactions could wait for each other.
 //! 2. The locks and the waiting commands are replicated state. They are in checkpoints and
 //!    snapshots, but not in the key-value history or its hashes. Without this rule, a replica would
 //!    forget the locks when it restarts. It would then apply a command that still waits on the
 //!    other replicas.
 //! 3. If an ordinary command needs a lock that is not free, it waits. Otherwise it could change
 //!    data that a part has compared. Waiting commands get their locks in order of arrival, and run
-//!    as soon as an entry releases the locks. Just before a command runs, the store checks the
-//!    request id, the permissions, the seal and the quota again. Without this check, the store
-//!    could apply a repeated request twice.
-//! 4. The expiry of a lease never waits. It skips leases that a part uses, and the leader later
-//!    proposes the expiry of these leases again. If the expiry waited, it could end a lease that a
-//!    new leader has renewed in the meantime.
+//!    as soon as an entry releases the locks. Just before a command runs, the store checks again
+//!    the request id, the permissions, the quota, and whether the store is *sealed* (marked as
+//!    deleted). Without this check, the store could apply a repeated request twice.
+//! 4. The command that expires leases never waits for locks. It skips leases that a part uses, and
+//!    the leader later proposes the expiry of these leases again. If the command waited, it could
+//!    end a lease that a new leader has renewed in the meantime.
 //! 5. A part locks each lease that one of its puts refers to. Without this rule, a lease could end
 //!    before the put. The put would then fail although the transaction is committed.
 //! 6. A vote reports whether each branch (success and failure) would fail, and with which error.
@@ -56,7 +56,7 @@
 //! # Limits
 //! A store has at most [`PARTS_MAX`] prepared parts and at most [`WAITING_MAX`] commands that wait.
 //! Together they have at most [`BYTES_MAX`] bytes. If a limit is reached, the store refuses new
-//! parts, and commands that would have to wait.
+//! parts. It also refuses commands that would have to wait.
 //!
 //! # Caveats
 //! * Revisions of different stores are not comparable. Reads at an old revision, serializable reads

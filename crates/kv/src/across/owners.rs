@@ -40,8 +40,9 @@ const REMEMBERED_MAX: usize = 4_096;
 /// Maximum number of decisions that the store keeps. The stored results of these transactions take
 /// up to 16 MiB.
 const DECISIONS_MAX: usize = 4_096;
-/// Maximum number of coordinator epochs whose finished transactions the store remembers. The limit
-/// applies to each decision log. A coordinator gets a new epoch each time it starts.
+/// Maximum number of coordinator epochs whose finished transactions the store remembers. The store
+/// counts the epochs of each decision log separately. A coordinator gets a new epoch each time it
+/// starts.
 const EPOCHS_MAX: usize = 128;
 /// Maximum number of clients that wait for the answer to one command. If another client arrives,
 /// the store drops the oldest client, which must ask again.
@@ -126,7 +127,7 @@ impl Owner {
     }
 }
 
-/// The changes about which the store must notify its observers.
+/// Changes in the state of transactions. The store must notify its observers about these changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Report {
     /// Whether locks were released.
@@ -301,8 +302,8 @@ impl Across {
         owner.clients.push(client);
     }
 
-    /// Passes an input to the state machine of the participant. Returns the participant's reply, or
-    /// `None` if the participant still waits for a vote.
+    /// Passes an input to the store's `participant` state machine. Returns the participant's reply,
+    /// or `None` if the participant still waits for the store's vote.
     pub(super) fn step(&mut self, input: Input) -> Result<Option<Reply>, ResourceError> {
         self.participant.step(NO_TIME, input)?;
         let mut effects = Vec::new();
@@ -341,7 +342,7 @@ impl Across {
         }
     }
 
-    /// Returns `None` if the log can still decide this transaction. If it cannot, returns the
+    /// Returns `None` if the decision log can still decide this transaction. Otherwise returns the
     /// answer for the coordinator: either the earlier decision, or the reason for a refusal.
     pub(super) fn standing(&self, txn: TxnId) -> Option<Answer> {
         let Some(decisions) = &self.decisions else {

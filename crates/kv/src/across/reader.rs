@@ -1,5 +1,4 @@
-//! Shows which keys the transactions in a store have locked, and which transactions are not
-//! finished.
+//! Shows which keys of a store are locked by transactions, and which transactions are not finished.
 
 use bytes::Bytes;
 use conclave_consensus::NodeId;
@@ -40,8 +39,9 @@ impl Reader {
     /// the [revision observers](crate::RevisionObserver) when its part of a transaction has ended.
     #[must_use]
     pub fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Option<View> {
-        // Check the locks and choose the revision under one lock of the state. Otherwise a
-        // transaction could begin and end between the two steps, and the read could miss it.
+        // Check the locks of transactions and choose the revision without unlocking `state` in
+        // between. Otherwise a transaction could begin and end between the two steps, and the read
+        // could miss it.
         let state = self.shared.state.peek();
         let is_locked =
             ranges.iter().any(|(key, range_end)| state.is_locked(&Interval::new(key, range_end)));
@@ -86,7 +86,7 @@ impl Reader {
     /// the transaction `after`, and has at most `limit` commits.
     ///
     /// `own` is the epoch of the calling coordinator. The list has only the commits that this
-    /// coordinator must finish: those from its own epoch and those from ended epochs.
+    /// coordinator must finish: the commits from its own epoch and from epochs that have ended.
     #[must_use]
     pub fn unfinished(&self, own: Epoch, after: TxnId, limit: usize) -> Vec<Unfinished> {
         let state = self.shared.state.peek();

@@ -1,4 +1,4 @@
-//! Stores the state about transactions in checkpoints.
+//! Saves a store's state for transactions across stores in checkpoints.
 //!
 //! Each checkpoint replaces all records, because they change with almost every transaction. Usually
 //! there are only a few records.

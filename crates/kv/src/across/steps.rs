@@ -78,8 +78,8 @@ impl Execution<'_> {
         #[cfg(feature = "mutants")]
         let txn = without_anchor(txn);
         let patience = if in_turn { Patience::InTurn } else { Patience::None };
-        // Give the participant's state machine an empty part. It needs no copy, because the
-        // [`Owner`] of the locks already stores the part.
+        // Give the participant's state machine an empty part. The state machine needs no copy of
+        // the real part, because the [`Owner`] of the locks already stores the part.
         let request = Request::Prepare { part: Bytes::new(), patience };
         match state.across().step(Input::Request { txn, request }) {
             Ok(None) => {}
@@ -133,7 +133,7 @@ impl Execution<'_> {
             response
         });
         // A mutant (a deliberate bug for tests) can make the operations fail. In that case, skip
-        // the panic below: the run must continue so that a checker can detect the bug.
+        // the panic below: the simulation must continue so that a checker can detect the bug.
         #[cfg(feature = "mutants")]
         if ran.is_err() && Mutant::ALL.iter().any(|bug| bug.is_of_transactions() && bug.is_on()) {
             return TxnResponse::default();
@@ -215,9 +215,9 @@ impl Execution<'_> {
         if across.are_free(&locks) {
             return self.decide_with_part(state, txn, message, agent, &part).map(Some);
         }
-        // Waiting cannot cause a deadlock. This store is the transaction's anchor: the one with the
-        // highest id among its stores. A transaction that holds locks here has an anchor with an
-        // even higher id, so the waits cannot form a cycle.
+        // Waiting cannot cause a deadlock. This store is the transaction's anchor, so it has the
+        // highest id of all stores in the transaction. Another transaction that holds locks here
+        // has an anchor with an even higher id, so the waits cannot form a cycle.
         let owner = Owner::new(txn, Role::Decision, entry);
         match across.acquire(owner, &locks, Patience::InTurn) {
             Ok(_) => Ok(None),
@@ -381,7 +381,7 @@ fn resolve(
         return Ok(None);
     }
     // A store records decisions only after it has assigned an epoch to a coordinator. Before that,
-    // it knows no outcomes, so it refuses the question.
+    // the store knows no outcomes, so it refuses the participant's request.
     let decisions = across.decisions.as_mut().ok_or(LogRefusal::EpochEnded);
     Ok(Some(match decisions.and_then(|decisions| decisions.resolve(txn)) {
         Ok(recorded) => Answer::Decided(recorded.answer),

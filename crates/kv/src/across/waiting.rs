@@ -27,8 +27,8 @@ use crate::{
 
 impl Execution<'_> {
     /// Applies a command that must respect the locks of transactions across stores. The command
-    /// waits if it needs a lock that is not free. This method handles every transaction step, and
-    /// all other commands while locks exist.
+    /// waits if it needs a lock that is not free. This method handles every step of a transaction.
+    /// While locks exist, it also handles all other commands.
     ///
     /// Returns the reply if a client waits for it. Returns `None` if no client waits, or if the
     /// client gets its reply later.
@@ -166,7 +166,7 @@ const TOO_MANY: KvError = KvError::Etcd(EtcdError::TooManyRequests);
 /// Removes a lease from `expire` if a prepared transaction uses the lease or one of its keys. The
 /// leader proposes the expiry again later.
 ///
-/// The expiry must not wait for the locks instead, because a new leader could renew the lease
+/// The command `expire` must not wait for the locks, because a new leader could renew the lease
 /// during the wait.
 fn keep_free_leases(state: &mut State, expire: &mut ExpireLeases) {
     let State { leases, across, .. } = state;

@@ -81,8 +81,9 @@ impl Auth {
         permitted(user.is_root() || allow(&Rights { user, leases }))
     }
 
-    /// Returns an error unless the caller has permission for all keys of a lease. As in etcd, an
-    /// outdated auth revision is ignored if the lease has no keys or the caller is root.
+    /// Returns an error unless the caller has permission for all keys of a lease. As in etcd, the
+    /// caller's auth revision (the version of the users and roles) may be outdated if the lease has
+    /// no keys or the caller is root.
     pub(super) fn lease_keys(
         &self,
         caller: Option<&Caller>,
@@ -115,7 +116,8 @@ impl Rights<'_> {
         self.user.writable.contain(&key)
             && (!prev_kv || self.user.readable.contain(&key))
             // As in etcd, a user can attach a key to a lease only if the user may revoke the lease.
-            // Revoking deletes the lease's keys, so it needs write permission for all of them.
+            // Revoking deletes the lease's keys, so the user needs write permission for all these
+            // keys.
             && self.leases.are_keys_in(*lease, &self.user.writable)
     }
 

@@ -122,7 +122,8 @@ impl Auth {
 
     fn grant_role(&mut self, name: &str, role: &str) -> Result<(), EtcdError> {
         let user = self.users.get_mut(name).ok_or(EtcdError::UserNotFound)?;
-        // As in etcd, the role `root` can be granted before it is added.
+        // As in etcd, the role `root` can be granted to a user even if this role does not exist
+        // yet.
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(EtcdError::RoleNotFound);
         }

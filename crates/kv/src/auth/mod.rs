@@ -14,9 +14,10 @@
 //!
 //! # Invariants
 //!
-//! 1. While authentication is enabled, a command for keys takes effect only if its caller was
-//!    identified at the current auth revision. Each revocation increases the auth revision, so no
-//!    request uses permissions that were revoked before the request was applied.
+//! 1. While authentication is enabled, a command that accesses keys takes effect only if its caller
+//!    was identified at the current auth revision. Each revocation of a permission increases the
+//!    auth revision, so no request uses permissions that were revoked before the request was
+//!    applied.
 //! 2. While authentication is enabled, the user `root` exists and has the role `root`.
 //! 3. Passwords and the secrets of tokens never reach this crate. The crate gets only hashes, and
 //!    the `Debug` output of its types does not contain these hashes.
@@ -26,7 +27,8 @@
 //! A token identifies a user for a limited time. A command distributes the token's digest to all
 //! members, and each member passes the digest to a [`TokenObserver`]. A token becomes invalid when
 //! its user gets a new password or is deleted, or when authentication is disabled.
-//! [`Reader::identify`](crate::Reader::identify) checks this.
+//! [`Reader::identify`](crate::Reader::identify) checks whether a token has become invalid in one
+//! of these ways.
 //!
 //! # Feature level
 //!
@@ -84,7 +86,7 @@ pub(crate) struct Auth {
     roles: BTreeMap<Box<str>, Permissions>,
     /// The records to write with the next checkpoint.
     changed: BTreeSet<RecordKey>,
-    /// Tokens that the observers have not received yet.
+    /// Issued tokens that the token observers have not received yet.
     issued: Vec<IssueToken>,
 }
 

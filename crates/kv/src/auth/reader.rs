@@ -20,17 +20,20 @@ use super::{
 };
 use crate::{interval::Interval, reader::Reader};
 
-/// Number of keys after which a check releases the lock, so that writes can continue.
+/// Number of keys after which a permission check releases the lock of the state, so that writes can
+/// continue.
 const KEYS_PAGE: usize = 1024;
-/// Number of leases after which a check releases the lock, so that writes can continue.
+/// Number of leases after which a permission check releases the lock of the state, so that writes
+/// can continue.
 const LEASES_PAGE: usize = 1024;
 
 /// Receives the authentication tokens that the store issues. The apply thread calls the observer,
 /// so the observer must not block.
 pub trait TokenObserver: Send + Sync + fmt::Debug {
-    /// Receives issued tokens, before their proposers get an answer. After a restart, replayed
-    /// commands deliver their tokens again. If the member skips commands by installing a snapshot,
-    /// their tokens are not delivered.
+    /// Receives issued tokens. The store calls this method before it answers the commands that
+    /// issued the tokens. After a restart, replayed commands deliver their tokens again. If the
+    /// member skips commands by installing a snapshot, the observer does not get the tokens of the
+    /// skipped commands.
     fn issued(&self, tokens: &[IssueToken]);
 }
 
@@ -203,8 +206,8 @@ impl Reader {
         !auth.enabled || auth.lease_keys(caller, leases, id, |user| &user.readable).is_ok()
     }
 
-    /// Checks whether the caller is allowed to read each of these keys. Releases the lock after
-    /// each page, so that writes can continue.
+    /// Checks whether the caller is allowed to read each of these keys. Releases the lock of the
+    /// state after every `KEYS_PAGE` keys, so that writes can continue.
     fn authorize_keys(&self, caller: Option<&Caller>, keys: &[Bytes]) -> Result<(), EtcdError> {
         for page in keys.chunks(KEYS_PAGE) {
             let auth = &self.shared.state.peek().auth;
@@ -218,8 +221,8 @@ impl Reader {
         identified(caller).map(drop)
     }
 
-    /// Checks whether the caller is allowed to read the keys of all leases. Releases the lock after
-    /// each page, so that writes can continue.
+    /// Checks whether the caller is allowed to read the keys of all leases. Releases the lock of
+    /// the state after every `LEASES_PAGE` leases, so that writes can continue.
     fn authorize_leases(&self, caller: Option<&Caller>) -> Result<(), EtcdError> {
         let mut from = Some(i64::MIN);
         while let Some(id) = from {
@@ -317,7 +320,8 @@ impl Reader {
         })
     }
 
-    /// Calls `read` with the users and roles. Returns an error instead, unless one of these holds:
+    /// Calls `read` with the users and roles if one of these conditions holds, and otherwise
+    /// returns an error:
     ///
     /// - The caller is root.
     /// - `may` returns true.

@@ -14,7 +14,8 @@ use prost::Message;
 use super::{Auth, FIRST_REVISION, Password, Permissions, ROOT, User};
 use crate::layout::{AUTH, damaged};
 
-/// Estimated memory of a changed record, including the pair that a checkpoint writes for it.
+/// Estimated memory of a changed record, including the key-value pair that a checkpoint writes for
+/// it.
 const CHANGE_COST_BYTES: usize = 256;
 
 /// Identifies a stored record: a role, a user or the settings. The sort order matches the order of

@@ -12,11 +12,12 @@ use crate::{
     reader::Reader,
 };
 
-/// Maximum number of keys that one read returns. After finding a folder, the next read asks for
-/// only one key, because that key is probably in another folder.
+/// Maximum number of keys that one read returns. If a read finds a folder, the next read asks for
+/// only one key. That key is probably in another folder, whose other keys the list would skip
+/// anyway.
 const KEYS_MAX: usize = 256;
 
-/// A request for a part of a list.
+/// A request for one page of a list of keys and folders.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// Only keys that begin with these bytes are listed.
@@ -27,7 +28,7 @@ pub struct Listing {
     pub from: Bytes,
     /// Maximum number of rows.
     pub rows_max: usize,
-    /// Maximum number of bytes of each value.
+    /// Maximum number of bytes that the list shows of each value.
     pub excerpt_bytes_max: usize,
 }
 
@@ -49,12 +50,12 @@ pub enum Row {
     Key(Excerpt),
 }
 
-/// A part of a list, in key order.
+/// One page of a list of keys and folders, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     /// The rows.
     pub rows: Vec<Row>,
-    /// The key at which the next part begins. `None` if there are no further rows.
+    /// The key at which the next page begins. `None` if there are no further rows.
     pub next: Option<Bytes>,
 }
 

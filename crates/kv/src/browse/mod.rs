@@ -1,4 +1,5 @@
-//! Reads for people who browse a store: folders of keys, and the history of one key.
+//! Provides the reads that a person needs to browse a store: folders of keys, and the history of
+//! one key.
 //!
 //! These reads return excerpts of the values, because a list of keys can have values of many
 //! megabytes.

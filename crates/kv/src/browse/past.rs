@@ -15,7 +15,8 @@ use crate::{
     reader::Reader,
 };
 
-/// Maximum number of attempts. A read starts again if a snapshot has meanwhile replaced the state.
+/// Maximum number of attempts to read the changes of a key. A read starts again if a snapshot has
+/// meanwhile replaced the state.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Some changes of a key, the newest first.
@@ -95,9 +96,10 @@ impl Reader {
         past: &mut Past,
     ) -> Result<(), KvError> {
         let store = &*self.shared.store;
-        // The key's newest stored change may exist only in the index, without a separate key-value
-        // pair. A checkpoint can move it from the index to a separate pair at any time. Read the
-        // index first, so that the read cannot miss the change.
+        // The key's newest stored change may exist only in the index (the newest state of each
+        // key), without a separate key-value pair. A checkpoint can move this change from the index
+        // to a separate pair at any time. Read the index first, so that the read cannot miss the
+        // change.
         if may_be_alone(store.checkpoint().as_ref())?
             && let Some((found, stored)) = alone(store, wanted.key)?
             && let (_, modified) = layout::split_generation_key(&found)?
@@ -133,7 +135,8 @@ impl Wanted<'_> {
         past.has_more
     }
 
-    /// Copies only the first bytes of the value, because the caller can hold the lock of the state.
+    /// Adds a change to `past`. Copies only the first bytes of the value: the caller may hold the
+    /// lock of the state, so the copy must be fast.
     fn add(&mut self, numbers: &layout::Numbers, value: &[u8], past: &mut Past) {
         self.read_bytes += value.len();
         let excerpt = Bytes::copy_from_slice(&value[..value.len().min(self.excerpt_bytes_max)]);
@@ -149,7 +152,8 @@ impl Past {
     fn hide_compacted(&mut self, before: i64, compacted: i64) {
         let readable = self.changes.partition_point(|change| change.kv.mod_revision > compacted);
         // The newest change at or below the compaction revision stays visible, unless it is a
-        // deletion. But if `before <= compacted`, the previous page has already returned it.
+        // deletion. But if `before <= compacted`, the previous page has already returned that
+        // change.
         let is_kept = before > compacted
             && self.changes.get(readable).is_some_and(|change| change.kv.version > 0);
         let kept = readable + usize::from(is_kept);

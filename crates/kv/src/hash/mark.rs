@@ -5,7 +5,7 @@
 //! background, while it continues to apply commands. But leases, users, alarms and registered nodes
 //! have no revisions. For these, the replicas need a common position in the log. A *mark* is a
 //! command that provides this position. When a replica applies a mark, it remembers the current
-//! revisions and the checksum of the data that has no revisions.
+//! revision, the compaction revision, and the checksum of the data that has no revisions.
 //!
 //! During a calculation, the state engine cannot free the space of replaced data. So the replicas
 //! compare a large store in parts, with a new mark for each part.
@@ -22,8 +22,9 @@ use prost::Message;
 use super::Hashing;
 use crate::{command::KvError, reader::Reader, state::State};
 
-/// Version of the checksum calculation. Replicas with different versions must not compare their
-/// checksums. Increase this number whenever new code gives the same state a different checksum.
+/// Version of the checksum calculation. Replicas must not compare their checksums if this number
+/// differs between them. Increase this number whenever new code gives the same state a different
+/// checksum.
 pub const CHECKSUM_FORMAT: u32 = 2;
 
 /// The checksum of a part of the keys, and of all data outside the key space.
@@ -51,8 +52,8 @@ impl Mark {
     /// leases and users, so the duration depends on their number.
     pub(crate) fn new(slot: Slot, state: &State) -> Self {
         let mut hasher = Hasher::new();
-        // Ignore the format: members with different versions can store the same state in different
-        // formats.
+        // Ignore the number of the storage format: members with different versions of Conclave can
+        // store the same state in different formats.
         let record = CheckpointRecord { format: 0, ..state.record() };
         hasher.update(&record.encode_to_vec());
         state.leases.hash(&mut hasher);

@@ -1,6 +1,6 @@
 //! Reads ranges of keys at one revision, one page at a time.
 //!
-//! For each page, the reader takes the lock only once. While the reader has the lock, it copies the
+//! For each page, the reader takes the lock of the store's state, and copies in one step the page's
 //! data that is in memory. Then the reader releases the lock and reads the missing data from the
 //! engine. At the end, the reader checks that the page's revision is still readable. If the
 //! revision is no longer readable, a compaction may have removed a *generation* (a version of a
@@ -430,8 +430,8 @@ fn check(state: &State, view: View) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Returns an error if a *generation* (one version of a key) was not found. Either it was compacted
-/// meanwhile, or the engine is damaged.
+/// Returns an error if a *generation* (one version of a key) was not found. Either a compaction has
+/// removed the generation in the meantime, or the engine is damaged.
 fn check_found(found: bool, shared: &Shared, view: View) -> Result<(), KvError> {
     if found {
         return Ok(());
