@@ -1,10 +1,10 @@
 //! Jump (Lamping & Veach, *A Fast, Minimal Memory, Consistent Hash Algorithm*, 2014).
 //!
 //! Buckets are numbered from 0, and only the last one can be removed. When the number of buckets
-//! grows from `n` to `n + 1`, each key either moves to the new bucket, with probability `1/(n +
-//! 1)`, or stays in its bucket. The algorithm does not try every number of buckets: it directly
-//! computes the next number of buckets at which the key moves. This step is a *jump*. So a lookup
-//! takes about `ln n` steps and needs no memory.
+//! grows from `n` to `n + 1`, each key either moves to the new bucket, with probability
+//! `1/(n + 1)`, or stays in its bucket. The algorithm does not try every number of buckets: it
+//! directly computes the next number of buckets at which the key moves. This step is a *jump*. So a
+//! lookup takes about `ln n` steps and needs no memory.
 //!
 //! This code gives the same buckets as the paper's code, so it agrees with implementations in other
 //! languages.
