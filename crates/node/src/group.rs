@@ -11,8 +11,8 @@ use conclave_kv::Reader;
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
-/// Whether this node is the only member. Pass the configuration that is in effect. Do not pass the
-/// newest configuration in the log, because under Multi-Paxos it may never take effect.
+/// Whether this node is the only member. Pass the membership that is in effect. Do not pass the
+/// newest membership in the log, because under Multi-Paxos it may never take effect.
 pub(crate) fn is_sole_member(membership: &Membership, node: NodeId) -> bool {
     membership.voters.len() == 1 && membership.nodes.values().eq([&node])
 }
@@ -27,7 +27,7 @@ pub(crate) struct Group<R = Reader> {
     pub(crate) reader: R,
     /// Receives an update whenever the group gets or loses a leader.
     pub(crate) role: watch::Receiver<Role>,
-    /// Receives each configuration that is committed and applied on this node.
+    /// Receives each membership that is committed and applied on this node.
     pub(crate) membership: watch::Receiver<Membership>,
 }
 
@@ -101,7 +101,7 @@ impl<R> Group<R> {
         self.handle.reconfigure(self.id, changes.to_vec()).await
     }
 
-    /// Adds a learner with an id from the catalog.
+    /// Adds a learner on `node`. Its id, `replica`, comes from the catalog.
     pub(crate) async fn add_learner(
         &self,
         replica: ReplicaId,

@@ -16,7 +16,7 @@ pub(crate) const IDENTITY_NEW: &str = "IDENTITY.new";
 /// Records the ids of the other members' data directories.
 pub(crate) const PEERS: &str = "PEERS";
 pub(crate) const PEERS_NEW: &str = "PEERS.new";
-/// The directory of the certificate that the node made for clients.
+/// The directory of the certificate that the node made for its client port.
 pub(crate) const FIXTURES: &str = "fixtures";
 /// The default directory of the log.
 pub(crate) const LOG: &str = "log";
@@ -33,8 +33,8 @@ pub(crate) fn is_in_use(data_dir: &Path) -> bool {
     data_dir.join(IDENTITY).exists()
 }
 
-/// Whether a log is expected in the data directory. This is the case if `STATE` or `PEERS` exists,
-/// because the node creates both after the log.
+/// Whether the member has run before, so that its write-ahead log must exist. This is the case if
+/// `STATE` or `PEERS` exists, because the node creates both after the log.
 pub(crate) fn has_run(data_dir: &Path) -> bool {
     data_dir.join(STATE).exists() || data_dir.join(PEERS).exists()
 }
@@ -56,8 +56,8 @@ pub(crate) fn replace_text(
     text: &[u8],
     mode: u32,
 ) -> io::Result<()> {
-    // An interrupted attempt may have left the file with other permissions, so delete the file and
-    // create it again.
+    // An interrupted attempt may have left the temporary file with other permissions, so delete the
+    // file and create it again.
     remove(temporary)?;
     let mut options = File::options();
     options.write(true).create_new(true);

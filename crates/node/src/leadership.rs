@@ -21,7 +21,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// there is no leader for a moment.
 const ELECTION_LIMIT: Duration = Duration::from_secs(2);
 
-/// Transfers leadership from this member to the member `to`. Returns when the transfer is complete.
+/// Transfers leadership from this member to the member `to`. Waits until the transfer is complete.
 ///
 /// # Errors
 /// `NotLeader` if this member does not lead, `BadLeaderTransferee` if the other member cannot lead,
@@ -71,7 +71,8 @@ pub(crate) async fn hand_over<R>(group: &Group<R>, own: NodeId) {
         return;
     }
     let Some(status) = group.status().await else { return };
-    // Choose the voter with the most complete log, because it needs the least time to catch up.
+    // As the next leader, choose the voter with the most complete log, because it needs the least
+    // time to catch up.
     let heir = status
         .progress
         .iter()

@@ -3,9 +3,9 @@
 //!
 //! While a downgrade is enabled, the members do not begin to use newer features. Their state keeps
 //! a layout that the first released version can read. The log does not record that a downgrade is
-//! enabled, because the first released version would skip such a command. Each member keeps this
-//! setting only in memory, and loses it at a restart. Newer features stay blocked as long as the
-//! downgrade is enabled on at least one member.
+//! enabled, because the first released version would skip such a command. Each member remembers
+//! only in memory that a downgrade is enabled, and forgets this at a restart. Newer features stay
+//! blocked as long as the downgrade is enabled on at least one member.
 
 use std::sync::atomic::Ordering;
 
@@ -72,7 +72,8 @@ impl Features {
         self.check_data(&before)?;
         if step == Downgrade::Enable {
             let after = self.ask_members(Some(Request::SetDowngrade(true))).await;
-            // The cluster may have begun to use a newer feature since the first check.
+            // The cluster may have begun to use a newer feature since the call of `check_data`
+            // above.
             if let Err(refused) = self.check_data(&after) {
                 self.ask_members(Some(Request::SetDowngrade(false))).await;
                 return Err(refused);

@@ -119,7 +119,7 @@ impl Features {
 
     /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the
     /// store `default`, regardless of the store's size at startup. If this member has no such
-    /// record, it asks the others, because it may have been down at the time.
+    /// record, it asks the others, because it may have been down when they made their records.
     pub(crate) async fn has_default_quota(&self) -> bool {
         self.default_quota.applies()
             || self.ask_members(None).await.values().flatten().any(|status| status.default_quota)
@@ -130,8 +130,8 @@ impl Features {
         self.ask_members(Some(Request::ApplyDefaultQuota(true))).await;
     }
 
-    /// Sends a request to these members, and waits for their answers. `nodes` can contain this
-    /// member. Without a request, the members only report their status.
+    /// Sends a request to the members in `nodes`, and waits for their answers. `nodes` can contain
+    /// this member. Without a request, the members only report their status.
     async fn ask_all(&self, nodes: &BTreeSet<NodeId>, request: Option<Request>) -> Statuses {
         let ask = |node: NodeId| async move {
             if node == self.own {

@@ -153,8 +153,8 @@ impl Features {
             let others: BTreeSet<NodeId> =
                 config.nodes.into_values().filter(|node| !promised.contains(node)).collect();
             if others.is_empty() {
-                // Propose only in `ballot`, in which the leader read the membership. A later ballot
-                // could have a new member that has not promised.
+                // Propose only in `ballot`, in which the leader read the membership. In a later
+                // ballot, the group could have a new member that has not promised.
                 let command = command::raise_feature_level(level);
                 self.group.propose_in(ballot, command).await.map_err(error_of)?;
                 tracing::info!(level, "newer features are in use; older versions are refused");
@@ -184,7 +184,8 @@ impl Features {
         Ok(promised.map(|(node, _)| node).collect())
     }
 
-    /// Checks that these members support `level` and can promise to refuse older versions.
+    /// Checks that the members in `statuses` support `level` and can promise to refuse older
+    /// versions.
     fn check_support(&self, level: u32, statuses: &Statuses) -> Result<(), FeatureError> {
         let older = self
             .names(statuses, |status| status.is_some_and(|status| status.supported_level < level));

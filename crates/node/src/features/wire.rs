@@ -11,14 +11,14 @@ use prost::Message as _;
 use crate::backend::FeatureError;
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// questions. This struct declares only the field for questions about features.
+/// requests. This struct declares only the field for requests about features.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "7")]
     feature: Option<Question>,
 }
 
-/// A question to another member.
+/// Asks another member for its status, and can also contain a `Request`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Question {
     /// Without a request, the member only reports its status.
@@ -26,7 +26,7 @@ pub(crate) struct Question {
     pub(super) request: Option<Request>,
 }
 
-/// A request to another member.
+/// An action that one member asks another member to carry out.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
 pub(super) enum Request {
     /// Permanently refuse versions that do not support this feature level.
@@ -45,8 +45,8 @@ pub(super) enum Request {
 }
 
 impl Question {
-    /// Returns the question in another member's request, or `None` if the request does not concern
-    /// features.
+    /// Decodes another member's request as a `Question`. Returns `None` if the request does not
+    /// concern features.
     pub(crate) fn find(request: &Bytes) -> Option<Self> {
         Envelope::decode(request.clone()).ok()?.feature
     }

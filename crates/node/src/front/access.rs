@@ -74,11 +74,11 @@ impl Access {
     }
 }
 
-/// Whether the page comes from this node.
+/// Whether the web page that sent the request comes from this node.
 fn is_own<B>(origin: &HeaderValue, request: &Request<B>) -> bool {
-    // Use the browser's header `sec-fetch-site` if it is present. It is more reliable, because a
-    // node behind a proxy does not know which host name the browser uses. Browsers send this header
-    // only over TLS or to `localhost`.
+    // Use the browser's header `sec-fetch-site` if it is present. It is more reliable than a
+    // comparison of host names, because a node behind a proxy does not know which host name the
+    // browser uses. Browsers send this header only over TLS or to `localhost`.
     if let Some(verdict) = request.headers().get("sec-fetch-site") {
         return verdict == "same-origin";
     }

@@ -1,7 +1,7 @@
 //! Limits the number of client connections, and closes idle ones.
 //!
-//! The node reserves some file descriptors for the log, the state and the peers. Each remaining
-//! descriptor allows one client connection, and the code calls it a *place*
+//! The node reserves some file descriptors for the log, the state files and the connections to
+//! peers. Each remaining descriptor allows one client connection, and the code calls it a *place*
 //! ([`open_files`](crate::open_files)). If no place is free, new connections wait in the listener's
 //! queue, as in etcd. In this case, the server also closes idle connections much sooner
 //! ([`IdleLimits`]).
@@ -54,7 +54,7 @@ struct IdleLimits {
     silent: Duration,
     /// Maximum time until the client's first request.
     unused: Duration,
-    /// Maximum time after the client's last request has ended.
+    /// Maximum idle time after the client's last request has ended.
     idle: Duration,
 }
 
@@ -150,7 +150,7 @@ impl Client {
         Request(Arc::clone(self))
     }
 
-    /// Returns when `stopped` completes or when the connection has been idle for too long.
+    /// Waits until `stopped` completes or the connection has been idle for too long.
     pub(super) async fn wait_for_close(&self, stopped: impl Future<Output = ()>) {
         tokio::select! {
             () = stopped => {}
@@ -258,7 +258,7 @@ impl Clients {
 #[derive(Debug, Default)]
 struct Sweep {
     seen: Vec<ConnectionState>,
-    /// Number of connections that had not yet received any request at the last check.
+    /// Number of connections that had never had a request at the time of the last check.
     unused: usize,
 }
 
@@ -357,9 +357,9 @@ impl Listener {
         Self { socket, clients, failures: Mutex::default() }
     }
 
-    /// Waits until another connection is allowed, and accepts the next one. After a failure, this
-    /// function pauses for a time within [`ACCEPT_PAUSES`] and tries again. If the caller drops the
-    /// future, no connection is lost.
+    /// Waits until the number of connections is below the maximum, and accepts the next connection.
+    /// After a failure, this function pauses for a time within [`ACCEPT_PAUSES`] and tries again.
+    /// If the caller drops the future, no connection is lost.
     pub(super) async fn accept(&self) -> (Accepted, Arc<Client>) {
         let place = self.clients.admit().await;
         loop {
@@ -412,7 +412,7 @@ mod tests {
             (client, task)
         }
 
-        /// Advances the time, and runs one check per second.
+        /// Advances the time, and runs one check for idle connections per second.
         fn pass(&mut self, limits: IdleLimits, time: Duration) {
             for _ in 0..=time.as_secs() {
                 self.sweep

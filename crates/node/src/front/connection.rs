@@ -39,15 +39,16 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// Maximum number of unread bytes per connection.
 ///
-/// The HTTP/2 library also derives a limit on small unread frames from this value, and closes a
-/// connection that exceeds it. The limit is about 139,000 frames of the size of a lease renewal.
-/// One stream alone cannot reach it, because the window of a stream holds only half as many
-/// renewals.
+/// From this value, the HTTP/2 library also derives a limit on the number of small unread frames.
+/// It closes a connection that exceeds this limit. The limit is about 139,000 frames of the size of
+/// a lease renewal. One stream alone cannot reach the limit, because the window of a stream holds
+/// only half as many renewals.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
 /// Maximum number of early cancellations per connection. A cancellation is early if the server has
-/// not accepted the request yet. The HTTP/2 library closes the connection above this limit. Its
-/// default of 20 is too low for a client that cancels many calls at once. Go's server has no limit.
+/// not accepted the request yet. The HTTP/2 library closes the connection above this limit. The
+/// library's default of 20 is too low for a client that cancels many calls at once. Go's server has
+/// no limit.
 const CANCELLED_MAX: usize = 16 * 1024;
 
 /// Maximum size of a request's headers in bytes. The HTTP/2 library's default of 16 KiB is too
@@ -71,7 +72,8 @@ struct Options {
 }
 
 impl Options {
-    /// Configures a server for HTTP/1.1 and HTTP/2. `streams` receives the HTTP/2 streams.
+    /// Configures a server for HTTP/1.1 and HTTP/2. `streams` is the executor that runs the HTTP/2
+    /// streams.
     fn http(self, streams: Streams, heads: HeadTimer) -> auto::Builder<Streams> {
         let mut http = auto::Builder::new(streams);
         http.http1().timer(heads).header_read_timeout(HEAD_TIMEOUT);
@@ -204,8 +206,8 @@ impl Connections {
     }
 }
 
-/// The threads that serve connections, one per core. Each thread has a token (an `Arc`), and each
-/// of its connections holds a clone. So the reference count shows the load of the thread.
+/// The threads that serve connections, one per CPU core. Each thread has a token (an `Arc`), and
+/// each of its connections holds a clone. So the reference count shows the load of the thread.
 #[derive(Debug)]
 pub(super) struct Threads(Vec<(Thread, ConnectionToken)>);
 
@@ -231,7 +233,7 @@ impl Threads {
     }
 }
 
-/// Returns when the node stops or the [`Front`](super::Front) has been dropped.
+/// Waits until the node stops or the [`Front`](super::Front) has been dropped.
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
     // An error means that `Front` was dropped, so stop in both cases. `map` drops the guard from
     // `wait_for` at once, because the guard locks the channel's value.

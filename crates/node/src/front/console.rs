@@ -1,4 +1,5 @@
-//! Sends the console's questions to other members, and answers the questions of their consoles.
+//! Sends the console's requests for data (`Question`) to other members, and answers the same
+//! requests from their consoles.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ const ASK: &str = "/conclave.members.Console/Ask";
 /// Error text if the member cannot be reached. [`UNREACHABLE`] would be misleading here, because
 /// its text mentions the replicas of a store.
 const UNCONNECTED: &str = "etcdserver: there is no connection to the member";
-/// Maximum size of a question in bytes. The largest question is one about a thousand stores.
+/// Maximum size of a question in bytes. The largest question asks for the data of 1,000 stores.
 const QUESTION_BYTES_MAX: usize = 1 << 16;
 
 impl Peers for Orders {

@@ -58,7 +58,7 @@ pub(super) struct Dispatch {
     from: Option<SocketAddr>,
     /// Details of the TLS session. `None` if the connection uses plain text.
     secured: Option<Secured>,
-    /// The connection as the console shows it. `None` without the console.
+    /// The connection as the console shows it. `None` if the console is turned off.
     connected: Option<Arc<Connected>>,
     /// Whether the requests come from another member, which forwards them.
     from_member: bool,
@@ -189,7 +189,7 @@ impl Dispatch {
         self.shared.transactions.stop();
     }
 
-    /// Adds the name of the client's certificate to its request.
+    /// Adds the name in the client's certificate to the request.
     fn add_identity(&self, request: &mut Request<Incoming>) {
         let secured = if self.from_member {
             forwarding::take_certificate(request.headers_mut())
@@ -252,9 +252,10 @@ impl Dispatch {
         }
     }
 
-    /// Prepares a request for a transaction across stores. Attaches the chosen store, and a
-    /// function that checks the client's access to a store. Always returns `None`, because every
-    /// member can serve a transaction without forwarding it.
+    /// Prepares a request for a transaction across stores. Attaches the store that the request
+    /// selects, and a function that checks the client's access to a store. On success, the result
+    /// is always `None`, which means that this member serves the request. Every member can serve a
+    /// transaction without forwarding it.
     fn choose_parts(
         &self,
         request: &mut Request<CallBody>,
@@ -285,7 +286,7 @@ impl Dispatch {
 
     async fn answer_http(&self, request: Request<Incoming>) -> Response<Body> {
         let Shared { others, endpoints, access, gateway, console, .. } = &*self.shared;
-        // The page of the console sends its questions through the JSON gateway.
+        // The console needs the JSON gateway, because its web page sends requests through it.
         let has_console = gateway.is_some() && console.is_some();
         if self.offer == Offer::Metrics
             && !(has_console && page::is_served_with_metrics(request.uri().path()))
@@ -342,7 +343,7 @@ impl Dispatch {
     }
 }
 
-/// Returns the same error as Go's gRPC server for an unknown path.
+/// Returns the error for an unknown path. Go's gRPC server returns the same error.
 fn unknown(path: &str) -> Status {
     let Some((service, method)) = path.trim_start_matches('/').rsplit_once('/') else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));

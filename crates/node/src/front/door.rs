@@ -1,5 +1,5 @@
 //! Finds out whether a new connection uses TLS or plain text, and whether the listening address
-//! allows this. Also performs the TLS handshake.
+//! allows this protocol. Also performs the TLS handshake.
 //!
 //! The first byte of a connection shows whether the client uses TLS. So one address can serve both
 //! TLS and plain text, as in etcd. If a client uses the wrong protocol, the node logs a message.

@@ -81,16 +81,17 @@ pub(super) struct Forwarding {
     failed: Arc<Failed>,
 }
 
-/// For each store, the last member that failed to answer. The next call skips ahead to the member
-/// after it in the list. So one damaged replica cannot make all calls fail.
+/// For each store, the last member that failed to answer. The next call to the store first tries
+/// the member that follows the failed one in the store's list of members. So one damaged replica
+/// cannot make all calls fail.
 #[derive(Default)]
 struct Failed(Mutex<HashMap<String, u64>>);
 
 impl Failed {
     fn remember(&self, store: &str, member: u64) {
         let mut failed = self.0.lock();
-        // At `STORES_MAX` entries, some entries belong to deleted stores. Clear the map to bound
-        // its size.
+        // If the map has reached `STORES_MAX` entries, some entries belong to deleted stores. Clear
+        // the map to bound its size.
         if failed.len() >= STORES_MAX {
             failed.clear();
         }
@@ -216,8 +217,7 @@ fn address_to_member(request: &mut Request<CallBody>) {
     }
 }
 
-/// Removes the name of the client's certificate from the headers of a forwarded call, and returns
-/// it.
+/// Takes the name in the client's certificate out of the headers of a forwarded call.
 pub(super) fn take_certificate(headers: &mut HeaderMap) -> Option<Secured> {
     let name = headers.remove(CERTIFICATE)?;
     let name = std::str::from_utf8(name.as_bytes()).ok()?;

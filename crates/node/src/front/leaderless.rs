@@ -78,8 +78,8 @@ impl LeaderMonitor {
         }
         Box::pin(async move {
             if ends.changed().await.is_err() {
-                // An error means that the server for clients (`Front`) was dropped. All its
-                // connections end then, so this future does not have to complete.
+                // An error means that the server for clients (`Front`) was dropped. In this case,
+                // all client connections end anyway, so this future does not have to complete.
                 pending().await
             }
         })

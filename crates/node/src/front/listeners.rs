@@ -32,7 +32,7 @@ pub enum ListenError {
         /// The error of the operating system or of TLS.
         r#source: io::Error,
     },
-    /// The address is a domain name.
+    /// The address is a domain name, but a listener needs an IP address.
     #[error("cannot listen: {0}")]
     Address(UrlError),
     /// The threads for connections cannot be started.

@@ -1,5 +1,6 @@
 //! Makes and answers calls between members. These calls use the same connections as forwarded
-//! calls. Clients cannot make them, because the table of methods does not contain their paths.
+//! calls. Clients cannot make calls between members, because the table of methods does not contain
+//! their paths.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -68,7 +68,7 @@ pub const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 /// clients still answers health checks at these addresses.
 const PROBES_MAX: usize = 32;
 
-/// The requests that an address serves.
+/// The kinds of requests that an address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Offer {
     Everything,

@@ -36,7 +36,7 @@ const PARTS: &str = "/conclave.members.Stores/Parts";
 /// The path of a call that asks a coordinator which transactions it still runs.
 const RUNNING: &str = "/conclave.members.Stores/Running";
 
-/// Pause before the search for a replica begins again.
+/// Pause before the next attempt to reach a replica of the store.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Maximum time to wait for another member's list of prepared parts of transactions.
 const PARTS_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -184,7 +184,8 @@ impl Route for Orders {
 
 impl OtherStores {
     /// Applies a command on this member, or on another member with a replica of the store. Retries
-    /// until the request timeout has passed. For `is_step`, see [`Route::apply_step`].
+    /// until the request timeout has passed. `is_step` says that the command is an idempotent step
+    /// of two-phase commit, see [`Route::apply_step`].
     async fn apply(
         self: &Arc<Self>,
         store: u64,
@@ -236,8 +237,8 @@ impl OtherStores {
         }
     }
 
-    /// Sends a member's command to all other members with a replica of the store. Returns the first
-    /// reply, or `None` if all calls fail.
+    /// Sends a command to all other members with a replica of the store, on behalf of this member
+    /// and not of a client. Returns the first reply, or `None` if all calls fail.
     async fn ask_all(self: &Arc<Self>, store: u64, command: &Bytes) -> Option<Bytes> {
         let ask = |member| self.order(vec![member], store, &Credentials::Member, command.clone());
         let members = self.stores.replicas()?.elsewhere(store);

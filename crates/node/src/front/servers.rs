@@ -135,7 +135,7 @@ impl Servers {
             |request: Request<CallBody>| request.map(|body| LimitedBody::new(body, one_message));
         let requires_leader = leaderless::requires_leader(request.headers());
         let admission = self.serving.admission(METHODS[method].need, &request);
-        // These clones are cheap, because a server contains only an `Arc` and a few options.
+        // These clones are cheap, because a server contains only an `Arc` and a few settings.
         let future: ResponseFuture = match METHODS[method].server {
             Server::Kv => self.kv.clone().call(arriving(request)),
             Server::Cluster => self.cluster.clone().call(arriving(request)),

@@ -5,8 +5,9 @@
 //! - It reports no support for vectored writes. So the HTTP/2 codec combines frames of up to a
 //!   kilobyte in one buffer. With vectored writes, each frame of 256 bytes or more would need its
 //!   own system call.
-//! - It delays a short write, and sends it together with the next write. This helps with larger
-//!   frames, where the codec first writes only the frame's header.
+//! - It delays a short write, and sends it together with the next write. This helps with frames
+//!   above a kilobyte, because the codec writes the header of such a frame separately from its
+//!   payload.
 //!
 //! A flush also sends the delayed write. The codec flushes whenever it has written all its data.
 

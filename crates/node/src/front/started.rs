@@ -39,8 +39,8 @@ impl Started {
             || Arc::strong_count(&self.servers.serving) > self.references
     }
 
-    /// Whether the servers may know the client of a lease that still exists. The console shows this
-    /// information.
+    /// Whether the servers may have recorded which client uses a lease that still exists. The
+    /// console shows these records.
     fn knows_lease_clients(&self) -> bool {
         let serving = &self.servers.serving;
         serving.lease_clients.as_ref().is_some_and(|clients| !clients.is_empty())
@@ -87,11 +87,11 @@ impl StartedServers {
 
     /// Removes the servers for this backend, unless one of the following holds:
     ///
-    /// - A request has used them since the last call.
+    /// - A request has used them since the last call of this method.
     /// - A stream is open.
     /// - The store requires authentication, so the servers hold the users' tokens.
-    /// - The store has leases, and the servers have recorded clients of leases. The console shows
-    ///   these records.
+    /// - The store has leases, and the servers have recorded which clients use leases. The console
+    ///   shows these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)

@@ -30,7 +30,7 @@ pub(super) struct StoreAccess {
     names: Vec<String>,
     /// The stores that the client has used.
     used: Mutex<BTreeSet<String>>,
-    /// The version of the catalog at the last check of `used`.
+    /// The version of the catalog when `is_lost` last checked the access to the stores in `used`.
     checked: AtomicU64,
 }
 
@@ -42,8 +42,8 @@ impl StoreAccess {
         Self { stores, names, used: Mutex::default(), checked: AtomicU64::new(0) }
     }
 
-    /// Returns the names in the client's certificate. The service `Stores` uses them to stop a
-    /// client from locking itself out.
+    /// Returns the names in the client's certificate. The service `Stores` uses them to refuse a
+    /// change that would remove the client's own access to a store.
     pub(super) fn own_names(&self) -> OwnNames {
         OwnNames(self.names.clone())
     }

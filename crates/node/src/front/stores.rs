@@ -9,8 +9,9 @@
 //!
 //! A request that names an unknown store gets an error. It never falls back to `default`.
 //!
-//! Right after a member starts, its catalog can be outdated. A request waits for the current
-//! catalog if its host could name a store, or if the catalog could deny the client access.
+//! Right after a member starts, its catalog can be outdated. So a request waits for the current
+//! catalog if its host name could select a store, or if the catalog could deny the client access to
+//! the store.
 //!
 //! The servers of a store start with the first request for the store ([`started`](super::started)).
 
@@ -168,7 +169,7 @@ impl OtherStores {
     }
 
     /// Answers a call to a store other than `default`. `client` is `None` for calls that another
-    /// member has forwarded. This member does not forward them again.
+    /// member has forwarded. This member does not forward such calls again.
     pub(super) fn answer(
         self: &Arc<Self>,
         store: String,
@@ -228,7 +229,7 @@ impl OtherStores {
         Ok(self.servers(opened.map_err(|_| EtcdError::Timeout)??))
     }
 
-    /// The stores that clients use on this member.
+    /// The stores that clients currently use on this member.
     pub(super) fn in_use(&self) -> Vec<Arc<Serving>> {
         self.started.all()
     }

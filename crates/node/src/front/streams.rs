@@ -2,7 +2,7 @@
 //!
 //! By default, hyper runs each stream in a separate task, which costs two wake-ups for each
 //! request. With this module, the connection's task runs the streams itself, and writes all ready
-//! answers together. The drawback is that the streams of *one* connection cannot run on several
+//! answers together. The drawback is that the streams of *one* connection cannot run on several CPU
 //! cores at the same time.
 //!
 //! The connection and its streams often wake each other. A stream wakes the connection when it has
@@ -28,8 +28,8 @@ use super::clients::Client;
 const POLLS_MAX: usize = 8;
 
 /// Maximum time that the task polls streams before it lets the connection write their answers.
-/// Within this time, many short answers can collect for one write. A longer time would delay a
-/// large answer while other streams produce theirs.
+/// Within this time, the streams can produce many short answers, which the connection sends in one
+/// write. A longer time would delay a large answer while other streams produce theirs.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -62,7 +62,7 @@ impl Streams {
 }
 
 /// Wakes the connection's task. While the task is running, this type only sets `woken`. The task
-/// checks this flag before it stops.
+/// checks this flag before it yields to the runtime.
 #[derive(Default)]
 struct Signal {
     woken: AtomicBool,
@@ -90,7 +90,7 @@ impl Signal {
     }
 
     /// Marks the end of a run, so that later signals wake the task. The task must call this method
-    /// each time it stops. Returns whether a signal arrived during the run.
+    /// each time it yields to the runtime. Returns whether a signal arrived during the run.
     fn end(&self) -> bool {
         self.runs.store(false, SeqCst);
         self.woken.load(SeqCst)

@@ -9,8 +9,8 @@ use crate::turns::Turns;
 /// would delay the other connections of that thread.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// Converts large messages on separate threads, at most one message per core at a time. This limit
-/// also bounds the memory for conversions.
+/// Converts large messages on separate threads, at most one message per CPU core at a time. This
+/// limit also bounds the memory for conversions.
 ///
 /// Further messages wait without a timeout, because a timeout could turn a successful write into an
 /// error. The wait is short, because a conversion never waits for a disk or for another machine.

@@ -60,7 +60,7 @@ impl MessageType {
             DynamicMessage::deserialize_with_options(self.0.clone(), &mut reader, &INPUT)?;
         reader.end()?;
         // If the message type consists of one protobuf `oneof`, refuse a message that sets none of
-        // its fields. etcd never answers a request of this kind.
+        // its fields. etcd sends no answer at all to such an empty request.
         if let Some(choice) = self.0.oneofs().next()
             && choice.fields().len() == self.0.fields().len()
             && message.fields().next().is_none()

@@ -13,7 +13,7 @@
 //! connection. `grpc_request` ensures this.
 //!
 //! Limits:
-//! - A request has at most `JSON_SHARE` times the bytes of the largest gRPC message.
+//! - The maximum size of a request is `JSON_SHARE` times the maximum size of a gRPC message.
 //! - Objects and arrays are nested at most 127 levels deep.
 //! - As in etcd, all calls of the gateway together count as one connection for
 //!   `max_concurrent_streams`. Further calls wait, but no longer than the timeout of a request.

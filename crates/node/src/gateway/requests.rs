@@ -14,8 +14,8 @@ use super::json::{JsonError, MessageType};
 use super::objects::{NotAnObject, Objects};
 use crate::arriving::LimitedBody;
 
-/// Maximum number of bytes that the gateway reads and ignores if a body is too large. Many clients
-/// see the error only after they have sent the whole body.
+/// Maximum number of bytes that the gateway reads and ignores if a body is too large. The gateway
+/// continues to read because many clients see the error only after they have sent the whole body.
 const IGNORED_BYTES_MAX: usize = 64 << 20;
 /// Maximum time to read the ignored bytes of an oversized body.
 const IGNORING_LIMIT: Duration = Duration::from_secs(10);

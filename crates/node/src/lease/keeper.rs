@@ -89,7 +89,8 @@ impl Leases {
         is_loaded
     }
 
-    /// Calls `of` with the keeper of the current ballot. Returns `None` if there is no keeper.
+    /// Calls the closure `of` with the keeper of the current ballot. Returns `None` if there is no
+    /// keeper.
     fn with_keeper<T>(&self, of: impl FnOnce(&mut Keeper) -> T) -> Option<T> {
         self.deadlines.leadership.lock().as_mut().map(|leadership| of(&mut leadership.keeper))
     }

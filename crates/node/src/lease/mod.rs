@@ -10,8 +10,9 @@
 //! 1. A quorum must confirm the leader's ballot before the leader answers a renewal or declares a
 //!    lease expired. The leader waits for a read barrier, and then checks that its ballot has not
 //!    changed. The barrier must begin after the renewal arrived, or after the deadline passed.
-//! 2. The leader proposes commands that end a lease or record its remaining time (a *checkpoint*).
-//!    It proposes them one at a time, and only in the confirmed ballot.
+//! 2. The leader proposes commands that end a lease or record its remaining time. In this module,
+//!    such a record is called a *checkpoint*. The leader proposes these commands one at a time, and
+//!    only in the confirmed ballot.
 //! 3. If many leases expire at the same time, the leader ends them in batches. A batch has a
 //!    limited number of leases, keys and bytes, and only one batch is in progress at a time. So
 //!    other commands still get their share of the log.
@@ -129,7 +130,7 @@ impl Leases {
         }
     }
 
-    /// Answers a request if this member is the leader. Any other member returns an empty answer.
+    /// Answers a request about leases if this member is the leader. Otherwise, the answer is empty.
     async fn answer_as_leader(&self, question: &LeaseQuestion) -> LeaseAnswer {
         let asked = boot_time();
         let mut answer = LeaseAnswer::default();

@@ -20,8 +20,8 @@ use crate::durable::DATA;
 /// of the requests ends.
 const QUESTIONS_MAX: usize = 4;
 /// Minimum time between two requests to the leader, so that renewals are sent in batches. Batches
-/// save work: a request costs about twelve thread switches, however many leases it contains. The
-/// delay does no harm, because leases last for seconds.
+/// save work: a request costs about twelve thread switches, regardless of the number of leases in
+/// it. The delay does no harm, because leases last for seconds.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before the retry of a request that the leader could not answer yet.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -122,7 +122,7 @@ impl Leases {
             Some(leader) => {
                 let asked = (question.renew.len(), question.left.len());
                 // For the store `default`, send 0, which means "no group". Older versions know only
-                // this store, and do not expect a group.
+                // the store `default`, and do not expect a group.
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
                 let lease = Some(LeaseQuestion { group, ..question });

@@ -5,7 +5,7 @@
 //! protobuf field numbers, so it cannot be mistaken for a `LeaseAnswer`.
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// questions. This struct declares only the field for questions about leases.
+/// requests. This struct declares only the field for requests about leases.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Envelope {
     #[prost(message, optional, tag = "5")]

@@ -4,8 +4,8 @@
 //! they show the load of about the last minute. Instead of regularly reducing every sum, the code
 //! gives each new request a higher weight than earlier requests. The effect is the same.
 //!
-//! The number of sums is limited ([`SUMS_MAX`]). At this limit, the half with the smallest values
-//! is removed.
+//! The number of sums is limited ([`SUMS_MAX`]). At this limit, the code removes half of the sums:
+//! those with the smallest values.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -137,7 +137,7 @@ impl Busy {
         }
     }
 
-    /// The rates at this time.
+    /// The request rates of the busiest prefixes and clients at the time `now`.
     pub(crate) fn busiest(&self, now: Instant) -> Busiest {
         let sums = self.0.lock();
         let Some(sums) = &*sums else { return Busiest::default() };
@@ -154,8 +154,8 @@ impl Busy {
     }
 }
 
-/// Adds `amount` to the sum for `key`. Calls `own` to create the owned key only if there is no sum
-/// yet.
+/// Adds `amount` to the sum for `key`. Calls the closure `own` to create the owned key only if
+/// there is no sum yet.
 fn add<K, Q>(
     sums: &mut HashMap<K, Rates>,
     key: &Q,

@@ -15,15 +15,16 @@ use conclave_kv::queue::keys_of;
 use conclave_kv::{KvError, Reader};
 use parking_lot::Mutex;
 
-/// Minimum size of a search whose result is cached, in leases and keys read. A smaller search is
-/// cheap to repeat.
+/// A search must read at least this many leases and keys, or its result is not cached. A smaller
+/// search is cheap to repeat.
 const READS_CHEAP: u32 = 5_000;
 /// How long a result stays in the cache, for each lease or key that the search has read. In total,
 /// this is about a thousand times as long as the search took.
 const KEPT_PER_READ: Duration = Duration::from_micros(250);
 /// Maximum time for which the result of a search is kept.
 const KEPT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of remembered owners. At this limit, all of them are forgotten.
+/// Maximum number of lock owners in the cache. At this limit, all of them are removed from the
+/// cache.
 const OWNERS_MAX: usize = 4_096;
 
 /// The revision at which a client reached the front of a lock's queue, and so became the owner.
@@ -115,8 +116,8 @@ impl KnownLocks {
     }
 
     /// Returns the revision at which the current owner acquired the lock. `joined` is the revision
-    /// at which the owner joined the queue. The caller must ensure that this client is first in the
-    /// queue.
+    /// at which the owner joined the queue. The caller must ensure that the owner is really first
+    /// in the queue.
     pub(crate) fn held_since(
         &self,
         reader: &Reader,

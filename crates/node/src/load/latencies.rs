@@ -49,7 +49,7 @@ impl Latencies {
         self.0[bucket(micros)].fetch_add(1, Relaxed);
     }
 
-    /// Returns the counts, and begins again with zero.
+    /// Returns the counts, and resets them to zero.
     pub(crate) fn take(&self) -> Distribution {
         Distribution(std::array::from_fn(|at| match self.0[at].load(Relaxed) {
             // Most buckets are empty. Skip the write for them, because it would slow down other

@@ -40,10 +40,10 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Records {
-    /// The map key is `Granted`, because a later lease can reuse a lease id and needs its own
-    /// record.
+    /// The map key identifies one grant of a lease. The lease id is not enough, because a later
+    /// lease can reuse the id and needs its own record.
     all: BTreeMap<Granted, Record>,
-    /// The last checked record.
+    /// The last record that was checked for an ended lease. The next check continues after it.
     checked: Option<Granted>,
 }
 
@@ -83,7 +83,7 @@ impl LeaseClients {
         self.0.lock().all.is_empty()
     }
 
-    /// What this member has seen of a lease.
+    /// Returns which client last granted or renewed a lease through this member, and when.
     pub(crate) fn seen(&self, lease: Granted) -> Option<pb::LeaseClient> {
         self.0.lock().all.get(&lease).map(|record| pb::LeaseClient {
             address: record.client.address.clone(),

@@ -1,9 +1,10 @@
 //! Measures the load that clients cause, for the console: how many requests a node serves and how
-//! fast, and which keys and clients cause them. Also keeps what the console knows about leases
-//! and locks.
+//! fast, and which keys and clients these requests belong to. Also keeps what the console knows
+//! about leases and locks.
 //!
-//! A request costs a few atomic additions. The node records keys and clients only for a sample of
-//! about [`SAMPLES_PER_SECOND`] requests. Without the console, the node measures nothing.
+//! Measuring a request costs a few atomic additions. The node records keys and clients only for a
+//! sample of about [`SAMPLES_PER_SECOND`] requests per second. If the console is turned off, the
+//! node measures nothing.
 
 mod busy;
 mod known_locks;
@@ -106,7 +107,7 @@ impl Load {
     pub(crate) fn sample(&self, from: Option<IpAddr>) -> Option<Sample> {
         let weight = self.stride.load(Relaxed).max(1);
         // Scramble the counter (Fibonacci hashing). If requests follow a regular pattern, sampling
-        // every nth request could always hit the same kind.
+        // every nth request could always hit the same kind of request.
         let turn = self.turn.fetch_add(1, Relaxed).wrapping_mul(0x9e37_79b9);
         (turn <= u32::MAX / weight).then_some(Sample { from, weight })
     }

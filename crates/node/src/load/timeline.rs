@@ -20,7 +20,8 @@ struct Moment {
 pub(crate) struct Timeline(Mutex<VecDeque<Moment>>);
 
 impl Timeline {
-    /// Records the newest revision at this time. Call this regularly.
+    /// Records that `revision` is the store's newest revision at the time `time_ms`. Call this
+    /// regularly.
     pub(crate) fn record(&self, time_ms: u64, revision: i64) {
         let mut moments = self.0.lock();
         if moments.back().is_some_and(|last| last.revision >= revision) {

@@ -1,7 +1,7 @@
 //! Decides which nodes can connect to this node, and answers nodes that ask about the cluster.
 //!
-//! This module must work even before the node's group runs. The reason is that a member without
-//! data asks the others at its start whether it has run before
+//! This module must work even before the node's group runs. The reason is that a member that starts
+//! without data first asks the others whether it has run before
 //! ([`recognition`](super::recognition)).
 
 use std::{
@@ -90,7 +90,7 @@ impl PeerAdmission {
         }
     }
 
-    /// Sets the reference to `Members`. From now on, this member can answer questions from other
+    /// Sets the reference to `Members`. From now on, this member can answer requests from other
     /// nodes about the cluster.
     pub(super) fn set_members(&self, members: Weak<Members>) {
         // `set` cannot fail, because this function is called only once.
@@ -161,8 +161,8 @@ impl Doorkeeper for PeerAdmission {
                 false
             }
             // The suspicion can be wrong: the entry that adds `node` may be in this member's log,
-            // but not applied yet. Only a serving leader can rule this out. So admit the node if
-            // this member is not a serving leader.
+            // but not applied yet. Only a leader that already serves requests can rule this out. So
+            // admit the node if this member is not such a leader.
             DataLoss::Suspected if !members.is_some_and(|members| members.group.role().serving) => {
                 true
             }

@@ -25,8 +25,8 @@ use crate::config::{
 /// - A new node is registered before it gets its replica.
 /// - A removed node needs time to notice its removal.
 const ORPHAN_ROUNDS: u32 = 8;
-/// Number of consecutive background rounds that a member waits for a leader. After that, it asks
-/// whether it still belongs to the cluster.
+/// Number of consecutive background rounds that a member waits for a leader. After that, the member
+/// asks the others whether it still belongs to the cluster.
 const LEADERLESS_ROUNDS: u32 = 5;
 /// Maximum number of log entries that a learner may lack when it is promoted. This number must be
 /// small: in a cluster of two voters, a voter that lags behind blocks every write until it has
@@ -78,8 +78,9 @@ impl Members {
         }
     }
 
-    /// Registers the first members of a new cluster, promotes new voters that have caught up, and
-    /// deletes the registrations of removed members. If a step fails, the next call retries it.
+    /// Registers the first members of a new cluster, promotes learners that were added as voters
+    /// and have caught up, and deletes the registrations of removed members. If a step fails, the
+    /// next call retries it.
     async fn complete_changes(&self, orphans: &mut BTreeMap<u64, u32>) {
         let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
         let Some(status) = self.group.status().await else { return };

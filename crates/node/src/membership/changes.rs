@@ -1,5 +1,5 @@
 //! Executes membership changes. A client can send a change to any member, and the leader executes
-//! it. Refusals are the same as in etcd.
+//! it. A refused change gets the same error as in etcd.
 
 use std::sync::Weak;
 
@@ -27,8 +27,8 @@ use crate::{
 /// change.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of pauses while the leader waits for a change to complete. A change is complete
-/// when the old configuration's quorum is no longer needed. At the limit, the leader reports
-/// success anyway, because the change is committed.
+/// when a quorum of the old voters is no longer needed. At the limit, the leader reports success
+/// anyway, because the change is committed.
 const COMPLETION_PAUSES: u32 = 60;
 
 impl Members {
@@ -52,8 +52,8 @@ impl Members {
             Some(_) => EtcdError::Timeout,
             None => EtcdError::TimeoutDueToConnectionLost,
         };
-        // A removal is sent again if the leader changes. In the retry, `MemberNotFound` means that
-        // the first attempt succeeded.
+        // This member sends a request to remove a member again if the leader changes. In the retry,
+        // `MemberNotFound` means that the first attempt succeeded.
         let removed = match change {
             Change::Remove(id) => {
                 Some(id).filter(|id| self.list().iter().any(|member| member.id == *id))
@@ -269,9 +269,9 @@ impl Members {
             return Err(EtcdError::LearnerNotReady);
         }
         reconfigure(&self.group, &[MembershipChange::Promote(replica)]).await?;
-        // An error here does no harm: the promotion is already complete, because the configuration
-        // decides which members vote. The registry only records the intention to make the member a
-        // voter.
+        // An error here does no harm: the promotion is already complete, because the group's
+        // membership decides which members vote. The registry only records the intention to make
+        // the member a voter.
         let urls = self.addresses().remove(&id).unwrap_or_default();
         if let Err(error) = register(&self.group, id, &urls, true).await {
             tracing::debug!(member = format_args!("{id:x}"), %error, "a promoted member is still registered as a learner");
@@ -288,8 +288,8 @@ impl Members {
         membership.voters.len() + membership.learners.iter().filter(learns).count()
     }
 
-    /// Whether the started voters would still be a majority after adding a voter that has not
-    /// started. Always true for a cluster of one member, which could otherwise never grow.
+    /// Whether the voters that have started are still a majority if one voter is added that has not
+    /// started yet. Always true for a cluster of one member, which could otherwise never grow.
     fn has_started_majority_after_addition(&self, voters: &[u64]) -> bool {
         let started = voters.iter().filter(|id| self.is_started(**id)).count();
         (started == 1 && voters.len() == 1) || started > voters.len().div_ceil(2)
@@ -310,8 +310,8 @@ impl Members {
     }
 }
 
-/// Waits until a completed change is visible on this member. Retries if the node is overloaded. An
-/// error would make the client think that the change failed.
+/// Waits until a completed change is visible on this member. Retries if the node is overloaded,
+/// because an error would make the client think that the change failed.
 async fn wait_until_visible<B: Future<Output = Result<(), BarrierError>>>(
     deadline: Instant,
     timeout_error: impl Fn() -> EtcdError,
@@ -359,8 +359,8 @@ pub(crate) fn is_active(leader: ReplicaId, others: &[Progress], replica: Replica
 /// because the engine refuses it later.
 ///
 /// Under Multi-Paxos, each change ends with an election. So the change can get stuck if an election
-/// needs more voters than a write. This is possible only with custom quorum sizes, so other
-/// clusters skip the check.
+/// needs more voters than a write. This is possible only with custom quorum sizes, so clusters with
+/// majority quorums skip the check.
 fn can_complete(
     membership: &Membership,
     changes: &[MembershipChange],
@@ -430,12 +430,12 @@ async fn propose(group: &Group, command: bytes::Bytes) -> Result<(), EtcdError> 
     Reply::decode(reply).map(|_| ()).map_err(|_| EtcdError::TooManyRequests)
 }
 
-/// Waits until the cluster no longer needs a quorum of the old configuration. Answering the client
-/// earlier would be misleading. For example, a cluster grows from two to three members. While it
-/// still needs the old quorum, it cannot survive the loss of a member.
+/// Waits until the cluster no longer needs a quorum of the old voters. Answering the client earlier
+/// would be misleading. For example, a cluster grows from two to three members. While it still
+/// needs the old quorum, it cannot survive the loss of a member.
 async fn until_complete(group: &Group) {
     for _ in 0..COMPLETION_PAUSES {
-        // If this member has left the configuration, it cannot see the end of the change.
+        // If this member is no longer a voter, it cannot see the end of the change.
         let votes = |status: &Status| status.config.is_voter(status.replica);
         if !group.status().await.as_ref().is_some_and(votes) {
             return;
@@ -454,8 +454,8 @@ async fn until_complete(group: &Group) {
     }
 }
 
-/// Changes the configuration. If another change is in progress, first waits for its end. Returns
-/// after the new configuration is complete.
+/// Changes the membership, and waits until the change is complete. If another change is in
+/// progress, first waits for the end of that change.
 pub(super) async fn reconfigure(
     group: &Group,
     changes: &[MembershipChange],

@@ -7,7 +7,7 @@
 //! attempts.
 //!
 //! If a member connects, but the founder has no record of adding any member, the founder must have
-//! lost its data. It then stops, and sends nothing to that member.
+//! lost its data. The founder then stops, and sends nothing to that member.
 //!
 //! As a second protection, the other members refuse the founder, because its data directory has a
 //! new id ([`known_peers`](super::known_peers)).
@@ -30,7 +30,7 @@ const ANSWER_MIN: Duration = Duration::from_millis(250);
 pub(super) enum DataLoss {
     /// The connection of the node says nothing about this member's data.
     Unproven,
-    /// The node proves that this member has lost its data.
+    /// The connection of the node proves that this member has lost its data.
     Proven,
     /// Either this member has lost its data, or it has not yet applied the log entry that added the
     /// node.
@@ -38,7 +38,7 @@ pub(super) enum DataLoss {
 }
 
 /// Decides whether a connection from `node` proves that this member has lost its data. `applied` is
-/// the newest configuration that this member has applied. The log can contain later configurations.
+/// the newest membership that this member has applied. The log can contain later memberships.
 pub(super) fn detect_data_loss(
     node: NodeId,
     bootstrap: &Bootstrap,
@@ -55,7 +55,7 @@ pub(super) fn detect_data_loss(
     }
 }
 
-/// Whether a member was ever added to the cluster, according to this configuration.
+/// Whether a member was ever added to the cluster, according to `membership`.
 fn has_added_members(membership: &Membership) -> bool {
     membership.next_replica > ReplicaId(2)
 }
@@ -79,7 +79,7 @@ impl PeerAdmission {
 
 impl Members {
     /// Checks whether the connection of another node proves that this member has lost its data.
-    /// Uses the newest configuration, even if it is not applied yet.
+    /// Uses the newest membership, even if it is not applied yet.
     pub(super) async fn confirm_data_loss(&self) -> Option<Refusal> {
         if !self.admission.take_data_loss_suspicion() {
             return None;

@@ -24,8 +24,8 @@ impl Members {
             learner: config.learners.contains(replica),
         });
         let command = command::found_catalog(&founders.collect::<Vec<_>>());
-        // A later leader can have a different configuration. So the command must take effect only
-        // in this ballot.
+        // Under a later leader, the membership can be different. So the command must take effect
+        // only in this ballot.
         if let Err(error) = self.group.propose_in(*ballot, command).await {
             tracing::debug!(%error, "the catalog of stores is not founded yet");
         }

@@ -1,8 +1,8 @@
 //! Exchanges *introductions* between members: the names and client URLs for `MemberList`.
 //!
-//! A member asks every other member until it gets an answer, and again every [`REFRESH`]. Each
-//! request also carries the sender's own introduction. So the others know a member as soon as it
-//! starts, including any new `--advertise-client-urls`.
+//! A member asks each of the other members for its introduction until that member answers. After
+//! that, it asks again every [`REFRESH`]. Each request also carries the sender's own introduction.
+//! So the others know a member as soon as it starts, including any new `--advertise-client-urls`.
 //!
 //! The exchange has three further uses:
 //!
@@ -37,13 +37,12 @@ const REFRESH: Duration = Duration::from_secs(30);
 /// Short interval between two rounds of requests. It applies while a member has not answered yet,
 /// or while a member's disk is almost full.
 const RETRY: Duration = Duration::from_millis(500);
-/// Maximum size in bytes of the information about a member. The receiving member ignores
-/// information that is larger.
+/// Maximum size of an introduction in bytes. The receiving member ignores a larger introduction.
 const INTRODUCTION_BYTES_MAX: usize = 16 << 10;
 /// Maximum time to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The information that members sent about themselves.
+/// The introductions that members have sent.
 #[derive(Debug)]
 pub(super) struct Introductions {
     this: u64,
@@ -81,18 +80,18 @@ impl Introductions {
         own.encode_to_vec().into()
     }
 
-    /// The encoded request with the information about this member.
+    /// The encoded request, which carries this member's introduction.
     fn question(&self, room: Room) -> Bytes {
         let own = Introduction { disk_full: room != Room::Enough, ..self.own.clone() };
         Question { introduction: Some(own), ..Question::default() }.encode_to_vec().into()
     }
 
-    /// The information about a member, or an empty value if the member never sent any.
+    /// The introduction of a member, or an empty value if the member never sent one.
     pub(super) fn of(&self, member: u64) -> Introduction {
         self.received.lock().get(&member).cloned().unwrap_or_default()
     }
 
-    /// Stores the information that a member sent about itself.
+    /// Stores the introduction that a member has sent.
     pub(super) fn store(&self, member: u64, said: Introduction) {
         self.silent.lock().remove(&member);
         if said.encoded_len() <= INTRODUCTION_BYTES_MAX {
@@ -122,7 +121,7 @@ impl Introductions {
         self.silent.lock().clone()
     }
 
-    /// Removes the information about nodes that are no longer members.
+    /// Removes the introductions of nodes that are no longer members.
     pub(super) fn retain_members(&self, others: &[u64]) {
         let mut received = self.received.lock();
         received.retain(|id, _| *id == self.this || others.contains(id));
@@ -138,8 +137,8 @@ impl Introductions {
         round_trips.entry(member).or_insert_with(Histogram::of_round_trips).snapshot()
     }
 
-    /// Sends the information about this member to the member `other`, and asks for that member's
-    /// information. Returns whether the other member answered.
+    /// Sends this member's introduction to the member `other`, and asks for that member's
+    /// introduction. Returns whether the other member answered.
     pub(super) async fn exchange(&self, handle: &Handle, other: u64) -> bool {
         let (began, asked_at) = (Instant::now(), utc::now());
         let asked = handle.ask(NodeId(other), self.question(handle.room()));
@@ -185,13 +184,14 @@ impl Introductions {
         differing.insert(member).then(|| format!("{:.0?} {direction}", ahead.max(behind)))
     }
 
-    /// Exchanges information with each of the other members. Returns the pause before the next
+    /// Exchanges introductions with each of the other members. Returns the pause before the next
     /// exchange.
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
         join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
-        // Use the short pause while a disk is almost full. A write quorum may then need members
-        // that do not answer at the moment. This member must notice soon when they answer again.
+        // Use the short pause while a disk is almost full. Without the member that has this disk, a
+        // write quorum may need members that do not answer at the moment. This member must notice
+        // soon when they answer again.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }

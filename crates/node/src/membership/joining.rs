@@ -137,7 +137,7 @@ pub(crate) async fn find_cluster(
     }
 }
 
-/// The peer addresses of the other members in the flags.
+/// The peer addresses that the flags list for the other members.
 pub(super) fn others(config: &Config) -> Vec<&Url> {
     let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
     others.flat_map(|(_, urls)| urls).collect()
@@ -183,8 +183,8 @@ pub(super) async fn request_cluster_info(
     newest.map(|latest| ClusterAnswer { answered: answered.len(), ..latest }).ok_or(why)
 }
 
-/// Finds the cluster's member with the peer addresses of this node. First compares the addresses
-/// without DNS. Resolves host names only if no member matches.
+/// Finds the member of the cluster that has the peer addresses of this node. First compares the
+/// addresses without DNS. Resolves host names only if no member matches.
 pub(super) async fn find_own_member<'a>(
     config: &Config,
     cluster: &'a ClusterInfo,

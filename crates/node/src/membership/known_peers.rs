@@ -1,9 +1,9 @@
-//! Records the data directory id of every other member. This member refuses a node that has a known
-//! member id but a different directory id.
+//! Records the data directory id of each of the other members. This member refuses a node that has
+//! a known member id but a different directory id.
 //!
-//! The reason is that a member that loses its disk forgets its votes. If it voted again, the
-//! cluster could elect a second leader and lose acknowledged writes. So it must come back as a new
-//! member.
+//! A different id means that the member has lost its disk, and so has forgotten its votes. If it
+//! voted again, the cluster could elect a second leader and lose acknowledged writes. So it must
+//! come back as a new member.
 //!
 //! Each data directory gets a random id when it is created. Members exchange these ids when they
 //! connect. Each member records the other's id before it accepts the first message.

@@ -2,8 +2,8 @@
 //! and membership changes.
 //!
 //! The list of members combines three sources:
-//! - The *configuration* of the group contains the replicas and says which of them vote. Only the
-//!   configuration determines membership.
+//! - The *membership* of the group contains the replicas and says which of them vote. Only this
+//!   source determines whether a node is a member.
 //! - The *registry* of nodes is in the replicated state. The registry contains each member's peer
 //!   addresses, and whether the member is to become a voter.
 //! - *Introductions* are messages in which members tell each other their names and client
@@ -13,13 +13,14 @@
 //! A new member is first registered and then added as a learner. These two steps need no contact
 //! with the new member, because the operator starts it later. If the member is to become a voter,
 //! the leader promotes it when it is connected and has nearly caught up. So a member that never
-//! starts does not affect the others. A removed member leaves the configuration first. The leader
-//! deletes the registration later, so that the member has time to notice its removal.
+//! starts does not affect the others. To remove a member, the leader first takes it out of the
+//! membership. The leader deletes the registration later, so that the member has time to notice its
+//! removal.
 //!
 //! # Invariants
 //! 1. The ids of a member and of its replica are never used again.
 //! 2. Every step can be repeated safely. If the leader changes, the new leader compares the
-//!    registry with the configuration, and completes the steps that are missing.
+//!    registry with the membership, and completes the steps that are missing.
 
 mod admission;
 mod background;
@@ -78,7 +79,7 @@ use crate::{
 /// So all other groups must first remove their replicas from the member, or they could lose their
 /// quorums.
 pub(crate) trait Departures: Send + Sync {
-    /// Prepares the removal of `node`. Returns when only the group of `default` still has a replica
+    /// Prepares the removal of `node`. Waits until only the group of `default` still has a replica
     /// on this node.
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>>;
 }
@@ -95,12 +96,13 @@ pub(crate) struct Members {
     settings: Settings,
     admission: Arc<PeerAdmission>,
     introductions: Introductions,
-    /// The group whose configuration determines the membership. The group's state contains the
-    /// registry, which has the members' peer addresses.
+    /// The group whose membership determines the members of the cluster. The group's state contains
+    /// the registry, which has the members' peer addresses.
     group: Group,
     registry: RegistryChanges,
     transport: Arc<TcpTransport>,
-    /// Locked during a change, so that each change sees the result of the previous change.
+    /// Locked during a membership change, so that each change sees the result of the previous
+    /// change.
     changing: tokio::sync::Mutex<()>,
     /// Whether this member is a learner. See [`is_learner`](Self::is_learner).
     learns: AtomicBool,
@@ -108,7 +110,7 @@ pub(crate) struct Members {
     departures: OnceLock<Weak<dyn Departures>>,
 }
 
-/// The part of the configuration that concerns the membership.
+/// The node's settings that concern the membership.
 struct Settings {
     token: String,
     /// The peer addresses that this member's flags contain.
@@ -177,8 +179,8 @@ impl Members {
         members
     }
 
-    /// Starts the membership tasks, which run until they are aborted. They ask the other members
-    /// for information, and follow changes of addresses. On the leader, they also complete
+    /// Starts the membership tasks, which run until they are aborted. They exchange introductions
+    /// with the other members, and follow changes of addresses. On the leader, they also complete
     /// unfinished membership changes.
     pub(crate) fn begin(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         vec![
@@ -217,7 +219,7 @@ impl Members {
         self.admission.own()
     }
 
-    /// The configuration that is committed and applied on this member, or an empty one if none is
+    /// The membership that is committed and applied on this member, or an empty one if none is
     /// known yet.
     fn membership(&self) -> Membership {
         self.group.membership.borrow().clone()
@@ -256,8 +258,8 @@ impl Members {
             membership.learners.iter().any(learner) && !voters.contains(&node)
         };
         let present = |node: &u64| {
-            // While the voters change, the old and the new configuration both exist. A member that
-            // is only in the old one counts as removed.
+            // While the voters change, the membership contains both the old and the new voters. A
+            // member that is only among the old voters counts as removed.
             membership.nodes.is_empty()
                 || membership.nodes.iter().any(|(replica, at)| {
                     at.0 == *node
@@ -337,7 +339,7 @@ impl Members {
     pub(crate) async fn wait_until_ready(&self) {
         loop {
             // If the barrier succeeds, the cluster has a quorum, and this member has applied all
-            // earlier writes.
+            // writes that were committed before the barrier.
             if self.group.read_barrier().await.is_ok()
                 && let Some(leader) = self.group.role().leader
                 && (leader == self.own()
@@ -401,16 +403,16 @@ impl Members {
         }
     }
 
-    /// Returns when the `Room` of this member's disks differs from `told`, its value at the start
-    /// of the last exchange. `Room` says whether the disks are full.
+    /// Waits until the `Room` of this member's disks, which says how full they are, differs from
+    /// `told`. `told` is the value at the start of the last exchange of introductions.
     async fn until_room_differs(&self, told: Room) {
         while self.group.handle.room() == told {
             tokio::time::sleep(ROOM_PAUSE).await;
         }
     }
 
-    /// Follows changes of the configuration and the registry. Connects the transport to new
-    /// members, disconnects it from removed ones, and updates whether this member is a learner.
+    /// Follows changes of the membership and the registry. Connects the transport to new members,
+    /// disconnects it from removed ones, and updates whether this member is a learner.
     async fn follow_changes(self: Arc<Self>) {
         let mut membership = self.group.membership.clone();
         let mut changes = self.registry.0.subscribe();
@@ -462,7 +464,7 @@ fn peer_addresses(urls: &[String]) -> impl Iterator<Item = String> {
 mod tests {
     use super::*;
 
-    /// Creates an applied configuration. Replica 1 is on node 10, replica 2 on node 20, and so on.
+    /// Creates an applied membership. Replica 1 is on node 10, replica 2 on node 20, and so on.
     fn applied(replicas: &[u64], next_replica: u64) -> Membership {
         let replicas = replicas.iter().map(|id| (ReplicaId(*id), NodeId(id * 10)));
         Membership { next_replica: ReplicaId(next_replica), ..Membership::of_voters(replicas) }

@@ -1,8 +1,8 @@
 //! Finds out whether the other members recognize this node as a member.
 //!
-//! A member that lost its disk no longer knows how it voted. So a member without data asks the
-//! other members before it participates. A member with data asks the others whether it was removed
-//! while it was down.
+//! A member that lost its disk no longer knows how it voted. So a member without data first asks
+//! the other members whether it has run before. Only then does it participate. A member with data
+//! asks the others whether it was removed while it was down.
 
 use std::{
     collections::BTreeMap,
@@ -38,8 +38,9 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between log lines that name the members for which this member waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Sends an enquiry to the addresses of a member, one after the other. Stops when the member
-/// answers, or when a peer refuses to accept this node as a member.
+/// Sends an *enquiry*, a request for a description of the cluster, to the addresses of a member,
+/// one after the other. Stops when the member answers, or when a peer refuses to accept this node
+/// as a member.
 ///
 /// # Errors
 /// The refusal, or the error at the last address.
@@ -87,13 +88,13 @@ pub(crate) async fn find_duplicate(
 }
 
 /// Whether a log contains neither a term nor an entry. A member with an empty log has never voted,
-/// because the engine logs each vote before sending it. This is true even if the member's group is
-/// already running and waiting for a quorum.
+/// because the engine logs each vote before sending it. A log can still be empty while the member's
+/// group is already running and waiting for a quorum.
 pub(crate) fn has_no_data(log: &LogState) -> bool {
     log.meta.is_empty() && log.last == Slot(0)
 }
 
-/// Checks in the log whether this member has ever voted in a group.
+/// Reads the log to find out whether this member has ever voted in a group.
 pub(crate) struct Promises {
     /// The reference is weak, because the transport can hold `Promises` for longer than the log may
     /// stay open.
@@ -154,16 +155,18 @@ pub(crate) async fn wait_until_recognised(
 /// overlap with every quorum. In a cluster of three, both others must answer.
 ///
 /// *Founders*, the members that create the cluster, have a second way to end the wait. A founder
-/// continues if `in_every_quorum` members (normally a majority) have an empty log. The founder
-/// itself counts as one of them. So a new cluster can start while one founder is absent. Decision 4
-/// in `docs/decisions` describes the drawbacks of this rule.
+/// continues if enough members have an empty log to overlap with every quorum (`in_every_quorum`,
+/// normally a majority). The founder itself counts as one of these members. So a new cluster can
+/// start while one founder is absent. Decision 4 in `docs/decisions` describes the drawbacks of
+/// this rule.
 ///
 /// # Errors
 /// Fails in two cases:
 ///
 /// - Another member has recorded a different data directory for this member.
 /// - Another member says that this member was removed. This report is ignored if the cluster has a
-///   leader and lists this member. In that case, it is the sender that has left the cluster.
+///   leader and lists this member. In that case, the sender of the report has itself left the
+///   cluster.
 async fn wait_for_recognition(
     bootstrap: &Bootstrap,
     doorkeeper: &dyn Doorkeeper,
@@ -238,11 +241,11 @@ async fn wait_for_recognition(
     }
 }
 
-/// Asks the other members whether this member still belongs to the cluster. This member is
-/// dismissed in two cases:
+/// Asks the other members whether this member still belongs to the cluster. This member no longer
+/// belongs to the cluster in two cases:
 ///
-/// - Another member refuses it.
-/// - More than half of the other members report that its replica was removed.
+/// - Another member refuses this member.
+/// - More than half of the other members report that this member's replica was removed.
 ///
 /// The refusal `Removed` is ignored if the cluster has a leader and lists this member. In that
 /// case, the sender of the refusal has left the cluster with `--force-new-cluster`.

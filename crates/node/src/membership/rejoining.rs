@@ -2,14 +2,14 @@
 //!
 //! The disk contained the record of the old replica's votes. So the old replica must never vote
 //! again. The member chooses a new id, and asks another member to replace the old replica. The
-//! leader removes the old replica and adds a new one in a single configuration change. Like any
-//! other new member, the new replica starts as a learner, and votes after it has caught up.
+//! leader removes the old replica and adds a new one in a single membership change. Like any other
+//! new member, the new replica starts as a learner, and votes after it has caught up.
 //!
 //! # Invariants
-//! 1. The leader never replaces a member that is in contact with it.
+//! 1. The leader never replaces a member that is still in contact with the leader.
 //! 2. A change begins only if the active members can complete it and form a quorum afterwards.
 //! 3. A repeated request, for example after the leader failed, has no further effect. The
-//!    configuration shows whether the new id already has a replica.
+//!    membership shows whether the new id already has a replica.
 
 use std::io;
 
@@ -75,7 +75,8 @@ pub(crate) async fn rejoin(
             Err(error) => Err(error.map_or(JoinError::NobodyElse, JoinError::Nobody)),
         };
         match attempt {
-            // The member is now in the configuration. The next attempt finds the member there.
+            // The cluster now contains the new member. The next attempt finds it in the list of
+            // members.
             Ok(()) => {}
             Err(why @ (JoinError::OtherEngine { .. } | JoinError::OtherName { .. })) => {
                 return Err(why);
@@ -125,8 +126,8 @@ async fn ask_to_replace(
 }
 
 impl PeerAdmission {
-    /// Answers a node that is not a member, or no longer a member. The only request that such a
-    /// node can make is to replace its old replica.
+    /// Answers a node that is not a member, or no longer a member. Such a node can only ask the
+    /// cluster to replace its old replica.
     pub(super) async fn answer_rejoin_request(&self, question: Bytes) -> Bytes {
         let outcome = match Question::decode(question).map(|question| question.change) {
             Ok(Some(change @ Change::Replace(_))) => match self.members() {
@@ -204,7 +205,7 @@ mod tests {
     use super::*;
 
     /// Asks for the replacement of the last voter. The first voter is the leader, and the voters in
-    /// `away` do not answer. Returns whether the configuration must change.
+    /// `away` do not answer. Returns whether the membership must change.
     fn asked(voters: u64, quorums: Option<Quorums>, away: &[u64]) -> Result<bool, EtcdError> {
         let members = (1..=voters).map(|id| (ReplicaId(id), NodeId(id * 10)));
         let config = Membership::of_voters(members).with_quorums(quorums).unwrap();

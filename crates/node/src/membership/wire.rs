@@ -8,9 +8,10 @@ use crate::{
     config::{addresses::ResolvedHosts, url::Url},
 };
 
-/// A request from one member to another. A request without a change asks for the receiver's name
-/// and addresses. Requests about other subjects have other message types with different field
-/// numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for the seals of deleted stores.
+/// A request from one member to another. A request that contains no membership change asks for the
+/// receiver's name and addresses. Requests about other subjects have other message types with
+/// different field numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for requests to
+/// mark a store as deleted or restored (a *seal*).
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Question {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 6")]
@@ -83,7 +84,7 @@ pub(super) struct ClusterInfo {
     /// The id that the next new replica will get. Replica ids only increase, which has two
     /// consequences:
     ///
-    /// - If a replica has a lower id and is not in `members`, it was removed.
+    /// - If a replica has an id below this value and is not in `members`, it was removed.
     /// - Among several answers, the one with the highest value is the newest.
     #[prost(uint64, tag = "3")]
     pub(super) next_replica: u64,

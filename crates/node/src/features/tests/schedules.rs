@@ -3,7 +3,8 @@
 //! In the model, two members create the cluster, and a third member joins later. The first member
 //! raises the feature level, which allows newer commands in the log. The first member never
 //! restarts. The other two can restart at any time, with the older or the newer version. The older
-//! version skips newer commands. So data is lost if it runs on a log that contains them.
+//! version skips newer commands. So data is lost if the older version runs on a log that contains
+//! such commands.
 //!
 //! There are two tests:
 //!
@@ -28,14 +29,14 @@ enum Rule {
     /// When two members connect, a promise to refuse older versions spreads from one member to the
     /// other (`PeerAdmission::raise_version_min`).
     PassOn,
-    /// The leader reads the configuration again before it raises the feature level. All members in
-    /// that configuration must have promised to refuse older versions. Reading it only at the start
-    /// is not enough, because a member can join later.
+    /// The leader reads the membership again before it raises the feature level. All members must
+    /// then have promised to refuse older versions. It is not enough to read the membership only at
+    /// the start, because a member can join later.
     LookAgain,
     /// The command to raise the feature level takes effect only in the ballot in which the leader
-    /// read the configuration (`propose_in`).
+    /// read the membership (`propose_in`).
     SameBallot,
-    /// A new member starts only after the configuration contains it (`membership::find_cluster`).
+    /// A new member starts only after it was added to the membership (`membership::find_cluster`).
     JoinFirst,
 }
 
@@ -70,7 +71,7 @@ struct Cluster {
     is_deposed: bool,
     /// The members that have answered the first member, which raises the feature level.
     answered: BTreeSet<usize>,
-    /// Whether the first member has seen the joining member in the configuration.
+    /// Whether the first member has seen the joining member in the membership.
     saw_joined: bool,
 }
 
@@ -125,8 +126,8 @@ impl Cluster {
             event("a member joins".to_owned(), &|next| {
                 next.has_joined = true;
                 // A deposed leader does not learn of the new member. Without the rule `LookAgain`,
-                // the leader reads the configuration only before the first answer, and misses a
-                // member that joins later.
+                // the leader reads the membership only before the first answer, and misses a member
+                // that joins later.
                 next.saw_joined =
                     !next.is_deposed && (applies(Rule::LookAgain) || next.answered.is_empty());
             });

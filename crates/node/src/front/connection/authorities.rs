@@ -1,8 +1,9 @@
 //! Removes malformed `:authority` fields from the header blocks that a client sends.
 //!
-//! The Go client 3.5.0 sends a list of endpoints: `#initially=[http://a:2379;http://b:2379]`. This
-//! module replaces the list with the first address, `a:2379`, as other versions of the client would
-//! send it. Removing the field would be wrong here, because the host name can select a store.
+//! One case is an exception. The Go client 3.5.0 sends a list of endpoints in this field:
+//! `#initially=[http://a:2379;http://b:2379]`. This module replaces the list with the first
+//! address, `a:2379`, which is what other versions of the client send. Removing the field would be
+//! wrong here, because the host name can select a store.
 //!
 //! In HPACK (RFC 7541), the client and the HTTP/2 library each keep a table of recent header
 //! fields. The client can send the index of an entry instead of the whole field. This has two

@@ -103,7 +103,7 @@ impl<'a> Head<'a> {
         payload.get(priority_len..).ok_or(MalformedBlock)
     }
 
-    /// Encodes `block` as frames. They replace this frame.
+    /// Encodes the header block `block` as frames that replace this frame.
     fn with(&self, block: &[u8]) -> Vec<u8> {
         let mut frames = Vec::with_capacity(HEAD_LEN + block.len());
         let (mut kind, mut flags, mut rest) = (HEADERS, self.flags & END_STREAM, block);
