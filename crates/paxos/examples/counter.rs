@@ -133,8 +133,8 @@ impl World {
         self.run_until(|world| world.answered == id)
     }
 
-    /// Performs a linearizable read at any replica. The engine reports a slot, and the replica
-    /// serves the read after it has applied the slot.
+    /// Performs a linearizable read at any replica. The engine reports the slot that the read must
+    /// wait for. The replica serves the read after it has applied this slot.
     fn read(&mut self, place: usize) -> Result<i64, Error> {
         self.run_until(|world| world.replicas[place].core.leader().is_some())?;
         self.replicas[place].read = None;

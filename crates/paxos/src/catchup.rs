@@ -3,16 +3,16 @@
 //! A leader brings its followers up to date by itself, so catch-up is needed only while there is no
 //! leader. During an election or a search for a leader, a replica can notice that a peer knows more
 //! chosen entries. The replica requests the missing entries from the peer, page by page. A chosen
-//! entry never changes, so an answer is valid from any sender at any time. If the peer no longer
-//! has the entries in memory, it reads them from its log without blocking.
+//! entry never changes, so an answer is valid no matter who sends it or when it arrives. If the
+//! peer no longer has the entries in memory, it reads them from its log without blocking.
 //!
 //! # Invariants
 //!
 //! 1. No entry in a replica's log has a higher ballot than the replica's promised ballot. So the
 //!    replica stores each fetched entry with its own promised ballot. If the peer accepted the
 //!    entry in a higher ballot, the replica first promises that ballot.
-//! 2. A replica has at most one request of its own in flight. At most `SERVED_MAX` requests from
-//!    peers wait for its log reads at a time.
+//! 2. A replica has at most one request of its own in flight. At any time, at most `SERVED_MAX`
+//!    requests from peers wait for the replica to read its log.
 
 use std::collections::BTreeMap;
 

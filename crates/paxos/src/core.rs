@@ -26,12 +26,13 @@ use crate::{
     wire::{self, Body},
 };
 
-/// Maximum lag, in slots, between the last chosen slot and its copy in the durable record
-/// ([`crate::meta`]). At this limit, the next write to the log also updates the record.
+/// The durable record ([`crate::meta`]) stores the last chosen slot. The stored value can lag
+/// behind by at most this number of slots. At this limit, the next write to the log also updates
+/// the record.
 const CHOSEN_UNRECORDED_MAX: u64 = 1_024;
 
-/// The reason why a replica cannot start. `Meta` and all later variants mean that the data on the
-/// disk is damaged.
+/// The reason why a replica cannot start. `Meta` and all variants listed after it mean that the
+/// data on the disk is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -44,7 +45,7 @@ pub enum BootError {
     /// Replica id 0 is reserved for "no replica".
     #[error("replica id 0 is reserved: ids start at 1")]
     Nobody,
-    /// The record of promises cannot be read.
+    /// The durable record that holds the promised ballot cannot be read.
     #[error("the record of promises cannot be read")]
     Meta,
     /// An entry in the log has a higher ballot than the promised ballot. This can happen only if
@@ -67,7 +68,7 @@ pub enum BootError {
     Membership {
         /// The slot of the entry.
         slot: Slot,
-        /// The reason why the configuration is invalid.
+        /// The reason why the membership in the entry is invalid.
         r#source: MembershipError,
     },
 }
@@ -101,8 +102,9 @@ pub(crate) struct Leader {
     pub(crate) lease: Lease,
     pub(crate) idle_progress: IdleProgress,
     /// If a peer refuses this leader's ballot, the leader starts a new election, but not before
-    /// this time. A candidate cannot answer reads. So the leader first serves the requests that all
-    /// replicas send just after an election.
+    /// this time. The reason is that all replicas send their waiting requests just after an
+    /// election. The leader serves these requests first, because as a candidate it could not answer
+    /// reads.
     pub(crate) anew_after: Time,
     /// Removed peers. They still receive messages for a while, so that they learn of their removal.
     pub(crate) leaving: Vec<Leaving>,
@@ -143,8 +145,9 @@ pub struct Paxos {
     /// The time until which another candidate is probably still in phase 1. Until then, this
     /// replica waits and does not become a candidate.
     pub(crate) candidate_until: Time,
-    /// Until this time, this replica promises no ballot to a second candidate. The wait starts with
-    /// each promise, and gives the first candidate time to become the leader.
+    /// Until this time, this replica promises no ballot to a second candidate. The wait starts each
+    /// time that the replica promises a ballot, and gives the first candidate time to become the
+    /// leader.
     pub(crate) firm_until: Time,
     pub(crate) election_due: Time,
     pub(crate) seek: Seek,
@@ -183,8 +186,8 @@ impl Paxos {
     /// Boots a replica from the contents of its disk. The engine treats the contents of the log as
     /// durable.
     ///
-    /// - The only voter of a group starts an election at its first tick, unless it may have made a
-    ///   lease promise.
+    /// - If the replica is the only voter of its group, it starts an election at its first tick,
+    ///   unless it may have made a lease promise.
     /// - Any other replica searches for a leader after an election timeout.
     /// - After a restart, a replica waits before it promises a ballot. The wait lasts until an
     ///   election timeout has passed and its earlier lease promises have ended.
@@ -546,8 +549,9 @@ impl Consensus for Paxos {
         self.add_assigned(id, replica, node)
     }
 
-    /// A proposal stays open until its own slot is decided. Even if only one replica accepted the
-    /// proposal, a later leader can find it on that replica and get it chosen.
+    /// The outcome of a proposal stays unknown until an entry is chosen at the proposal's own slot.
+    /// Even if only one replica accepted the proposal, a later leader can find it on that replica
+    /// and get it chosen.
     fn loss_rule(&self) -> Option<LossRule> {
         self.is_leader().then(|| LossRule::SlotBySlot(self.log.last()))
     }

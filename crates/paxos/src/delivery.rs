@@ -1,7 +1,7 @@
 //! Delivers chosen entries to the state machine, and releases their memory.
 //!
-//! `Commit` delivers entries in slot order, as soon as they are chosen *and* durable on this
-//! replica. Only a limited number of delivered entries may wait to be applied.
+//! The effect `Commit` delivers entries in slot order, as soon as they are chosen *and* durable on
+//! this replica. Only a limited number of delivered entries may wait to be applied.
 //!
 //! Two limits apply to the memory that entries use:
 //!

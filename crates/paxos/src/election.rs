@@ -1,13 +1,14 @@
 //! Elects a leader by quorum connection (Ng, Haridi and Carbone, *Omni-Paxos*, 2023, section 5).
 //!
 //! In Paxos any replica can lead, even if its log lacks entries, because phase 1 supplies the
-//! missing entries. So the only condition for a leader is that it can reach a quorum.
+//! missing entries. So a leader only needs to reach a quorum. The paper calls this condition
+//! *quorum connection*.
 //!
 //! A replica without a leader searches: it sends *rounds* of heartbeats. Every receiver answers,
 //! and reports whether it is *free*, which means that it has no leader. The searching replica
-//! becomes a candidate under two conditions: enough replicas answer to choose entries, and enough
-//! of them are free to elect it. The candidate takes a ballot above all ballots that it has seen,
-//! and runs phase 1 ([`crate::recovery`]).
+//! becomes a candidate under two conditions: the replicas that answer form a quorum for choosing
+//! entries, and the free replicas form a quorum for an election. The candidate takes a ballot above
+//! all ballots that it has seen, and runs phase 1 ([`crate::recovery`]).
 //!
 //! Several replicas can qualify at the same time. The replica with the highest priority becomes a
 //! candidate first. Among replicas of equal priority, the replica that knows the most chosen
@@ -17,9 +18,10 @@
 //!
 //! # Invariants
 //!
-//! 1. A search does not change what a replica has promised. Replicas also do not gossip ballots. So
-//!    a replica that was cut off can return without disturbing the group. (Raft needs pre-votes for
-//!    this purpose. Here, the heartbeats of the search are enough.)
+//! 1. A search does not change what a replica has promised. Replicas also do not spread their
+//!    ballots to other replicas by gossip. So a replica that was cut off can return without
+//!    disturbing the group. (Raft needs pre-votes for this purpose. Here, the heartbeats of the
+//!    search are enough.)
 //! 2. For one election timeout after a message from its leader, a replica promises no ballot to
 //!    other replicas. The exception is an election that the leader itself asked for. A rebooted
 //!    replica also waits for one election timeout, because it may have answered a leader just
@@ -42,15 +44,16 @@
 //!      because all replicas send their waiting proposals as soon as they know the new leader.
 //!    - The leader keeps proposals that arrive during the new election, and proposes them when it
 //!      leads again.
-//! 5. A failed candidate starts a new search before it becomes a candidate again. The answers to
-//!    the old search do not show what the replicas have promised since then.
+//! 5. A failed candidate starts a new search before it becomes a candidate again. It needs new
+//!    answers, because the replicas may have promised other ballots since the old search.
 //! 6. If two replicas are candidates at the same time, the first of them that gets enough promises
 //!    becomes the leader and stays the leader. A replica that has promised a ballot waits a moment
 //!    before it promises another ballot. A candidate delays its promise to a rival in the same way,
 //!    as long as it can still win. Without this rule, the second candidate would immediately depose
 //!    the first candidate, and the entries that the first candidate has proposed would be lost. If
 //!    neither candidate gets enough promises, the higher ballot wins: the candidate with the lower
-//!    ballot announces that it gives up, and its supporters stop waiting.
+//!    ballot announces that it gives up, and the replicas that promised its ballot (its
+//!    *supporters*) stop waiting.
 
 use std::collections::BTreeMap;
 
@@ -113,15 +116,15 @@ pub(crate) fn can_lead(membership: &Membership, reaches: &dyn Fn(ReplicaId) -> b
 
 impl Paxos {
     /// Sets the time of the next search: between 1 and 1.5 election timeouts from now, and not
-    /// before the lease promise ends.
+    /// before this replica's lease promise ends.
     pub(crate) fn rearm_election(&mut self) {
         let least = self.settings.timing.election;
         let drawn = self.random.between(least, least + least / 2);
         self.election_due = self.now.after(drawn).max(self.promised_until);
     }
 
-    /// Whether this replica must refuse to elect another leader. True if it leads, sleeps, has
-    /// heard from a leader recently, or is still bound by a lease promise.
+    /// Whether this replica must refuse to elect another leader. True if this replica leads,
+    /// sleeps, has heard from a leader recently, or is still bound by a lease promise.
     pub(crate) fn hears_leader(&self) -> bool {
         self.is_leader()
             || self.is_asleep()
@@ -242,8 +245,8 @@ impl Paxos {
         }
     }
 
-    /// Sends a candidate's heartbeats. They keep the replicas that promised its ballot from
-    /// searching for a leader.
+    /// Sends a candidate's heartbeats, so that the replicas that promised its ballot do not start a
+    /// search for a leader.
     pub(crate) fn beat_as_candidate(&mut self) {
         for to in self.other_voters() {
             let message = self.message(to, Body::Beat(self.beat_of(wire::PREPARES, 0, true)));
@@ -295,7 +298,7 @@ impl Paxos {
         }
         if self.last_config() > self.members.number() && self.catch_up.is_asking() {
             // This replica is fetching newer chosen entries from a peer. Wait for them, because one
-            // of them may take away this replica's vote.
+            // of them may remove this replica from the voters.
             return;
         }
         self.campaign(false);
@@ -412,7 +415,7 @@ impl Paxos {
     }
 
     /// Starts a short wait, during which this replica promises no ballot to other candidates. Must
-    /// be called after each promise, including a promise of this replica's own ballot.
+    /// be called each time that this replica promises a ballot, even its own ballot.
     pub(crate) fn start_promise_wait(&mut self) {
         self.firm_until = self.now.after(self.settings.timing.heartbeat * CANDIDATE_BEATS);
     }
@@ -442,7 +445,7 @@ impl Paxos {
     }
 
     /// Gives up the candidacy, and tells the other voters. Without this message, the supporters of
-    /// this candidate would keep other candidates waiting.
+    /// this candidate would still delay their promises to other candidates.
     pub(crate) fn give_up(&mut self) {
         for to in self.other_voters() {
             let message = self.message(to, Body::Beat(self.beat_of(wire::RESIGNED, 0, false)));
@@ -453,7 +456,8 @@ impl Paxos {
         self.election_due = self.now.after(self.random.between(heartbeat, heartbeat * 3));
     }
 
-    /// Handles a message from a leader or candidate that has given up its role.
+    /// Handles the message with which a leader or candidate announces that it has given up its
+    /// role.
     pub(crate) fn on_resigned(&mut self, from: ReplicaId, ballot: Ballot) {
         if ballot != self.ballot() || ballot.replica != from {
             return;

@@ -1,11 +1,11 @@
 //! Checks incoming messages, and passes them to their handlers.
 //!
 //! *Requests* are accepted from any replica, because a new replica does not know the members yet.
-//! The reply depends on the ballot that this replica has promised. *Answers* are accepted only from
-//! members, from the current leader, and from the owner of the promised ballot. A leader also
-//! accepts answers from all its peers. All other answers are rejected, because they must not count
-//! towards a quorum of this replica's configuration. The transport guarantees that the sender is
-//! authentic.
+//! How this replica replies to a request depends on the ballot that it has promised. *Answers* are
+//! accepted only from members, from the current leader, and from the owner of the promised ballot.
+//! A leader also accepts answers from every replica to which it sends entries, even from a removed
+//! replica. All other answers are rejected, because they must not count towards a quorum of this
+//! replica's configuration. The transport guarantees that the sender is authentic.
 //!
 //! A request is refused with a `Nack` if its ballot is too low or belongs to a configuration that
 //! has ended. This rule prevents an old configuration from choosing more entries. The `Nack` also
@@ -57,8 +57,8 @@ impl Paxos {
             },
             Body::BeatReply(reply) => {
                 if self.is_leader() {
-                    // Ignore late answers to the search for a leader that preceded this replica's
-                    // election. They do not confirm that this replica still leads.
+                    // Before its election, this replica searched for a leader. Ignore late answers
+                    // to that search, because they do not confirm that this replica still leads.
                     if ballot == self.ballot() && !reply.search {
                         self.on_beat_reply(from, reply).map_err(bad)?;
                     }

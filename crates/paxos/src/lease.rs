@@ -1,9 +1,9 @@
 //! Reads under a lease. Such reads need no message, but they can be stale if the clocks drift more
-//! than the operator has stated. [`Lease`](conclave_consensus::parts::Lease) explains the promises,
-//! the clocks and the rules.
+//! than the limit that the operator has configured. [`Lease`](conclave_consensus::parts::Lease)
+//! explains the promises, the clocks and the rules.
 //!
 //! A *lease promise* is a follower's promise to elect no other leader for some time. In Paxos, the
-//! follower keeps it by refusing the ballots of other candidates. Paxos adds these rules:
+//! follower keeps this promise by refusing the ballots of other candidates. Paxos adds these rules:
 //!
 //! 1. A leader can ask another replica, the *target*, to take over the leadership. The leader gives
 //!    up its lease, and the target names the leader's ballot in its `Prepare`. So replicas can
@@ -14,8 +14,8 @@
 //!    of the replicas that granted the lease, and they waited until their promises ended.
 //! 3. A lease ends with its configuration. The last entry of a configuration is its *stop*. The
 //!    leader gives up its leadership when it learns that the stop is chosen. No other replica can
-//!    learn this while the lease holds: it would have to be elected first, and an election waits
-//!    for the lease promises to end.
+//!    learn this before the leader while the lease holds: such a replica would have to be elected
+//!    first, and an election waits for the lease promises to end.
 
 use std::time::Duration;
 

@@ -21,15 +21,17 @@
 //! # From one value to a log
 //!
 //! **One value.** Begin with the module [`synod`]. An acceptor that has promised a ballot takes
-//! part in no lower ballot. If acceptors report accepted values, a proposer must propose the value
-//! with the highest ballot. These two rules ensure that only one value is ever chosen.
-//! `examples/synod.rs` shows the protocol in about a hundred lines.
+//! part in no lower ballot. With its promise, an acceptor reports the value that it has accepted,
+//! if any. If there are such reports, the proposer must propose the reported value with the highest
+//! ballot. Together, these rules ensure that only one value is ever chosen. `examples/synod.rs`
+//! shows the protocol in about a hundred lines.
 //!
-//! **Many values.** A log runs one Synod per slot. Running both phases for every slot would cost
-//! two round trips per entry. But phase 1 names no value, so one promise can cover all slots,
-//! including future slots (PMS section 3). An acceptor keeps *one* [`synod::Promise`], and the last
-//! accepted entry of each slot. A proposer with the promises of a quorum is the *leader*. From then
-//! on each entry costs one round trip.
+//! **Many values.** A log runs this protocol, the *Synod*, once per slot. Running phase 1
+//! (promises) and phase 2 (acceptance) for every slot would cost two round trips per entry. But
+//! phase 1 names no value, so one promise can cover all slots, including future slots (PMS section
+//! 3). An acceptor keeps *one* [`synod::Promise`], and the last accepted entry of each slot. A
+//! proposer with the promises of a quorum is the *leader*. From then on each entry costs one round
+//! trip.
 //!
 //! **A new leader** asks the acceptors which values they have accepted, beginning at the first slot
 //! that it does not know to be chosen. At each slot it must propose the reported value with the
@@ -55,14 +57,15 @@
 //! * *Slot*: a position in the log. *Accepted*: a replica has stored a value for a slot in a
 //!   ballot. *Persisted*: durable in this replica's log.
 //! * *Chosen*: accepted by a commit quorum in one ballot. *Delivered*: passed to the driver in
-//!   `Commit`. *Applied*: carried out by the state machine. Always applied ≤ delivered ≤
-//!   min(chosen, persisted).
+//!   `Commit`. *Applied*: carried out by the state machine. For the last slot of each kind, applied
+//!   ≤ delivered ≤ min(chosen, persisted) always holds.
 //! * *Elect quorum*: replicas whose promises elect a leader. *Commit quorum*: replicas whose
 //!   acceptance chooses an entry. Each elect quorum intersects each commit quorum.
-//! * *Stop*: an entry that holds the next configuration. *Settled*: the configuration in force no
-//!   longer needs the previous configuration.
-//! * *Beat*: a heartbeat message. *Round* of heartbeats: heartbeats with the same number, which the
-//!   answers repeat. *Learner*: a member that receives entries but belongs to no quorum.
+//! * *Stop*: an entry that holds the next configuration. *Settled*: the current configuration no
+//!   longer needs the replicas of the previous configuration.
+//! * *Beat*: a heartbeat message. *Round* of heartbeats: heartbeats with the same number. Each
+//!   answer repeats this number. *Learner*: a member that receives entries but belongs to no
+//!   quorum.
 //!
 //! # The rules
 //!
@@ -81,8 +84,8 @@
 //!    `recovery::a_chosen_value_in_a_gap_is_not_replaced_by_a_no_op`).
 //! 3. **A new leader first learns everything.** An elect quorum reports its accepted entries in
 //!    bounded pages. The candidate also fetches, from logs or a snapshot, every entry that these
-//!    replicas know to be chosen. It proposes and serves only after that (PMMC 4). *Else* it
-//!    proposes at decided slots, or its reads are stale
+//!    replicas know to be chosen. Only after that does it propose entries and serve reads (PMMC 4).
+//!    *Else* it proposes at decided slots, or its reads are stale
 //!    (`recovery::accepted_entries_are_reported_in_bounded_pages`,
 //!    `recovery::a_candidate_fetches_missing_chosen_entries_before_it_leads`,
 //!    `wounds::a_new_leader_serves_no_read_before_it_knows_all_chosen_entries`).
@@ -101,10 +104,10 @@
 //!    becomes a candidate only under two conditions: the replicas that answer form a commit quorum,
 //!    and those without a leader form an elect quorum. After a promise, a replica waits briefly
 //!    before it promises another ballot, so that the first candidate can win. *Else* the only
-//!    replica that could lead is not elected, or leadership keeps moving (`partitions`: quorum
-//!    loss, constrained election, chains, any lasting loss of links;
+//!    replica that could lead is not elected, or the leader changes again and again (`partitions`,
+//!    with the scenarios quorum loss, constrained election, chains, and any lasting loss of links;
 //!    `partitions::the_candidate_promised_first_stays_leader`).
-//! 7. **A leader without answers steps down**, and so does a leader whose disk hangs. For one
+//! 7. **A leader that gets no answers steps down**, and so does a leader whose disk hangs. For one
 //!    election timeout after a message from the leader, a replica promises no ballot to other
 //!    replicas, unless the leader itself asked for the election. *Else* a group waits for a leader
 //!    that can do nothing, or a replica that returns after a partition deposes a working leader
@@ -126,23 +129,23 @@
 //!     new configuration refuse the old ballots. *Else* the old configuration continues to decide
 //!     slots (`membership::an_old_configuration_is_not_revived`).
 //! 11. **Removed replicas stay until the change is settled**: a commit quorum of the new
-//!     configuration holds all earlier entries, and has recorded that this configuration is in
-//!     force. *Else* the only copy of an entry can be lost with a removed replica, or the group
-//!     waits for replicas that no longer exist
+//!     configuration holds all entries of earlier configurations, and has recorded that this
+//!     configuration is in force. *Else* the only copy of an entry can be lost with a removed
+//!     replica, or the group waits for replicas that no longer exist
 //!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`,
 //!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
 //! 12. **A read** waits for a round of heartbeats that begins after the read arrived. When the
-//!     round begins, the leader stores its last chosen slot. The read is served at this slot, as
+//!     round begins, the leader remembers its last chosen slot. The read is served at this slot, as
 //!     soon as at least one replica of every elect quorum has answered. If the operator has stated
 //!     a bound on clock drift, the leader can serve the read immediately under a *lease* (PML 5.2).
 //!     *Else* reads are stale (`wounds`, `lease`).
 //! 13. **A snapshot replaces only chosen entries.** Entries that the replica accepted at later
 //!     slots stay in memory and on the disk. *Else* an acceptor loses entries that it has
 //!     acknowledged (`snapshots::entries_accepted_above_a_snapshot_stay_on_disk`).
-//! 14. **Each proposal has at most one slot, and exactly one outcome.** It comes back in `Commit`,
-//!     or `Lost` reports `Dropped` or `Unknown`. `Dropped` means that another entry was chosen at
-//!     the proposal's slot, or that the proposal never had a slot. *Else* a client's retry is
-//!     applied twice
+//! 14. **Each proposal has at most one slot, and exactly one outcome.** Either the effect `Commit`
+//!     delivers the proposal, or the effect `Lost` reports it as `Dropped` or `Unknown`. `Dropped`
+//!     means that another entry was chosen at the proposal's slot, or that the proposal never had a
+//!     slot. *Else* a client's retry is applied twice
 //!     (`recovery::the_first_proposal_at_a_slot_is_lost_when_another_is_chosen_there`,
 //!     `schedules`).
 //! 15. **A replica that lost its disk must not return.** The host must replace it with a replica
@@ -151,9 +154,9 @@
 //!     promise. *Else* the returned replica breaks its promise, and two values can be chosen for
 //!     one slot.
 //! 16. **An idle group sleeps** (opt-in): its replicas send no messages. Instead of heartbeats,
-//!     they rely on the host's reports that the other nodes are alive. A report never replaces a
-//!     promise, an acknowledgement or a lease. *Else* a group stays asleep after its leader has
-//!     died, or reads are stale (`golden::idle_group_goes_to_sleep`,
+//!     they rely on the host's reports that the other nodes are alive. Such a report never counts
+//!     as a promise, an acknowledgement or a lease. *Else* a group stays asleep after its leader
+//!     has died, or reads are stale (`golden::idle_group_goes_to_sleep`,
 //!     `sleep::another_replica_leads_after_the_leaders_node_dies`,
 //!     `sleep::a_lease_does_not_outlive_the_beats_that_renewed_it`).
 //!
@@ -164,12 +167,12 @@
 //! * `drain` builds the `Accept` messages. So pass all waiting inputs to `step`, and then call
 //!   `drain` once. Each follower then usually gets one `Accept` for all new proposals. This message
 //!   also reports which slots are chosen.
-//! * A `Persist` without operations is a barrier: the messages in its `then` wait for the earlier
-//!   writes.
+//! * A `Persist` without operations only delays messages: the messages in its field `then` wait
+//!   until all earlier writes are durable.
 //! * The engine treats the contents of `Boot::entries` as durable. But after a process crash, some
 //!   entries may exist only in the operating system's cache. So sync the log before you boot the
-//!   replica. There can be gaps between the entries. The log must also support writes over an
-//!   existing slot and beyond a gap.
+//!   replica. There can be gaps between the entries. The log must also be able to overwrite a slot,
+//!   and to write a slot that follows a gap.
 //! * Entries in `Commit` have the ballot `Ballot::default()`. A `SnapshotMeta` made from such an
 //!   entry has the same ballot. But `InstallSnapshot` contains the ballot that this replica's log
 //!   has at the snapshot's slot. So pass the `meta` of `InstallSnapshot` to the log unchanged.
@@ -180,14 +183,15 @@
 //!   Until it learns the group's members, it answers any candidate and any leader, and starts no
 //!   election. Its driver must be able to send messages to the leader, although the leader is not
 //!   yet in the replica's configuration.
-//! * The host can destroy a replica as soon as a `Membership` effect is marked `committed` and its
-//!   configuration [has removed](conclave_consensus::Membership::has_removed) the replica. The
-//!   leader informs a removed replica for a limited time only. If the replica was unreachable for
-//!   longer, it learns of its removal at its next search for a leader.
+//! * The host can destroy a replica as soon as a `Membership` effect is marked `committed` and the
+//!   configuration in this effect [has removed](conclave_consensus::Membership::has_removed) the
+//!   replica. The leader tries for a limited time only to tell a replica that it was removed. If
+//!   the replica was unreachable for longer, it learns of its removal at its next search for a
+//!   leader.
 //! * If a `Transfer` fails, the engine reports `Lost` with the id of the transfer. `Dropped` means
-//!   that this replica continues to lead. `Unknown` means that leadership ended, and the effect
-//!   `Role` names the leader. A successful transfer also reports `Role` and `Lost` with `Unknown`,
-//!   because the old leader cannot know which replica wins the election.
+//!   that this replica continues to lead. `Unknown` means that this replica no longer leads, and
+//!   the effect `Role` says who leads. A successful transfer also reports `Role` and `Lost` with
+//!   `Unknown`, because the old leader cannot know which replica wins the election.
 //!
 //! # Deviations from the papers
 //!
@@ -200,16 +204,16 @@
 //!   separate kind of message.
 //! * A follower that accepts an entry in a ballot also promises that ballot. A replica that learns
 //!   a chosen entry with a higher ballot promises that ballot too.
-//! * The voters change through a joint configuration, although stops alone would be safe
-//!   ([`MembershipChange`](conclave_consensus::MembershipChange)). In the joint configuration, the
-//!   old voters can still supply earlier entries that the new voters lack.
+//! * The voters change through a joint configuration, although a direct change with one stop would
+//!   be safe ([`MembershipChange`](conclave_consensus::MembershipChange)). In the joint
+//!   configuration, the old voters can still supply earlier entries that the new voters lack.
 //!
 //! # Caveats
 //!
 //! * A change of the voters needs two stops. At each stop, the leader accepts no proposals for two
 //!   round trips.
-//! * If a candidate lacks entries that no log still holds, it first fetches a snapshot. During the
-//!   fetch, the group has no leader.
+//! * If a candidate lacks entries that the other replicas have already removed from their logs, it
+//!   first fetches a snapshot. During the fetch, the group has no leader.
 //! * A value can be chosen long after it was proposed, for example after a partition has cut off
 //!   all replicas that hold it. By then the value's proposer has already received the outcome
 //!   `Unknown`.

@@ -6,11 +6,11 @@
 //! known to be chosen are always in memory, because a new leader can ask for them.
 //!
 //! Entries arrive in [runs](Entries), which are groups of entries at consecutive slots. The log
-//! stores these runs, and usually passes them on whole. Each run stores the ballot in which it was
-//! accepted. Its entries do not carry the ballot, so the log can share them with the state machine.
-//! Each run also stores the number of the write that makes it durable. Entries that replace earlier
-//! entries form a new run with its own write. So the late completion of an old write never marks a
-//! new entry as durable.
+//! stores these runs, and usually returns them without splitting them. Each run stores the ballot
+//! in which it was accepted. Its entries do not carry the ballot, so the log can share them with
+//! the state machine. Writes to the disk are numbered, and each run also stores the number of the
+//! write that makes it durable. Entries that replace earlier entries form a new run with its own
+//! write. So the late completion of an old write never marks a new entry as durable.
 
 use std::collections::VecDeque;
 
@@ -241,8 +241,8 @@ impl Log {
         entries.skip_while(move |entry| entry.slot < from).take_while(move |entry| entry.slot <= to)
     }
 
-    /// The first entries of [`accepted`](Self::accepted), up to `bytes_max` bytes. The very first
-    /// entry is included even if it is larger. This bounds the size of a message.
+    /// The first entries of [`accepted`](Self::accepted), up to `bytes_max` bytes. This limit
+    /// bounds the size of a message. The very first entry is included even if it exceeds the limit.
     pub(crate) fn page(&self, from: Slot, to: Slot, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let within = |entry: &Entry| {
@@ -253,9 +253,9 @@ impl Log {
         self.accepted(from, to).take_while(within).collect()
     }
 
-    /// The entries at `from` and the following slots, without ballots. The entries end at `to`,
-    /// before the first gap, or before their size exceeds `bytes_max`. If there is an entry at
-    /// `from`, it is always included.
+    /// The entries at `from` and the following slots, without ballots. The result ends at the first
+    /// of these three points: at `to`, before a gap, or before its size would exceed `bytes_max`.
+    /// If there is an entry at `from`, it is always included.
     pub(crate) fn run(&self, from: Slot, to: Slot, bytes_max: usize) -> Entries {
         let Some((at, place)) = self.place(from) else { return Entries::default() };
         let came = &self.runs[at];

@@ -1,4 +1,4 @@
-//! Keeps the configurations that govern the slots of the log.
+//! Records which configuration governs which slots of the log: its quorums choose their entries.
 //!
 //! If the entry at slot *s* holds a configuration, this entry is the *stop* of the previous
 //! configuration. The previous configuration governs the slots up to *s*, and the new configuration
@@ -6,10 +6,10 @@
 //! and this cannot be undone. This module also keeps the previous configuration, because the leader
 //! must inform the removed replicas.
 //!
-//! A configuration is *settled* when one of its commit quorums durably holds all earlier entries
-//! and has recorded that the configuration is in force. From then on, the previous configuration is
-//! no longer needed. Before that, the next change cannot begin, and removed replicas cannot be
-//! destroyed.
+//! A configuration is *settled* when one of its commit quorums durably holds all entries of earlier
+//! configurations and has recorded that the configuration is in force. From then on, the previous
+//! configuration is no longer needed. Before that, the next change cannot begin, and removed
+//! replicas cannot be destroyed.
 
 use conclave_consensus::{Membership, ReplicaId, Slot};
 
@@ -72,7 +72,7 @@ impl Members {
         self.before = Some((std::mem::replace(&mut self.at, at), before));
     }
 
-    /// Takes over the configuration of a snapshot whose last slot is `at`.
+    /// Adopts the configuration of a snapshot whose last slot is `at`.
     pub(crate) fn reset(&mut self, at: Slot, membership: Membership) {
         if membership.number != self.current.number || self.current.nodes.is_empty() {
             self.enter(at, membership);

@@ -15,7 +15,7 @@ const VERSION: u32 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
-    /// A reader must support at least this version of the format to read the record.
+    /// To read the record, a program must support at least this version of the format.
     #[prost(uint32, tag = "1")]
     version: u32,
     #[prost(message, required, tag = "2")]

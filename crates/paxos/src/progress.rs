@@ -55,7 +55,8 @@ pub(crate) struct Peer {
     /// Whether the leader must ask the follower which entries it holds durably, even if there are
     /// no entries to send.
     pub(crate) poke: bool,
-    /// Whether an acknowledgement that was pending at the last heartbeat is still missing.
+    /// Whether the leader still waits for an acknowledgement that it already expected at the last
+    /// heartbeat.
     pub(crate) overdue: bool,
     /// The value of `matched` at the last heartbeat. If the follower reports a lower slot, the
     /// follower has rebooted since that heartbeat.
@@ -63,8 +64,8 @@ pub(crate) struct Peer {
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
     /// The slot at which the leader's log began when the leader told the follower to fetch a
-    /// snapshot. The leader keeps its log from this slot on, so that the follower can continue
-    /// after the snapshot.
+    /// snapshot. The leader keeps its log from this slot on, so that it can send the follower the
+    /// entries that follow the snapshot.
     pub(crate) awaits: Slot,
     inflight: Inflight,
 }
@@ -163,7 +164,7 @@ impl Peer {
                 self.poke = received > self.matched;
             }
             // A rebooted follower still holds the entries that it acknowledged, but it might not
-            // know that they are chosen. So the leader sends them again.
+            // know that they are chosen. So the leader sends these entries again.
             Mode::Replicate if received < self.expected => {
                 (self.matched, self.expected) = (received, received);
                 self.above.clear();
@@ -192,8 +193,7 @@ impl Peer {
         self.next = next;
     }
 
-    /// Removes a message from `inflight` if the follower has acknowledged all entries of the
-    /// message.
+    /// Removes from `inflight` each message whose entries the follower has all acknowledged.
     fn end_flights(&mut self) {
         let (matched, above) = (self.matched, &self.above);
         self.inflight.acknowledge(|first, last| {
@@ -235,8 +235,8 @@ impl Peer {
     /// log.
     pub(crate) fn needs(&self, first: Slot) -> Slot {
         match self.mode {
-            // If the follower took too long to fetch the snapshot, the log may already have been
-            // cut beyond `awaits`.
+            // If the follower took too long to fetch the snapshot, the leader may already have
+            // removed the slot `awaits` from its log.
             Mode::Snapshot => self.awaits.max(first),
             Mode::Probe | Mode::Replicate => self.matched.next(),
         }

@@ -1,10 +1,11 @@
 //! Accepts proposals, and reports exactly one outcome for each of them.
 //!
-//! A proposal gets at most one slot. The engine never proposes it at another slot. It either comes
-//! back in a `Commit` or is `Lost`. When leadership ends, the proposal is *in doubt*: another
-//! replica can hold the entry and can still get it chosen. So the engine reports the outcome later:
+//! A proposal gets at most one slot. The engine never proposes it at another slot. Either the
+//! effect `Commit` delivers the proposal, or the effect `Lost` reports it. If this replica stops
+//! leading before that, the proposal is *in doubt*: another replica can hold the entry and can
+//! still get it chosen. So the engine reports the outcome later:
 //!
-//! * The entry of the proposal was chosen at the slot: it comes back in `Commit`.
+//! * The entry of the proposal was chosen at its slot: `Commit` delivers it.
 //! * Another entry was chosen at the slot, or the proposal never got a slot: `Dropped`.
 //! * A snapshot covers the slot, or nothing was chosen at the slot for two election timeouts:
 //!   `Unknown`. The second case occurs if there is no leader, or if a new leader lacks the entry
@@ -147,7 +148,7 @@ impl Paxos {
         self.in_doubt.insert(entry.slot, entry.id);
     }
 
-    /// Called when this replica's leadership ends. Starts the timeout after which its open
+    /// Called when this replica's leadership ends. Starts the timeout after which its undecided
     /// proposals are reported as `Unknown`.
     pub(crate) fn start_doubt_timeout(&mut self) {
         if !self.own.is_empty() {
@@ -195,8 +196,8 @@ impl Paxos {
         }
     }
 
-    /// Reports the outcome `Unknown` for open proposals up to slot `upto`. A snapshot covers their
-    /// slots and does not show which entries were chosen there.
+    /// Reports the outcome `Unknown` for undecided proposals up to slot `upto`. A snapshot covers
+    /// their slots and does not show which entries were chosen there.
     pub(crate) fn lose_below_snapshot(&mut self, upto: Slot) {
         let mut lost: Vec<ProposalId> = self.own.released(upto).collect();
         let from = self.log.cached_from().max(self.delivery.delivered().next());

@@ -41,7 +41,7 @@ impl Paxos {
     }
 
     /// Wakes the replica if it is no longer allowed to sleep. Must be called before every input
-    /// except `Peer`.
+    /// except `Input::Peer`.
     pub(crate) fn wake_if_needed(&mut self) {
         if self.is_asleep() && self.sleep.is_over(&self.sleeper()) {
             self.wake();

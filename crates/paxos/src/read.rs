@@ -1,8 +1,9 @@
 //! Serves linearizable reads without a log entry. [`Reads`] describes the rules.
 //!
-//! Replicas answer a heartbeat only if they have promised no higher ballot. A new leader serves
-//! reads only after the entries that it found in phase 1 are all chosen. Before that, it does not
-//! know which entries were chosen under earlier leaders.
+//! The leader uses heartbeats to confirm that it still leads. A replica gives this confirmation
+//! only if it has promised no higher ballot. A new leader serves reads only after the entries that
+//! it found in phase 1 are all chosen. Before that, it does not know which entries were chosen
+//! under earlier leaders.
 
 use conclave_consensus::{
     Entries, Message, ReadId, ReadMode, ReplicaId, StepError,

@@ -1,6 +1,6 @@
-//! Membership changes by stop entries (Lampson, *How to Build a Highly Available System Using
-//! Consensus*, 1996; Lamport, Malkhi and Zhou, *Reconfiguring a State Machine*, 2010; *Omni-Paxos*,
-//! section 6).
+//! Changes the membership with *stops*: entries that end a configuration (Lampson, *How to Build a
+//! Highly Available System Using Consensus*, 1996; Lamport, Malkhi and Zhou, *Reconfiguring a State
+//! Machine*, 2010; *Omni-Paxos*, section 6).
 //!
 //! ```text
 //!   configuration c, up to slot s:       proposals ─▶ stop at s, names c + 1 ─▶ stop is chosen
@@ -21,24 +21,26 @@
 //!    never rolled back. The configuration number is the most significant field of a ballot.
 //!    Replicas that know the new configuration refuse ballots of the old configuration.
 //! 3. The first leader of the new configuration runs phase 1 among the new members, from the slot
-//!    after the stop on. Members that lack earlier entries catch up like any other replica.
+//!    after the stop on. Members that lack entries up to the stop catch up like any other replica.
 //! 4. The next change can begin as soon as the previous change is *settled*: a commit quorum of the
-//!    configuration in force durably holds all earlier entries and has recorded that this
-//!    configuration is in force. Until then, the leader does not allow removed replicas to be
-//!    destroyed. Without this rule, the only replicas that hold the earlier decisions could be
-//!    destroyed. Or, after a power failure, the group could wait for a quorum of replicas that no
-//!    longer exist.
-//! 5. A change of the voters takes two steps, through a joint configuration in which quorums of
-//!    both sets decide. Paxos does not need this for safety. The joint configuration helps during
-//!    the transition: while new voters fetch the earlier decisions, the old voters can still lead
-//!    and supply missing entries, whichever replica fails.
+//!    configuration in force durably holds all entries of earlier configurations and has recorded
+//!    that this configuration is in force. Until then, the leader does not allow removed replicas
+//!    to be destroyed. Without this rule, the only replicas that hold the earlier decisions could
+//!    be destroyed. Or, after a power failure, the group could wait for a quorum of replicas that
+//!    no longer exist.
+//! 5. A change of the voters takes two steps, through a joint configuration in which each decision
+//!    needs a quorum of the old voters and a quorum of the new voters. Paxos does not need this for
+//!    safety. The joint configuration helps during the transition: while new voters fetch the
+//!    earlier decisions, the old voters can still lead and supply missing entries, no matter which
+//!    replica fails.
 //! 6. If the next configuration does not contain the leader, the leader transfers leadership to a
 //!    voter that holds every entry up to the stop. Until there is such a voter, the leader
 //!    continues to send entries to the other replicas.
 //! 7. A removed replica belongs to no quorum. The leader still sends messages to this replica, so
 //!    that it learns of its removal. After the removal is settled, the leader keeps sending for
 //!    [`LEAVING_ELECTIONS`] election timeouts.
-//! 8. New replicas get their ids from the chosen stop, so no two replicas get the same id.
+//! 8. The stop contains the ids of new replicas. These ids are valid only after the stop is chosen,
+//!    so no two replicas get the same id.
 //!
 //! The first stop of a change carries the id of the request for this change. One `Membership`
 //! effect reports that a configuration is in force. A second effect, marked as committed, reports
@@ -263,9 +265,9 @@ impl Paxos {
     }
 
     /// Marks the current configuration as *settled* and tells all replicas, as soon as one of its
-    /// commit quorums holds all earlier entries. The previous configuration is then no longer
-    /// needed. If the current configuration is joint, the leader also proposes the final
-    /// configuration.
+    /// commit quorums holds all entries of earlier configurations. The previous configuration is
+    /// then no longer needed. If the current configuration is joint, the leader also proposes the
+    /// final configuration.
     pub(crate) fn settle_if_held(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if leader.is_over {
@@ -353,8 +355,8 @@ impl Paxos {
             && !self.members.current().is_joint()
     }
 
-    /// Gives a vote to each learner that has caught up, if the setting `promote_within_entries` is
-    /// set.
+    /// Promotes each learner that has caught up to a voter, if the setting `promote_within_entries`
+    /// is set.
     pub(crate) fn promote_ready_learners(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !self.may_start_change() {

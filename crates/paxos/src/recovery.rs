@@ -3,20 +3,21 @@
 //!
 //! A candidate asks the other replicas to promise its ballot. Its request names the first slot that
 //! it does not know to be chosen. If a replica promises the ballot, it reports its accepted entries
-//! from this slot on, in *pages*. The candidate requests each page when the previous page arrives,
-//! so the size of a message does not depend on the length of the log. The replica also reports the
-//! last slot that it knows to be chosen. The candidate then fetches missing chosen entries like any
-//! other replica ([`crate::catchup`]).
+//! from this slot on, in *pages*. The candidate requests each page when the previous page arrives.
+//! Each page has a limited size, so the size of a message does not depend on the length of the log.
+//! The replica also reports the last slot that it knows to be chosen. The candidate then fetches
+//! missing chosen entries like any other replica ([`crate::catchup`]).
 //!
 //! # Invariants
 //!
-//! 1. A promise is durable before the first page leaves. The candidate's own promise counts only
-//!    after it is durable.
-//! 2. The candidate becomes the leader as soon as an elect quorum has reported everything, and the
-//!    candidate holds every entry that these replicas know to be chosen. After that, it proposes an
-//!    entry at each later slot, up to the last slot in any report. At each slot, it proposes the
-//!    entry that was accepted there in the highest ballot ([`Reports`]). If no entry was accepted
-//!    there, the candidate proposes a no-op, because a gap would block the delivery of later slots.
+//! 1. A replica makes its promise durable before it sends the first page. The candidate's own
+//!    promise counts only after it is durable.
+//! 2. The candidate becomes the leader as soon as an elect quorum has reported all its accepted
+//!    entries, and the candidate holds every entry that these replicas know to be chosen. After
+//!    that, it proposes an entry at each slot after these chosen entries, up to the last slot in
+//!    any report. At each slot, it proposes the entry that was accepted there in the highest ballot
+//!    ([`Reports`]). If no entry was accepted there, the candidate proposes a no-op, because a gap
+//!    would block the delivery of later slots.
 //! 3. The recovery ends at the first *stop*, the entry that ends a configuration. The candidate
 //!    ignores entries beyond the stop, because they come from a leader that did not know the stop.
 //!    That leader's own value at the stop's slot was never chosen. Entries are delivered in slot
@@ -308,7 +309,7 @@ impl Paxos {
         self.finish_if_recovered();
     }
 
-    /// Adds the entries that this replica accepted above the last chosen slot.
+    /// Adds to `reports` the entries that this replica accepted above the last chosen slot.
     fn add_own(&self, reports: &mut BTreeMap<Slot, Reports<Entry>>) {
         for value in self.log.accepted(self.chosen.next(), self.log.last()) {
             reports.entry(value.slot).or_default().add(Acceptance { ballot: value.ballot, value });

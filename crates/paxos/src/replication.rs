@@ -7,9 +7,10 @@
 //! Slots are accepted, made durable and chosen independently of each other, in any order. If a
 //! message is lost, later slots can still be chosen. Only the delivery of these later slots waits.
 //!
-//! If a follower lacks entries that were chosen earlier, the leader proposes them to it again in
-//! its own ballot. This is safe: after a value is chosen at a slot, every later ballot proposes the
-//! same value there. So followers receive all entries in the same way.
+//! If a follower lacks entries that were chosen earlier, the leader sends these entries to the
+//! follower as proposals in the leader's own ballot. This is safe: after a value is chosen at a
+//! slot, every later ballot proposes the same value there. As a result, followers receive old and
+//! new entries in the same kind of message.
 //!
 //! The leader reports its last chosen slot. Up to this slot, a follower marks an entry as chosen
 //! only if it accepted the entry in this leader's ballot. An entry from an earlier ballot can hold
@@ -19,8 +20,9 @@
 //!
 //! 1. Only one value is proposed at a slot in a ballot, because the leader appends only once at
 //!    each slot.
-//! 2. An acknowledgement leaves only after all slots that it names are durable. The core puts it
-//!    into the field `then` of an `Effect::Persist`, and the driver sends it after the sync.
+//! 2. A replica sends an acknowledgement only after all acknowledged slots are durable. The core
+//!    puts the acknowledgement into the field `then` of an `Effect::Persist`, and the driver sends
+//!    it after the sync.
 //! 3. A slot is chosen when a commit quorum durably holds its entry in the same ballot. Both the
 //!    quorum and the ballot must belong to the configuration that governs the slot. The leader
 //!    counts its own acceptance only after its own disk holds the entry.
@@ -393,8 +395,8 @@ impl Paxos {
     }
 
     /// Marks each slot as chosen if a commit quorum durably holds its entry in this ballot.
-    /// Followers can lack some slots, so the quorum can differ from slot to slot. Each pass of the
-    /// loop continues after the slots that the previous pass marked.
+    /// Followers can lack some slots, so the quorum can differ from slot to slot. For this reason
+    /// the function uses a loop: each pass begins after the slots that the previous pass marked.
     pub(crate) fn advance_chosen(&mut self) {
         let mut moved = false;
         loop {

@@ -1,4 +1,4 @@
-//! Fetches and installs snapshots, and cuts the log below checkpoints.
+//! Fetches and installs snapshots, and removes log entries that a checkpoint contains.
 //!
 //! A leader does not send snapshots. If a follower needs a snapshot, the leader only informs the
 //! follower, and names a slot that the snapshot must contain. The follower's host then fetches the
@@ -165,7 +165,8 @@ impl Paxos {
         live.map(move |peer| peer.needs(first))
     }
 
-    /// Cuts the log below a slot. The newest checkpoint must contain all entries before this slot.
+    /// Removes the entries below a slot from the log. The newest checkpoint must contain all
+    /// entries before this slot.
     pub(crate) fn cut_below(&mut self, start: Slot) {
         if start > self.log.first() {
             self.log.cut_below(start);

@@ -31,9 +31,9 @@
 //! would have refused *b*.
 //!
 //! So in its promise of *c*, this acceptor reported a value that it had accepted in *b* or in a
-//! ballot between *b* and *c*. That value is *v*, because *c* is the lowest ballot with another
-//! value. For the same reason no acceptor reported another value with a higher ballot than *b*. So
-//! the proposer of *c* proposes *v*, which contradicts the assumption.
+//! ballot between *b* and *c*. That value is *v*, because *c* is the lowest ballot above *b* with
+//! another value. For the same reason no acceptor reported another value with a higher ballot than
+//! *b*. So the proposer of *c* proposes *v*, which contradicts the assumption.
 //!
 //! The proof does not need majorities. It needs only that the two kinds of quorums intersect
 //! (Howard, Malkhi and Spiegelman, *Flexible Paxos*, 2016).
@@ -127,7 +127,7 @@ impl<V> Reports<V> {
         }
     }
 
-    /// The value that the proposer must propose, or `None` if it can choose freely.
+    /// The value that the proposer must propose, or `None` if the proposer can propose any value.
     pub fn binding(self) -> Option<V> {
         self.0.map(|highest| highest.value)
     }
@@ -203,7 +203,7 @@ impl<V: Clone> Proposer<V> {
         self.value.as_ref()
     }
 
-    /// Handles an acceptance. Returns the value if it is chosen.
+    /// Records that the acceptor `from` has accepted the value. Returns the value if it is chosen.
     pub fn on_accepted(&mut self, from: ReplicaId) -> Option<&V> {
         self.accepted.insert(from);
         let chosen = self.membership.is_commit_quorum(|replica| self.accepted.contains(&replica));

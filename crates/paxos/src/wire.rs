@@ -20,7 +20,8 @@ pub(crate) const HEAD_BYTES_MAX: usize = 2_048;
 /// Maximum round of a ballot. In practice no ballot reaches it. The limit prevents overflows when
 /// numbers are added.
 pub(crate) const ROUND_MAX: u64 = 1 << 62;
-/// Maximum lease promise: one hour, like the maximum election timeout.
+/// Maximum duration of a lease promise, in microseconds: one hour, like the maximum election
+/// timeout.
 pub(crate) const PROMISE_US_MAX: u64 = 3_600_000_000;
 pub(crate) const SLOT_MAX: u64 = 1 << 62;
 /// Maximum number of runs that one acknowledgement names. A run is a range of successive slots.
@@ -128,7 +129,7 @@ pub(crate) struct Beat {
     #[prost(uint64, tag = "4")]
     pub(crate) chosen: u64,
     /// The number of the newest *settled* configuration. A configuration is settled when one of its
-    /// commit quorums holds all earlier entries.
+    /// commit quorums holds all entries of earlier configurations.
     #[prost(uint64, tag = "5")]
     pub(crate) settled: u64,
     /// Duration of the lease promise that the leader requests ([`crate::lease`]), in microseconds.
@@ -167,8 +168,9 @@ pub(crate) struct BeatReply {
     pub(crate) chosen: u64,
     #[prost(uint32, tag = "5")]
     pub(crate) priority: u32,
-    /// Whether this message answers a replica that searches for a leader. Searching replicas and
-    /// leaders number their rounds separately.
+    /// Whether this message answers a replica that searches for a leader. The round number alone
+    /// does not show this, because a replica numbers its search rounds and its rounds as leader
+    /// separately.
     #[prost(bool, tag = "6")]
     pub(crate) search: bool,
     /// Whether the sender has obeyed the leader's request to sleep.
@@ -483,7 +485,7 @@ impl Accepted {
         Slot(self.lasts.last().copied().unwrap_or(self.upto))
     }
 
-    /// The runs beyond `upto`.
+    /// The acknowledged ranges of slots beyond `upto`.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (Slot, Slot)> + '_ {
         self.firsts.iter().zip(&self.lasts).map(|(first, last)| (Slot(*first), Slot(*last)))
     }

@@ -132,8 +132,8 @@ impl World {
         self.run_until(|world| world.answered == id)
     }
 
-    /// A linearizable read at any replica. It asks the engine for a slot, and reads the counter
-    /// after the replica has applied this slot.
+    /// A linearizable read at any replica. The engine reports the slot that the read must wait for.
+    /// The replica reads the counter after it has applied this slot.
     fn read(&mut self, place: usize) -> Result<i64, Error> {
         self.run_until(|world| world.replicas[place].core.leader().is_some())?;
         self.replicas[place].read = None;

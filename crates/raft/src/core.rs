@@ -25,8 +25,8 @@ use crate::{
     wire::{self, Body},
 };
 
-/// The reason why a replica cannot start. `Meta` and all later variants mean that the disk has lost
-/// or changed data.
+/// The reason why a replica cannot start. `Meta` and all variants listed after it mean that the
+/// disk has lost or changed data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -69,7 +69,7 @@ pub enum BootError {
     Membership {
         /// The slot of the entry.
         slot: Slot,
-        /// The reason why the configuration is invalid.
+        /// The reason why the membership in the entry is invalid.
         r#source: MembershipError,
     },
 }
@@ -127,9 +127,9 @@ pub struct Raft {
     /// The end of the lease promise that `meta` records. The leader's heartbeats renew the promise.
     pub(crate) promised_until: Time,
     pub(crate) election_due: Time,
-    /// Whether, since the last message from a leader, a candidate with a shorter log has asked for
-    /// this replica's vote. If so, this replica may be the only one that can win. So it is allowed
-    /// to start an election even as a learner.
+    /// Whether a candidate with a shorter log has asked for this replica's vote since the last
+    /// message from a leader. If so, this replica may be the only one that can win an election. So
+    /// it is allowed to start an election even as a learner.
     pub(crate) called: bool,
     pub(crate) sleep: Sleep,
 
@@ -276,8 +276,8 @@ impl Raft {
         self.append_run(Entry { slot, ballot: self.ballot(), kind, id, payload }.into());
     }
 
-    /// Like [`append`](Self::append), for a run of entries. When a batch is full, starts another
-    /// batch.
+    /// Like [`append`](Self::append), for several consecutive entries. When a batch is full, starts
+    /// another batch.
     pub(crate) fn append_run(&mut self, entries: Entries) {
         for entry in &entries {
             if entry.kind == Kind::Config

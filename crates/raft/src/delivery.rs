@@ -1,12 +1,12 @@
 //! Delivers committed entries to the state machine, and removes entries from memory.
 //!
-//! `Commit` delivers entries in slot order, as soon as they are committed *and* durable on this
-//! replica. The number of entries that are delivered but not applied yet is limited.
+//! The effect `Commit` delivers entries in slot order, as soon as they are committed *and* durable
+//! on this replica. The number of entries that are delivered but not applied yet is limited.
 //!
 //! Two limits bound the entries in memory:
 //!
-//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader also
-//!   waits until every live follower holds them.
+//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader
+//!   releases them only after every live follower has stored them.
 //! - Above the higher limit `cache_bytes_max`, the replica releases every entry that is committed
 //!   and durable. If it needs such an entry later, it reads the entry back from the log.
 

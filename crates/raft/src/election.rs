@@ -21,7 +21,7 @@ use crate::{
     wire::{Body, Candidacy, VoteReply},
 };
 
-/// The votes or pre-votes of a candidate.
+/// The votes or pre-votes that a candidate has received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Candidate {
     granted: BTreeSet<ReplicaId>,
@@ -188,9 +188,9 @@ impl Raft {
 
     /// Call this when a candidate asks for a vote or pre-vote. Wakes this replica in two cases:
     ///
-    /// - This replica leads, and so is being challenged.
-    /// - The candidate is this replica's leader. Its node is alive, but it evidently no longer
-    ///   leads.
+    /// - This replica leads, and the candidate wants to replace it.
+    /// - The candidate is this replica's leader. The request shows that the candidate no longer
+    ///   leads, although its node is alive.
     pub(crate) fn wake_by_candidate(&mut self, from: ReplicaId, term: u64) {
         if !self.is_asleep() || term < self.meta.term {
             return;

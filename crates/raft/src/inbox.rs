@@ -65,8 +65,8 @@ impl Raft {
             }
             // Ignore candidates while this replica hears from a leader, because the leader's lease
             // may rely on this replica not voting. The check includes candidates of the current
-            // term (`>=`), because an earlier message may already have raised this replica to the
-            // candidate's term.
+            // term (`>=`), because an earlier message may already have raised this replica's term
+            // to the candidate's term.
             Body::Vote(candidacy)
                 if term >= self.meta.term && !candidacy.transfer && self.hears_leader() =>
             {

@@ -1,15 +1,15 @@
 //! Reads under a lease (thesis, section 6.4.1). Such reads need no message, but they are correct
-//! only if no clock drifts more than the operator has stated.
+//! only if no clock drifts more than the limit that the operator has configured.
 //! [`Lease`](conclave_consensus::parts::Lease) explains the promises, the clocks and the rules. In
-//! Raft, a replica keeps its promise by refusing to vote for other candidates.
+//! Raft, a replica keeps its lease promise by refusing to vote for other candidates.
 
 use std::time::Duration;
 
 use crate::core::{Raft, Role};
 
 impl Raft {
-    /// The time for which this replica refuses votes after a message from a leader: its own
-    /// election timeout or its promise, whichever is longer.
+    /// The time for which this replica refuses to vote after a message from a leader: its own
+    /// election timeout or the duration of its lease promise, whichever is longer.
     pub(crate) fn vote_refusal_time(&self) -> Duration {
         self.settings.timing.election.max(self.meta.promise)
     }

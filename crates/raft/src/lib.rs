@@ -10,11 +10,11 @@
 //! Raft uses a leader. The replicas elect a leader for a *term*. The leader gives each entry its
 //! slot. An entry of the leader's own term is chosen as soon as a quorum durably holds it (rule 9).
 //!
-//! This crate implements the [`Consensus`](conclave_consensus::Consensus) trait. The caller steps a
-//! [`Raft`] value with inputs, drains the effects, and carries them out. The engine follows Diego
-//! Ongaro's thesis, *Consensus: Bridging Theory and Practice* (2014), cited below as "thesis".
-//! "Paper" means Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm*
-//! (extended version, 2014).
+//! This crate implements the [`Consensus`](conclave_consensus::Consensus) trait. The caller (the
+//! *driver*) passes inputs to a [`Raft`] value with `step`, takes the resulting effects out with
+//! `drain`, and carries them out. The engine follows Diego Ongaro's thesis, *Consensus: Bridging
+//! Theory and Practice* (2014), cited below as "thesis". "Paper" means Ongaro and Ousterhout, *In
+//! Search of an Understandable Consensus Algorithm* (extended version, 2014).
 //!
 //! # Vocabulary
 //!
@@ -28,7 +28,7 @@
 //! * *Serving*: a leader serves as soon as an entry of its own term is committed.
 //! * *Quorum*: a majority of the voters. In a joint configuration, a majority of each of its two
 //!   sets of voters.
-//! * *Batch*: the writes between two drains, up to a maximum size. Each batch becomes one
+//! * *Batch*: the writes between two calls of `drain`, up to a maximum size. Each batch becomes one
 //!   `Persist`.
 //! * *Learner*: a member that receives entries but belongs to no quorum. *Joint configuration*: the
 //!   configuration that is in force while the voters change. It contains the old and the new set of
@@ -55,8 +55,8 @@
 //!    `wounds::no_promise_leaves_before_it_is_durable`.
 //! 2. **Pre-vote** (thesis 9.6): before a replica raises its term, it asks the voters whether it
 //!    would win an election. The question changes no replica's term. A replica that grants a
-//!    pre-vote does not restart its election timeout. *Else* a replica that returns after an
-//!    absence deposes the leader. `golden::pre_vote_after_an_absence`,
+//!    pre-vote does not restart its election timeout. *Else* a replica that returns after a
+//!    partition deposes the leader. `golden::pre_vote_after_an_absence`,
 //!    `wounds::a_granted_pre_vote_does_not_refresh_last_contact`.
 //! 3. **Check-quorum** (thesis 6.2): a leader that has not heard from a quorum for an election
 //!    timeout steps down. For one election timeout after a message from a leader, a replica ignores
@@ -77,10 +77,11 @@
 //!    the group without a leader for an election timeout, or a replica without a vote becomes the
 //!    leader. `golden::transfer_of_leadership`, `golden::transfer_times_out`,
 //!    `wounds::only_another_voter_can_be_a_transfer_target`.
-//! 6. **Priorities** only cause transfers: a leader transfers leadership to a voter of higher
-//!    priority, at most once in four election timeouts. Priorities never change how a replica votes
-//!    or when it starts an election. *Else* a preferred replica that is unreachable, or cannot
-//!    lead, causes one election after another. `golden::leadership_moves_to_the_preferred_replica`,
+//! 6. **Priorities** affect only leadership transfers: a leader transfers leadership to a voter of
+//!    higher priority, at most once in four election timeouts. Priorities never change how a
+//!    replica votes or when it starts an election. *Else* a preferred replica that is unreachable,
+//!    or cannot lead, causes one election after another.
+//!    `golden::leadership_moves_to_the_preferred_replica`,
 //!    `priority::failed_transfers_by_priority_are_rare`.
 //!
 //! ## Replication
@@ -105,11 +106,11 @@
 //! 10. **Delivered entries are committed, and durable on this replica.** *Else*, after a crash, the
 //!     state machine contains entries that the log lacks.
 //!     `wounds::nothing_is_acknowledged_before_it_is_durable`.
-//! 11. **Each proposal has one outcome.** The proposal comes back in `Commit`, or `Lost` reports
-//!     `Dropped` or `Unknown`. `Dropped` means that the proposal can never be chosen. So a
-//!     truncated proposal is not reported as `Dropped` immediately, because another replica can
-//!     still hold its entry. *Else* a client repeats a command that is chosen later, and the
-//!     command is applied twice. `golden::deposed_leader_returns`,
+//! 11. **Each proposal has one outcome.** Either the effect `Commit` delivers the proposal, or the
+//!     effect `Lost` reports it as `Dropped` or `Unknown`. `Dropped` means that the proposal can
+//!     never be chosen. So a truncated proposal is not reported as `Dropped` immediately, because
+//!     another replica can still hold its entry. *Else* a client repeats a command that is chosen
+//!     later, and the command is applied twice. `golden::deposed_leader_returns`,
 //!     `golden::outcome_unknown_after_a_snapshot`,
 //!     `wounds::a_truncated_entry_that_is_chosen_later_is_never_reported_dropped`.
 //! 12. **Everything is bounded**: messages and bytes in flight to a follower, uncommitted entries,
@@ -130,11 +131,11 @@
 //!
 //! ## Reads
 //!
-//! 14. **A read waits for a round** (thesis 6.4). When a serving leader begins a round, it stores
-//!     its commit slot. After a quorum has answered, the reads that arrived before the round can be
-//!     served at this slot. For reads on a follower, the follower asks the leader for such a slot.
-//!     The follower uses the answer only for this one request, and never after a restart. *Else*
-//!     reads are stale. `golden::read_confirmed_by_a_round`,
+//! 14. **A read waits for a round** (thesis 6.4). When a serving leader begins a round, it
+//!     remembers its last committed slot. After a quorum has answered, the reads that arrived
+//!     before the round can be served at this slot. For reads on a follower, the follower asks the
+//!     leader for such a slot. The follower uses the answer only for this one request, and never
+//!     after a restart. *Else* reads are stale. `golden::read_confirmed_by_a_round`,
 //!     `golden::read_waits_for_the_leader_to_serve`, `golden::reads_on_a_follower`,
 //!     `wounds::an_answer_from_before_a_restart_confirms_no_read`.
 //! 15. **Under a lease** (thesis 6.4.1) a read is served immediately. A replica that answers a
@@ -191,8 +192,9 @@
 //!
 //! 22. **An idle group sleeps** (opt-in): its replicas send no messages. Instead of heartbeats,
 //!     they rely on the host's reports that the other nodes are alive. Each report contains the
-//!     time until which it is valid. A report never replaces a vote, an acknowledgement or a lease.
-//!     *Else* a group stays asleep after its leader has died. `golden::idle_group_goes_to_sleep`,
+//!     time until which it is valid. Such a report never counts as a vote, an acknowledgement or a
+//!     lease. *Else* a group stays asleep after its leader has died.
+//!     `golden::idle_group_goes_to_sleep`,
 //!     `sleep::another_replica_leads_after_the_leaders_node_dies`,
 //!     `sleep::a_lease_does_not_outlive_the_beats_that_renewed_it`.
 //!
@@ -203,8 +205,8 @@
 //! * The core sends entries only in `drain`. So first pass all available inputs to `step`, and then
 //!   drain once. Each follower then gets all new proposals in one `Append`, if they fit into one
 //!   message. The same message reports the commit slot.
-//! * A `Persist` without operations is a barrier: send the messages in its `then` after all earlier
-//!   writes are durable.
+//! * A `Persist` without operations only delays messages: send the messages in its field `then`
+//!   after all earlier writes are durable.
 //! * The core treats all entries in `Boot::entries` as durable. If the process crashed but the
 //!   machine did not, some of them may exist only in the page cache. So sync the log before you
 //!   boot a core.
@@ -220,7 +222,7 @@
 //!   [`has_removed`](conclave_consensus::Membership::has_removed) it. A `Membership` effect with
 //!   `committed: true` reports such a membership. The leader continues to send entries to a removed
 //!   replica only for a limited time. If the replica is unreachable for longer, it never learns of
-//!   its removal, and its host must ask other nodes.
+//!   its removal, and its host must ask other nodes whether the replica is still a member.
 //! * Every accepted `Transfer` ends with a `Lost` that has the id of the transfer. `Dropped` means
 //!   that the transfer failed and this replica continues to lead. `Unknown` means that this replica
 //!   no longer leads. A successful transfer also ends with `Unknown`, because the old leader cannot
@@ -231,8 +233,8 @@
 //! * A leader sends entries while its own disk still writes them (thesis 10.2.1), and it sends
 //!   several messages before the first acknowledgement.
 //! * When a follower rejects entries, it sends a hint (end of paper 5.3). The hint contains the
-//!   last slot at which the two logs can match, and the follower's term at this slot. So one round
-//!   trip skips all entries of a term.
+//!   last slot at which the two logs can match, and the follower's term at this slot. With this
+//!   hint, the leader skips all conflicting entries of a term in one round trip.
 //! * A leader does not send snapshots. It names a slot that the snapshot must contain, and the
 //!   follower's host fetches a snapshot from any replica.
 //! * If a replica gets a message from a leader of a lower term, it answers with its own term. The
@@ -256,8 +258,8 @@
 //!   additional source.
 //! * If only one replica can reach a majority, but its log lacks chosen entries, no replica can
 //!   become the leader. The group then waits until the partition ends.
-//! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that
-//!   cannot step its groups must stop these heartbeats.
+//! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that can
+//!   no longer call `step` for its groups must stop these heartbeats.
 
 #![forbid(unsafe_code)]
 

@@ -5,8 +5,8 @@
 //! them with `ReadLog`. This effect is asynchronous, so no step waits for a disk. Uncommitted
 //! entries are always in memory, because the engine might have to compare or truncate them.
 //!
-//! Entries are stored in the same [runs](Entries) in which they arrived. Usually a whole run is
-//! passed on, without copying its entries.
+//! Entries are stored in the same [runs](Entries) in which they arrived. A run is a group of
+//! entries at consecutive slots. The log usually returns a whole run, without copying its entries.
 
 use std::collections::VecDeque;
 
@@ -63,8 +63,8 @@ impl Log {
         self.base.next()
     }
 
-    /// The last slot that a follower must already hold to catch up from this log. A follower with a
-    /// shorter log needs a snapshot.
+    /// A follower can catch up from this log only if it already holds all entries up to the
+    /// returned slot. A follower with a shorter log needs a snapshot.
     ///
     /// The leader must know the ballot at the returned slot, because the next `Append` contains it.
     /// `state` is the last slot of the newest snapshot; the ballot there is always known.
@@ -127,7 +127,7 @@ impl Log {
         }
     }
 
-    /// Searches the entries in memory backwards from `slot`, and returns the first slot whose
+    /// Searches the entries in memory backwards from `slot`, and returns the highest slot whose
     /// ballot is at most `ballot`. Relies on ballots never decreasing along a log.
     pub(crate) fn last_at_most(&self, slot: Slot, ballot: Ballot) -> Option<Slot> {
         let top = slot.min(self.last);

@@ -42,9 +42,9 @@ impl Members {
     }
 
     /// Whether a replica is allowed to start an election: it must be a voter in the last committed
-    /// configuration or in a later configuration. A leader that has appended its own removal can be
-    /// the only replica with a complete log. So it can start elections until the removal is
-    /// committed (thesis, section 4.2.2).
+    /// configuration or in a later configuration. The reason is that a leader that has appended its
+    /// own removal can be the only replica with a complete log. So this leader may start elections
+    /// until the removal is committed (thesis, section 4.2.2).
     pub(crate) fn may_campaign(&self, replica: ReplicaId) -> bool {
         self.history.iter().any(|(_, membership)| membership.is_voter(replica))
     }

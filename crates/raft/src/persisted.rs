@@ -1,8 +1,8 @@
 //! Tracks the last slot up to which this replica's log is durable.
 //!
-//! A completed write makes the log durable up to the last entry of this write. If the log was
-//! truncated after the write was issued, the entries that replaced the truncated entries are not
-//! durable yet.
+//! A completed write makes the log durable up to the last entry of this write. There is one
+//! exception: if the log was truncated after the write was issued, the entries that replaced the
+//! truncated entries are not durable yet.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use conclave_consensus::parts::pop_front_if;
 #[derive(Clone, Debug)]
 pub(crate) struct Persisted {
     slot: Slot,
-    /// The pending batches with entries, in order.
+    /// The write batches that contain entries and are not durable yet, in order.
     pending: VecDeque<Write>,
 }
 

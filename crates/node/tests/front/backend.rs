@@ -78,7 +78,7 @@ pub(crate) struct Fake {
     pub(crate) proposed: Mutex<Vec<Bytes>>,
     /// Commands that only the other members have applied.
     missed: Mutex<Vec<Bytes>>,
-    /// For each read barrier, the maximum age that the caller accepted.
+    /// For each read barrier, the maximum age of the data that the caller accepted.
     pub(crate) barriers: Mutex<Vec<Duration>>,
     pub(crate) state_age: Mutex<Option<Duration>>,
 }
@@ -170,8 +170,8 @@ impl Fake {
         self.faults.lock().unwrap().pop_front()
     }
 
-    /// Lets only the other members apply a command. This member lags behind until its next read
-    /// barrier or proposal.
+    /// Simulates a command that only the other members have applied. This member lags behind until
+    /// its next read barrier or proposal.
     pub(crate) fn miss(&self, command: Bytes) {
         self.missed.lock().unwrap().push(command);
     }

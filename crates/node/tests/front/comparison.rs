@@ -206,9 +206,9 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
 }
 
-/// `--rejoin` lets a member replace its wrong data. But the majority may be the side that is wrong.
-/// So the operator must decide, by setting the flag after the member has stopped. If the flag was
-/// set earlier, the member must keep its data.
+/// `--rejoin` lets a member replace its data if this data differs from that of the majority. But
+/// the data of the majority may be the wrong data. So the operator must decide, by setting the flag
+/// after the member has stopped. If the flag was set earlier, the member must keep its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     let mut cluster = Cluster::start(3).await;

@@ -198,8 +198,8 @@ async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
         assert_eq!(told(&read(&running, way, "linearizable").await.unwrap().1), Some(0), "{way:?}");
         assert_eq!(told(&read(&running, way, "bounded=9ms").await.unwrap().1), Some(9), "{way:?}");
         let age = told(&read(&running, way, "stale").await.unwrap().1).unwrap();
-        // Freshness is measured from the arrival of the request, so the request's waiting time does
-        // not count.
+        // The server reports the age that the data had when the request arrived. So the age can be
+        // a little less than one hour.
         assert!((3_540_000..=3_600_000).contains(&age), "{way:?}: {age}");
     }
     let plain = running.kv().range(get()).await.unwrap();

@@ -46,7 +46,7 @@ async fn open_all(running: &Running, requires_leader: bool) -> [Opened; 4] {
     ]
 }
 
-/// Returns how a stream ends. Ignores earlier responses.
+/// Waits until a stream ends, and returns its final status. Ignores the responses before the end.
 async fn end(opened: Opened) -> String {
     match opened.unwrap().try_for_each(async |()| Ok(())).await {
         Ok(()) => "ended".to_owned(),

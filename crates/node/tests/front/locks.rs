@@ -24,7 +24,7 @@ fn lock(name: &'static [u8], lease: i64) -> LockRequest {
 
 type Locking = JoinHandle<Result<Response<LockResponse>, Status>>;
 
-/// Starts a `Lock` call, and returns as soon as the call has put its key into the lock's queue.
+/// Starts a `Lock` call, and waits until the call has put its key into the lock's queue.
 async fn begin(running: &Running, name: &'static [u8], lease: i64) -> Locking {
     let before = keys(running).len();
     let mut client = locks(running);

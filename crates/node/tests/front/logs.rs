@@ -1,4 +1,4 @@
-//! Keeps the log lines of all tests in this process.
+//! Records the log lines of all tests in this process.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, Once};

@@ -1,4 +1,5 @@
-//! Tests requests with a request id. A retry with the same id gets the answer to the first request.
+//! Tests requests with a request id. A retry with the same id gets the same answer as the first
+//! attempt.
 
 use std::time::Duration;
 

@@ -64,8 +64,9 @@ async fn a_full_disk_refuses_only_what_needs_space() {
         compact: ok
     "#]]
     .assert_eq(&outcomes(&running, 1).await);
-    // A request with a request id gets `Unavailable` instead, because its outcome is unknown. The
-    // request may be a retry, and this member may already have applied the first attempt.
+    // A request with a request id gets `Unavailable` instead of `ResourceExhausted`, because its
+    // outcome is unknown. The request may be a retry, and this member may already have applied the
+    // first attempt.
     assert_eq!(
         told(running.kv().put(named(&format!("{CLIENT}-1"), put.clone())).await),
         "Unavailable: etcdserver: no space left on the member's disk"

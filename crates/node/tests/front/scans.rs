@@ -13,7 +13,7 @@ struct State {
     waiting: usize,
 }
 
-/// Lets a test stop the scans of the stored data, and see how many scans wait. Only long reads,
+/// Lets a test pause the scans of the stored data, and see how many scans wait. Only long reads,
 /// such as `Hash` and `HashKV`, use these scans.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
@@ -22,7 +22,7 @@ pub(crate) struct Scans {
 }
 
 impl Scans {
-    /// Stops new scans until [`resume`](Self::resume) is called.
+    /// Makes new scans wait until [`resume`](Self::resume) is called.
     pub(crate) fn stop(&self) {
         self.state.lock().unwrap().are_stopped = true;
     }

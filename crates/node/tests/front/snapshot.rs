@@ -1,4 +1,5 @@
-//! Checks that `Maintenance/Snapshot` sends an etcd snapshot in the same pieces as etcd.
+//! Checks that `Maintenance/Snapshot` sends a snapshot in etcd's format, and splits it into
+//! messages as etcd does.
 
 use std::io::Cursor;
 

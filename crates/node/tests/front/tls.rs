@@ -26,7 +26,7 @@ use crate::http::loopback;
 use crate::ports::free_port;
 use crate::{http, logs};
 
-/// A certificate authority, and a directory with the files of a server and its clients.
+/// A certificate authority, and a directory with the certificate files of a server and its clients.
 pub(crate) struct Office {
     pub(crate) authority: Authority,
     pub(crate) dir: TempDir,

@@ -362,8 +362,8 @@ async fn a_slow_client_delays_no_other_and_misses_no_event() {
         (figure("watch_stream_total"), figure("watcher_total"), figure("slow_watcher_total")),
         (2, 2, 1)
     );
-    // The queue of each stream holds at most 512 KiB: the limit of 256 KiB plus one page of 256
-    // KiB. So each of the two streams can queue 512 events of one kilobyte.
+    // The queue of each stream holds at most 512 KiB: the limit of 256 KiB plus one page of events,
+    // which also has 256 KiB. So each of the two streams can queue 512 events of one kilobyte.
     assert!((1..=2 * 512).contains(&figure("pending_events_total")), "{metrics}");
     let mut seen = 1;
     while seen <= WRITES {

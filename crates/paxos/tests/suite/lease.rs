@@ -55,8 +55,8 @@ pub(crate) fn a_late_transfer_target_breaks_no_newer_lease() {
         |message: &Message| message.to == replica(3) && describe(message).contains("(transfer)");
     let place = cluster.network.iter().position(asks_third).unwrap();
     let late = cluster.network.remove(place).unwrap();
-    // Replica 2, the transfer target, is cut off, so its `Prepare` to replica 3 is delayed. Before
-    // this message arrives, replica 1 reboots and is re-elected.
+    // Replica 2, the target of the leadership transfer, is cut off, so its `Prepare` to replica 3
+    // is delayed. Before this message arrives, replica 1 reboots and is re-elected.
     cluster.isolate(replica(2));
     cluster.crash(replica(1));
     cluster.restart(replica(1));

@@ -93,7 +93,7 @@ fn a_silent_replica_is_not_active_after_a_change_of_the_membership() {
 /// The leader removes itself, and no other replica knows that this change is chosen. Then another
 /// old voter dies. Now the new voters can elect a leader only with the help of the removed leader.
 /// So the removed leader must keep running until its removal is *settled*, that is, until the new
-/// voters hold all earlier entries.
+/// voters hold all entries of earlier configurations.
 #[test]
 fn a_removed_replica_is_needed_until_its_removal_is_settled() {
     for ends_early in [true, false] {
@@ -228,7 +228,7 @@ fn a_candidate_without_a_vote_in_its_configuration_gives_up() {
     let mut cluster = led_by_one(PAXOS, 4);
     cluster.reconfigure(replica(1), &[Change::Remove(replica(4))]).unwrap();
     // Wait until replica 1 leads in the last configuration. At this time, a message with the
-    // earlier entries is on its way to replica 2.
+    // entries of earlier configurations is on its way to replica 2.
     while !cluster.status(replica(1)).serving || cluster.status(replica(1)).ballot.config < 2 {
         cluster.sync_all();
         assert!(cluster.deliver_at(0));
@@ -289,7 +289,7 @@ fn old_voters_stay_until_new_voters_hold_every_decision() {
     let mut cluster = led_by_one(PAXOS, 3);
     cluster.propose(replica(1), 20).unwrap();
     cluster.run_until_idle();
-    // Two of the three new voters do not get the earlier entries.
+    // Two of the three new voters do not get the entries from before the change.
     let all = [1, 2, 3].map(|id| Change::Remove(replica(id)));
     let changes = [&all[..], &[4, 5, 6].map(|node| Change::AddVoter(NodeId(node)))].concat();
     cluster.reconfigure(replica(1), &changes).unwrap();

@@ -223,9 +223,9 @@ fn a_leader_without_followers_yields_to_a_higher_candidate() {
     }
 }
 
-/// One replica refuses the leader, because it has promised a rival's higher ballot. The other
-/// replicas heard from the leader first, so they do not support the rival. The leader waits for
-/// their answers, and is then re-elected.
+/// One replica refuses the leader's ballot, because it has promised a rival's higher ballot. The
+/// other replicas heard from the leader first, so they do not support the rival. The leader waits
+/// for their answers, and is then re-elected.
 #[test]
 fn a_refused_leader_waits_for_the_other_answers() {
     let mut cluster = two_stand(&[]);
@@ -246,8 +246,8 @@ fn a_refused_leader_waits_for_the_other_answers() {
     assert_eq!(cluster.status(replica(1)).ballot.round, 2);
 }
 
-/// A group of five in which one replica refused the leader. The leader now tries to be re-elected,
-/// and the other replicas support it.
+/// A group of five in which one replica refused the leader's ballot. The leader now tries to be
+/// re-elected, and the other replicas support it.
 fn refused_leader() -> Cluster {
     let mut cluster = two_stand(&[]);
     for acceptor in [2, 3] {

@@ -61,8 +61,8 @@ async fn a_signed_token_is_accepted_by_members_that_do_not_know_its_user_yet() {
     let (name, password_hash) = ("ann".to_owned(), "hash".into());
     running.change_elsewhere(Change::AddUser(AddUser { name, password_hash, no_password: false }));
     // Both tokens name a user that this member does not know. The member has already applied the
-    // revision in the first token, so it refuses this token immediately. The second token has a
-    // newer revision, so the member catches up first.
+    // auth revision that the first token carries, so it refuses this token immediately. The second
+    // token has a newer auth revision, so the member catches up first.
     assert_eq!(list(revision).await, "Unauthenticated: etcdserver: invalid auth token");
     assert_eq!(list(revision + 1).await, "ok");
     running.front.shutdown().await;

@@ -23,7 +23,7 @@ use tonic::{Request, Status};
 use super::{USERS, start_with_users};
 use crate::backend::Running;
 
-/// Passes messages through unchanged, because they are already encoded.
+/// A codec that passes messages through unchanged, because they are already encoded.
 #[derive(Default)]
 struct Raw;
 
@@ -180,8 +180,8 @@ async fn every_method_accepts_exactly_the_users_with_its_permission() {
     let users = ["nobody"].into_iter().chain(USERS.map(|(user, _)| user));
     let users: Vec<_> = users.chain(["all-reader", "root"]).collect();
     assert!(conclave_api::METHODS.len() > 50);
-    // A transaction over several stores needs the permissions of each of these stores. The test
-    // `stores::transactions::each_store_checks_the_user_of_its_part` checks them.
+    // For a transaction over several stores, the user needs permissions in each of these stores.
+    // The test `stores::transactions::each_store_checks_the_user_of_its_part` checks this.
     let over_stores = "/conclave.v1.Transactions/Txn";
     assert!(conclave_api::METHODS.contains(&over_stores));
     for path in conclave_api::METHODS.iter().filter(|path| **path != over_stores) {

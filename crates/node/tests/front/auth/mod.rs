@@ -1,4 +1,4 @@
-//! Tests requests of users: tokens, certificates, and the permission of every method.
+//! Tests authenticated requests: tokens, certificates, and the permission that each method needs.
 
 mod certificates;
 mod client;

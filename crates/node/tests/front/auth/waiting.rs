@@ -1,4 +1,5 @@
-//! Tests calls that last longer than their token or their permission.
+//! Tests calls that are still in progress when the caller's token expires, or when the caller loses
+//! its permission.
 
 use std::time::Duration;
 

@@ -32,7 +32,7 @@ async fn keys_are_listed_as_folders_with_sizes_and_the_beginnings_of_values() {
     assert_eq!(column(rows, "key"), ["a/1", "a/2", "a/b/"].map(base64));
     assert_eq!((&rows[0]["mod_revision"], rows[0].get("value")), (&json!("2"), None));
 
-    // All pages show the revision of the first page.
+    // All pages of a list show the keys at the same revision as the first page.
     let first = ask(&running, "keys", json!({"limit": 1})).await;
     put(&running, "a/0", "new").await;
     put(&running, "a/2", "new").await;

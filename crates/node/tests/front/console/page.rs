@@ -78,8 +78,8 @@ async fn pages_of_other_websites_cannot_use_the_api() {
             assert_eq!(http.head().await.status, expected, "{headers}");
         }
     }
-    // With a list of allowed origins, the gateway refuses writes from foreign pages. Without the
-    // list, it serves all pages, as in etcd.
+    // With a list of allowed origins, the gateway refuses writes from web pages of other origins.
+    // Without the list, it accepts writes from all web pages, as in etcd.
     for (running, expected) in [(&open, 200), (&listed, 403)] {
         let mut http = Http::connect(running.front.client_addr()).await;
         let put = r#"{"key":"aw=="}"#;

@@ -109,7 +109,7 @@ async fn open_watches_show_their_clients_and_keys() {
     assert!(fields("since_ms").iter().all(|since| since.len() == 13), "{all:?}");
     assert!(fields("created_ms").iter().all(|since| since.len() == 13), "{all:?}");
     assert!(fields("lag").iter().all(|lag| lag.is_empty()), "{all:?}");
-    // A later watch on the same connection has its own age.
+    // A later watch on the same connection has its own creation time.
     let first: u128 = fields("created_ms")[0].parse().unwrap();
     eventually(async || UNIX_EPOCH.elapsed().unwrap().as_millis() > first).await;
     sender.unbounded_send(create("d", "")).unwrap();

@@ -108,8 +108,8 @@ async fn apisix_writes_and_reads_routes() {
         }])
     );
 
-    // The transaction requires revision 3 of the key, so it succeeds only the first time. Its field
-    // names mix camel case and underscores.
+    // The transaction requires that the key was last changed at revision 3, so it succeeds only the
+    // first time. Its field names mix camel case and underscores.
     let known = json!({
         "key": base64(ROUTE), "target": "MOD", "result": "EQUAL", "mod_revision": "3",
     });

@@ -7,7 +7,7 @@ use crate::backend::start;
 
 const RECORDED: &str = include_str!("../../../testdata/gateway.txt");
 
-/// Removes the parts of headers that differ between clusters.
+/// Removes those fields of the response header that differ between clusters.
 fn without_ids(mut body: Value) -> Value {
     match &mut body {
         Value::Object(fields) => {

@@ -39,13 +39,13 @@ pub(crate) struct Cluster {
     node: Mutex<Node>,
     moves_are_stopped: AtomicBool,
     domain: Mutex<Option<Arc<str>>>,
-    /// Whether this node is starting, and does not yet know the DNS domain in the host names of
-    /// stores.
+    /// Whether this node is starting. A starting node does not yet know the DNS domain to which the
+    /// host names of stores belong.
     is_starting: AtomicBool,
     /// Number of times that the server has asked whether this node knows the DNS domain of the
     /// stores.
     asked: AtomicUsize,
-    /// The clients that are allowed to use each store, by the names in their certificates.
+    /// For each store, the certificate names of the clients that are allowed to use it.
     clients: Mutex<BTreeMap<String, Vec<String>>>,
     /// Number of changes of `clients`.
     version: AtomicU64,

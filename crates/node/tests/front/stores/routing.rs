@@ -218,7 +218,8 @@ async fn the_members_have_the_host_by_which_the_client_chose_the_store() {
     assert_eq!(urls("127.0.0.1", to_store("t1", list())).await, own);
     let of_t1 = ["http://t1.stores.example:2379"];
     assert_eq!(urls("T1.stores.example", Request::new(list())).await, of_t1);
-    // If another member forwards a call, both the host and the metadata name the store.
+    // A call that another member has forwarded names the store twice: in its host name and in its
+    // metadata.
     assert_eq!(urls("t1.stores.example", to_store("t1", list())).await, of_t1);
     running.front.shutdown().await;
 }

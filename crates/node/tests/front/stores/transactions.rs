@@ -95,7 +95,7 @@ fn op(request: request_op::Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// A part that puts the key `k`.
+/// One store's part of a transaction. The part puts the key `k`.
 fn part(store: &str, token: &str) -> Part {
     Part {
         store: store.to_owned(),
