@@ -1,8 +1,8 @@
-//! Tests a process that is killed during an ingestion.
+//! Kills a process while its state store ingests a checkpoint, and checks the store afterwards.
 //!
 //! This test is a separate program, because its child processes would disturb other tests. For a
 //! moment, a new child holds all open files of its parent, including lock files. So another test in
-//! the same program could find its own directory locked.
+//! the same program could find that its own directory is still locked.
 
 #![allow(clippy::unwrap_used)] // A test fails at the line with the error.
 

@@ -143,7 +143,7 @@ pub(crate) fn date(seconds: u64) -> String {
 pub(crate) struct Revoked(BTreeSet<Vec<u8>>);
 
 impl Revoked {
-    /// Adds the certificates of a revocation list.
+    /// Adds the serial numbers from a revocation list.
     ///
     /// # Errors
     /// Fails if the list is malformed.

@@ -30,7 +30,8 @@ struct File {
     bytes: Vec<u8>,
 }
 
-/// The contents of all files of a server or client. Equal contents mean that no file has changed.
+/// The contents of all files of a server or client. If two reads give equal contents, no file has
+/// changed between them.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(crate) struct Contents {
     certificate: Option<File>,

@@ -38,7 +38,7 @@ impl Subject {
         Self { common_name: common_name.into(), hosts, days: -1..365 }
     }
 
-    /// Parameters of a certificate for clients and servers.
+    /// The parameters of a certificate that both a client and a server can use.
     fn params(&self) -> Result<CertificateParams, TlsError> {
         let mut params = CertificateParams::new(self.hosts.clone())?;
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -133,7 +133,7 @@ impl Authority {
         self.0.key().serialize_pem()
     }
 
-    /// Makes a certificate for clients and servers.
+    /// Makes a certificate that both a client and a server can use.
     ///
     /// # Errors
     /// Fails if one of the subject's hosts is not a valid name for a certificate.

@@ -1,4 +1,4 @@
-//! The allowed protocol versions and cipher suites, by the names that Go gives them.
+//! The allowed protocol versions and cipher suites. They have the same names as in Go.
 
 use std::sync::Arc;
 
@@ -70,8 +70,8 @@ impl Default for Protocol {
 }
 
 impl Protocol {
-    /// Parses names of cipher suites and versions. An empty list or name selects the default. Weak
-    /// suites are left out.
+    /// Parses names of cipher suites and versions. An empty list or an empty name selects the
+    /// default. Weak suites are left out.
     ///
     /// # Errors
     /// Fails if a name is unknown, if the settings contradict each other, or if all suites are

@@ -1,4 +1,4 @@
-//! Keeps a configuration up to date when its files change.
+//! Keeps a TLS configuration up to date when its certificate files or key files change.
 //!
 //! The files are read again when a connection begins, at most once per [`CHECK_EVERY`]. If a file
 //! has changed, that connection and all later connections use a new configuration. If the new files
@@ -47,7 +47,8 @@ impl<T> fmt::Debug for Reloading<T> {
     }
 }
 
-/// Logs new problems of the certificates that are in use, for example that one has expired.
+/// Logs new problems of the certificates that are in use, for example that a certificate has
+/// expired.
 fn warn_about(contents: &Contents) {
     for doubt in contents.doubts().iter().filter(|doubt| notices::is_new(doubt)) {
         tracing::warn!("{doubt}");

@@ -4,8 +4,8 @@
 //! allowed names. Like Go, it also accepts a certificate that is itself in the file of trusted
 //! authorities, for example a self-signed certificate from `openssl req -x509`.
 //!
-//! The library treats every root certificate as an authority. So this module passes a certificate
-//! as a root only if it may sign other certificates and is valid now.
+//! The library treats every root certificate as an authority. So this module gives a certificate to
+//! the library as a root only if the certificate may sign other certificates and is valid now.
 
 use std::sync::Arc;
 
@@ -69,8 +69,8 @@ impl Checks {
                 let authorities: Vec<_> = listed.iter().filter(is_authority).collect();
                 let has_authority = !authorities.is_empty();
                 // `rustls` refuses an empty list of authorities. So if the file has no valid
-                // authority, pass all its certificates. This is safe: in this case, `judge` accepts
-                // only an exact match with a certificate in the file.
+                // authority, give all certificates of the file to `rustls`. This is safe: in this
+                // case, `judge` accepts only an exact match with a certificate in the file.
                 let known = if has_authority { authorities } else { listed.iter().collect() };
                 for bytes in known {
                     let added = roots.add(bytes.clone());
@@ -108,8 +108,9 @@ impl Checks {
         if self.revoked.has_any(std::iter::once(own).chain(issuers)) {
             return Err(CertificateError::Revoked.into());
         }
-        // `NotValidForName` means that the certificate has none of the allowed names. For a wrong
-        // host, `rustls` uses another error, which contains the host.
+        // `NotValidForName` means that the certificate has none of the allowed names. This cannot
+        // be confused with a wrong host: for that, `rustls` uses another error, which contains the
+        // host.
         if self.is_allowed(own) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
     }
 
@@ -229,8 +230,8 @@ impl ServerCertVerifier for Servers {
         if let Some((library, checks)) = &self.checks {
             let judged = library.verify_server_cert(own, issuers, host, ocsp, now).map(|_| ());
             checks.judge(judged, own, issuers)?;
-            // Check the host name here, because `rustls` may have skipped it. `rustls` stops at its
-            // first error, and `judge` ignores some errors.
+            // Check the host name here, because `rustls` may have skipped this check. `rustls`
+            // stops at its first error, and `judge` ignores some of these errors.
             verify_server_name(&ParsedCertificate::try_from(own)?, host)?;
         }
         Ok(ServerCertVerified::assertion())

@@ -108,8 +108,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// This process's CPU time so far. Zero if the system does not report it.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The fields after the closing parenthesis of the command name. The 12th and 13th are utime and
-    // stime, in hundredths of a second.
+    // Take the fields after the closing parenthesis of the command name. The 12th and 13th of them
+    // are the user time and the system time, in hundredths of a second.
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let ticks: u64 =
         fields.split(' ').skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();

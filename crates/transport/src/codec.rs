@@ -4,10 +4,10 @@
 //! frame  = crc:u32 length:u32 head_len:u32 kind:u8 zero:[u8; 3] head:[u8; head_len] payloads:[u8; length - head_len]
 //! ```
 //! Numbers are little-endian. `crc` is the CRC-32 (IEEE) of all following bytes of the frame.
-//! `length` is the number of bytes after the 16-byte header. `head` is a protobuf message that
-//! depends on the kind. Only the head of a consensus message differs: it is the group's id in eight
-//! bytes, followed by the output of [`Message::encode_frame`]. `payloads` is either the packet's
-//! body, or the concatenated payloads of its entries or proposals.
+//! `length` is the number of bytes after the 16-byte header. `head` is a protobuf message whose
+//! type depends on `kind`. The only exception is the head of a consensus message: this head is the
+//! group's id in eight bytes, followed by the output of [`Message::encode_frame`]. `payloads` is
+//! either the packet's body, or the concatenated payloads of its entries or proposals.
 //!
 //! A frame of an unknown kind is skipped and counted, because a newer peer can know more kinds. Any
 //! other invalid frame ends the connection, because the bytes after it cannot be trusted.
@@ -38,12 +38,12 @@ pub const HEADER_BYTES: usize = 16;
 /// Maximum length of a frame's head in bytes. The head contains the packet's fields without the
 /// payloads. The limit also bounds the memory that the decoder allocates.
 ///
-/// The head of a consensus message of up to 4 MiB always fits. The reason: an entry counts as at
-/// least 64 bytes of the message's size, and takes at most 64 bytes of the head.
+/// The head of a consensus message of up to 4 MiB always fits. The reason is that each entry adds
+/// at least 64 bytes to the size of the message, but at most 64 bytes to the head.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
-/// Minimum number of bytes that an *element* counts as when a frame's length is checked. An element
-/// is an entry, a proposal or an id. Its encoding can be shorter, but a decoded element takes about
-/// this much memory.
+/// When the length of a frame is checked, each *element* counts as at least this many bytes. An
+/// element is an entry, a proposal or the id of a proposal. The encoding of an element can be
+/// shorter, but a decoded element takes about this much memory.
 ///
 /// A consensus engine must also count at least this many bytes per entry when it limits its message
 /// size. With a lower count, a message could have too many entries for one frame.
@@ -569,8 +569,8 @@ fn refused(head: &[u8]) -> Result<Packet, FrameError> {
     let head = RefusedHead::decode(head)?;
     let outcome = match head.outcome {
         0 => Outcome::Dropped,
-        // A newer peer can send other codes. `Unknown` is always safe, because it claims nothing
-        // about the outcome.
+        // A newer peer can send codes that this version does not know. `Unknown` is always safe,
+        // because it claims nothing about the outcome.
         _ => Outcome::Unknown,
     };
     let ids = head.ids.iter().map(|id| ProposalId { node: NodeId(id.node), sequence: id.sequence });

@@ -20,10 +20,10 @@ const BACKLOG: u32 = 1024;
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 /// Pause between two keepalive probes of a connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of unanswered keepalive probes before the system closes the connection.
+/// Maximum number of unanswered keepalive probes before the operating system closes the connection.
 const KEEPALIVE_RETRIES: u32 = 3;
 
-/// A listening socket and its requested address.
+/// A listening socket, and the address that the caller requested for it.
 #[derive(Debug)]
 pub struct Listening {
     /// The socket.

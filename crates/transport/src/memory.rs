@@ -30,8 +30,8 @@ pub struct Link {
     pub delay: Duration,
 }
 
-/// A network that connects nodes. Clones refer to the same network. The network's thread ends when
-/// the last clone and the last transport are dropped.
+/// A network that connects nodes within one process. Clones refer to the same network. The
+/// network's thread ends when the last clone and the last transport are dropped.
 #[derive(Clone)]
 pub struct MemoryNetwork(Arc<Wire>);
 
@@ -50,8 +50,8 @@ struct Hub {
 struct State {
     nodes: BTreeMap<NodeId, Arc<dyn Inbound>>,
     links: BTreeMap<(NodeId, NodeId), Link>,
-    /// The lane is the first part of the key, so that the network's thread serves all consensus
-    /// lanes before the bulk lanes.
+    /// The routes between the nodes. The lane is the first part of the key, so that the network's
+    /// thread serves all consensus lanes before the bulk lanes.
     routes: BTreeMap<(Lane, NodeId, NodeId), Route>,
     stop: bool,
 }
@@ -67,7 +67,8 @@ struct Route {
 }
 
 /// The receiver, the sender's id, and the packets to deliver. The network's thread collects
-/// deliveries under its lock, and calls the receivers after it has released the lock.
+/// deliveries while it holds the network's lock, and calls the receivers after it has released the
+/// lock.
 type Delivery = (Arc<dyn Inbound>, NodeId, Vec<Packet>);
 
 impl MemoryNetwork {

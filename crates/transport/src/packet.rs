@@ -36,7 +36,7 @@ pub enum Packet {
         group: GroupId,
         /// The ids of these proposals.
         ids: Vec<ProposalId>,
-        /// Whether the proposals were certainly dropped, or whether their outcome is unknown.
+        /// Says either that the proposals were certainly dropped, or that their outcome is unknown.
         outcome: Outcome,
         /// Whether the node refused the proposals because it is overloaded. If false, the node
         /// refused them because it is not the leader.
@@ -68,8 +68,8 @@ pub enum Packet {
         /// The index of the requested piece. The first piece has the index 0. A node can request a
         /// few pieces in advance, and can repeat a request.
         piece: u64,
-        /// The pieces that the requesting node already has. The sender can resume the transfer only
-        /// if its snapshot starts with the same pieces.
+        /// The pieces that the requesting node already has. The node that sends the snapshot can
+        /// resume the transfer only if its snapshot starts with the same pieces.
         have: SnapshotPrefix,
     },
     /// A piece of a snapshot. Uses the [bulk lane](Lane::Bulk).
@@ -78,8 +78,8 @@ pub enum Packet {
         group: GroupId,
         /// The id of the transfer.
         fetch: u64,
-        /// Describes all earlier pieces. `after.pieces` is their number, and therefore the index of
-        /// this piece.
+        /// Describes all pieces before this piece. `after.pieces` is their count, and therefore the
+        /// index of this piece.
         after: SnapshotPrefix,
         /// The piece, in the encoding of the state machine. An empty body means that the sender
         /// cannot serve the transfer now. If `last` is also true, the sender can never serve the
@@ -99,7 +99,8 @@ pub struct SnapshotPrefix {
     pub slot: u64,
     /// The number of pieces.
     pub pieces: u64,
-    /// A digest of the pieces in order, each preceded by its length. Zero if there are no pieces.
+    /// A digest of the pieces, in order. Before each piece, the digest includes the length of that
+    /// piece. Zero if there are no pieces.
     pub digest: u128,
 }
 
@@ -136,8 +137,8 @@ impl Packet {
         }
     }
 
-    /// The size of this packet for the byte limit of a queue: the payloads, plus an estimate for
-    /// the other fields.
+    /// The size with which this packet counts towards the byte limit of a queue: the payloads, plus
+    /// an estimate for the other fields.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let body = match self {

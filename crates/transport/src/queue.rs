@@ -59,7 +59,7 @@ impl Queue {
         self.bytes
     }
 
-    /// Queues a packet, or drops it and counts the reason.
+    /// Queues a packet. If the queue is full, drops the packet and counts it in `counters`.
     pub(crate) fn push(&mut self, packet: Packet, counters: &LaneCounters) {
         let size = packet.size_bytes();
         let QueueBounds { mut packets_max, mut bytes_max } = self.bounds;

@@ -141,13 +141,13 @@ pub struct TransportStats {
     /// Number of connections that the handshake refused, for example because the other node belongs
     /// to another cluster or was removed.
     pub inbound_refused: u64,
-    /// Number of connections that were closed because the other side violated the protocol. It sent
+    /// Number of connections that were closed because the other side violated the protocol: it sent
     /// bytes of another protocol or an invalid frame, or its handshake timed out.
     pub inbound_foreign: u64,
     /// Number of connections that arrived when
     /// [`TcpOptions::inbound_max`](crate::TcpOptions::inbound_max) connections were already open.
-    /// Each new connection either took the place of one that was still in its handshake, or was
-    /// closed.
+    /// Each of these new connections was either closed, or replaced an older connection that was
+    /// still in its handshake.
     pub inbound_turned_away: u64,
     /// Number of skipped frames whose kind this version does not know.
     pub unknown_frames: u64,

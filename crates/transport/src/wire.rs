@@ -1,11 +1,11 @@
-//! The protobuf messages in frames and in the handshake. The messages can gain fields, but the
-//! meaning of an existing field number never changes.
+//! The protobuf messages in frames and in the handshake. Later versions can add fields to the
+//! messages, but the meaning of an existing field number never changes.
 //!
 //! The head of a consensus message (kind 1) is not a protobuf message and has [another
 //! format](conclave_consensus::Message::encode_frame).
 //!
-//! Payloads are not part of these messages. They follow the head, and the head contains their
-//! lengths. So neither the sender nor the receiver copies long payloads.
+//! Payloads are not part of these messages. The payloads follow the head, and the head contains
+//! their lengths. So neither the sender nor the receiver copies long payloads.
 //!
 //! Ids that are hashes use `fixed64`, because large numbers take up to ten bytes as varints.
 
@@ -91,7 +91,8 @@ pub(crate) struct PieceHead {
     pub last: bool,
     #[prost(uint64, tag = "5")]
     pub slot: u64,
-    /// The digest of all pieces before this piece.
+    /// The upper half of the digest of all pieces before this piece. `digest_low` is the lower
+    /// half.
     #[prost(fixed64, tag = "6")]
     pub digest_high: u64,
     #[prost(fixed64, tag = "7")]

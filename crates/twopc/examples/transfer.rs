@@ -19,7 +19,7 @@ use conclave_twopc::{
 
 type Error = Box<dyn std::error::Error>;
 
-/// One account with a lock, and the parts of the transactions that are in progress.
+/// A store with one account and its lock. It also keeps its part of each transaction in progress.
 struct Bank {
     name: &'static str,
     balance: i64,

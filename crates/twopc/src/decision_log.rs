@@ -16,13 +16,14 @@ use crate::{BoxFuture, Epoch, Outcome, ParticipantId, Refusal, TxnId};
 ///
 /// 1. The log makes a decision durable before it returns the decision, even if an earlier call has
 ///    already put the decision into memory.
-/// 2. An *epoch* is a number that the log assigns to a coordinator. A commit is recorded only while
-///    its epoch is live. A transaction below the epoch's [floor](Proposal::floor) can no longer
-///    commit.
+/// 2. An *epoch* is a number that the log assigns to a coordinator. The log records a commit only
+///    while the epoch of the transaction is *live*, which means that it has not ended. A
+///    transaction below the epoch's [floor](Proposal::floor) can no longer commit.
 /// 3. The log keeps a decision until the epoch's floor is above the transaction, or until the epoch
 ///    has ended. The log also keeps a commit until all of its [listeners](Proposal::listeners) have
 ///    carried it out.
-/// 4. An unknown transaction is aborted (*presumed abort*), and stays aborted.
+/// 4. A transaction that the log does not know counts as aborted (*presumed abort*), and stays
+///    aborted.
 pub trait DecisionLog: Send + Sync {
     /// Assigns a new epoch, and ends the earlier epochs of the same `owner`. So after a coordinator
     /// restarts, its requests from before the restart cannot commit anything.
@@ -42,8 +43,8 @@ pub trait DecisionLog: Send + Sync {
     ///   coordinator sends this proposal when its caller gives up.
     ///
     /// # Errors
-    /// See [`LogError`]. After [`LogError::Refused`] this call has recorded nothing and never will.
-    /// But an earlier call may have recorded a decision.
+    /// See [`LogError`]. After [`LogError::Refused`] this call has recorded nothing, and will
+    /// record nothing later. But an earlier call may have recorded a decision.
     fn decide(&self, proposal: Proposal) -> BoxFuture<'_, Result<Decision, LogError>>;
 
     /// Returns the outcome of a transaction to a blocked participant. If there is no decision yet,
@@ -69,12 +70,12 @@ pub trait DecisionLog: Send + Sync {
     /// See [`LogError`].
     fn end(&self, epoch: Epoch) -> BoxFuture<'_, Result<(), LogError>>;
 
-    /// Returns committed transactions that a participant may still have to carry out. Each one
-    /// belongs to the epoch `own` or to an ended epoch. The list starts after the id `after`, is in
-    /// ascending order, and has at most `limit` items.
+    /// Returns committed transactions that a participant may still have to carry out. Each of them
+    /// belongs to the caller's epoch `own`, or to an epoch that has ended. The list starts after
+    /// the id `after`, is in ascending order, and has at most `limit` items.
     ///
-    /// A coordinator calls this method at its start and then regularly. It takes over the returned
-    /// transactions with [`Input::Adopt`](crate::coordinator::Input::Adopt).
+    /// A coordinator calls this method when it starts, and regularly after that. It takes over the
+    /// returned transactions with [`Input::Adopt`](crate::coordinator::Input::Adopt).
     ///
     /// # Errors
     /// See [`LogError`].
@@ -121,7 +122,7 @@ impl From<ParticipantId> for Listener {
     }
 }
 
-/// A decision, or the input that the log needs to make it.
+/// A decision, or the data that the log needs to make the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
     /// Every participant is prepared, and the coordinator's [`Rule`](crate::Rule) chose this
@@ -182,7 +183,7 @@ pub enum LogRefusal {
     /// The proposal contains a part for the log itself, but this log cannot carry out such a part.
     #[error("this decision log cannot have its own part in a transaction")]
     NoOwnPart,
-    /// The log was also a participant of the transaction, and refused its part.
+    /// The log was also a participant of the transaction, and refused its own part.
     #[error("the coordinator's own part was refused: {0}")]
     OwnPart(Refusal),
 }

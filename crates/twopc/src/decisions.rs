@@ -1,5 +1,6 @@
-//! The state of a decision log, in memory and without I/O. The first decision is final, an ended
-//! epoch commits nothing, and the log removes all state that is no longer needed.
+//! The state of a decision log, in memory and without I/O. The first decision about a transaction
+//! is final. After an epoch has ended, its transactions can no longer commit. The log removes all
+//! state that is no longer needed.
 //!
 //! A log on disk keeps one `Decisions` in memory. For each request, the log takes a lock, applies
 //! the request, and appends the [`Recorded::record`], if there is one. Before the log returns the
@@ -11,9 +12,9 @@
 //! record in order. [`records`](Decisions::records) returns the shortest list of records that
 //! restores the same state. Use this list to start a new log file.
 //!
-//! The *floor* of an epoch is a sequence number. The coordinator promises that it will never again
-//! ask the log to decide a transaction with a lower sequence number. If such a request still
-//! arrives late, the log does not commit the transaction.
+//! The *floor* of an epoch is the sequence number of one of its transactions. The coordinator
+//! promises that it will never again ask the log to decide a transaction below the floor. If such a
+//! request still arrives late, the log does not commit the transaction.
 //!
 //! The table shows the stored state, and how long it is kept:
 //!
@@ -36,8 +37,8 @@ use bytes::Bytes;
 use crate::Mutant;
 use crate::{Decision, Epoch, Listener, LogRefusal, Outcome, TxnId, Unfinished};
 
-/// An answer and its record. The log must not return the answer before this record and all earlier
-/// records are durable.
+/// The answer to a request, and the record that the log must append for it. The log must not return
+/// the answer before this record and all earlier records are durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Recorded<T> {
@@ -56,7 +57,7 @@ pub enum DecisionRecord {
     Opened {
         /// The epoch.
         epoch: Epoch,
-        /// The owner.
+        /// The coordinator that owns the epoch.
         owner: Bytes,
         /// The epoch's floor: transactions with lower sequence numbers can no longer commit.
         floor: u64,
@@ -94,9 +95,9 @@ pub struct DecisionsConfig {
     pub log: u32,
     /// Maximum number of epochs that are live or still have stored commits. Default 1,024.
     ///
-    /// At this limit, a new coordinator gets no epoch. A restarting coordinator still gets one, so
-    /// the limit can be exceeded. Each extra epoch has at least one stored commit, so
-    /// `decisions_max` bounds their number.
+    /// At this limit, a new coordinator gets no epoch. But a coordinator that restarts still gets
+    /// an epoch, so the limit can be exceeded. Each epoch above the limit has at least one stored
+    /// commit, so `decisions_max` bounds the number of such epochs.
     pub epochs_max: usize,
     /// Maximum number of stored decisions. Default 1,000,000.
     pub decisions_max: usize,
@@ -266,8 +267,8 @@ impl Decisions {
         self.list(after, limit, |epoch, life| !life.live || epoch == own)
     }
 
-    /// Like [`unfinished`](Self::unfinished), but lists the commits of all epochs. Use it if the
-    /// application, not a coordinator, delivers the commits to the participants.
+    /// Like [`unfinished`](Self::unfinished), but lists the commits of all epochs. Use this method
+    /// if the application, not a coordinator, delivers the commits to the participants.
     #[must_use]
     pub fn commits(&self, after: TxnId, limit: usize) -> Vec<Unfinished> {
         self.list(after, limit, |_, _| true)

@@ -5,8 +5,8 @@
 //! A transaction changes several stores, each with its own log. Either all of the changes must
 //! happen, or none. Messages can be lost, repeated and delayed, and every process can crash between
 //! any two steps. So all participants first *prepare*: they take their locks and durably promise to
-//! carry out either outcome. After all participants have promised, one durable record decides the
-//! outcome. Then the participants learn the outcome.
+//! carry out the outcome, whether it is a commit or an abort. After all participants have promised,
+//! one durable record decides the outcome. Then the participants learn the outcome.
 //!
 //! Between its promise and the outcome, a participant is *in doubt*. A participant in doubt can
 //! neither commit nor abort, and its locks block other transactions. Two-phase commit can therefore
@@ -34,11 +34,12 @@
 //!   outcome. It writes nothing itself.
 //! * *Participant*: carries out a part of a transaction. [`ResourceManager`] is its state machine,
 //!   and [`Participant`] is its interface.
-//! * *Vote*: a participant's promise to carry out either outcome, with optional data. *Refusal*:
-//!   the answer of a participant that does not take part in the transaction.
+//! * *Vote*: a participant's promise to carry out the outcome, whether it is a commit or an abort.
+//!   A vote can include data. *Refusal*: the answer of a participant that does not take part in the
+//!   transaction.
 //! * *Rule*: turns the votes into an outcome. The caller provides the rule, for example "commit if
-//!   all are prepared" or "then-branch or else-branch". The protocol itself interprets only the
-//!   outcome `Abort`.
+//!   all are prepared" or "then-branch or else-branch". The protocol itself only distinguishes the
+//!   outcome `Abort` from all other outcomes.
 //! * *Epoch*: a number that the log assigns to one coordinator, usually when the coordinator
 //!   starts. The epoch contains the number of the log, and is part of the ids of this coordinator's
 //!   transactions.
@@ -66,11 +67,11 @@
 //!
 //! ## Promises
 //!
-//! 1. **A vote is durable before it is sent.** The same is true for every other answer that has a
-//!    record. The [`Persist`](resource::Effect::Persist) effect contains both the record and the
-//!    answer, and the host sends the answer after the write. *Else* a participant can crash and
-//!    forget the transaction, while the other participants commit it.
-//!    `resource::nothing_is_promised_before_it_is_durable`.
+//! 1. **A vote is durable before it is sent.** The same is true for any other answer for which the
+//!    participant writes a record. The [`Persist`](resource::Effect::Persist) effect contains both
+//!    the record and the answer, and the host (the program that runs the state machine) sends the
+//!    answer after the write. *Else* a participant can crash and forget the transaction, while the
+//!    other participants commit it. `resource::nothing_is_promised_before_it_is_durable`.
 //! 2. **Only the outcome ends a promise**, never a timeout or a guess (the "heuristic decisions" of
 //!    other systems). *Else* one participant commits a transaction that another participant has
 //!    given up. `resource::a_promise_survives_a_crash_and_ends_only_with_the_outcome`.
@@ -79,26 +80,26 @@
 //!    For example, if a read-only participant released its locks when it votes, another transaction
 //!    could overwrite the data before the other participants have taken their locks.
 //!    `resource::a_reader_holds_its_locks_until_the_end`.
-//! 4. **A participant never takes part in a transaction twice.** For each epoch, it remembers the
-//!    ids of the newest finished transactions, and refuses all older ones. *Else* a late or
-//!    repeated request to prepare is carried out again, or leaves locks behind.
-//!    `resource::a_participant_never_takes_part_twice`,
+//! 4. **A participant never takes part in a transaction twice.** For each epoch, the participant
+//!    remembers the ids of the newest finished transactions. It refuses all transactions that are
+//!    older than these. *Else* a late or repeated request to prepare is carried out again, or
+//!    leaves locks behind. `resource::a_participant_never_takes_part_twice`,
 //!    `resource::an_abort_before_the_request_to_prepare_leaves_no_lock`,
 //!    `resource::memory_is_bounded_and_older_transactions_are_refused`.
 //!
 //! ## Decisions
 //!
-//! 5. **The record decides.** Neither the caller nor a participant learns of a commit before the
-//!    log has confirmed it. *Else* the commit can be lost with the coordinator after one
-//!    participant has carried it out.
+//! 5. **The record in the log decides.** Neither the caller nor a participant learns of a commit
+//!    before the log has confirmed it. *Else* a crash of the coordinator can lose the commit after
+//!    one participant has carried it out.
 //!    `coordinator::a_commit_is_announced_only_after_the_log_has_recorded_it`.
 //! 6. **The first decision is final**, even if a later request proposes another decision. *Else* a
 //!    blocked participant gets an abort, and a later commit contradicts it.
 //!    `decisions::the_first_decision_stands`,
 //!    `coordinator::the_logs_decision_overrides_the_proposed_one`.
 //! 7. **Abort is presumed** (R\*): an abort needs no record, and an unknown transaction counts as
-//!    aborted. *Else* every refusal costs a write and acknowledgements.
-//!    `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
+//!    aborted. *Else* every refusal costs a write to the log, and acknowledgements from the
+//!    participants. `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
 //! 8. **After the coordinator has asked the log, only the log decides.** The coordinator repeats
 //!    its request until the log answers. A refusal by the log counts as an abort only if every
 //!    earlier attempt has certainly had no effect. *Else* the client learns of an abort although
@@ -111,13 +112,13 @@
 //!    `coordinator::a_coordinator_whose_epoch_ended_does_not_guess_an_abort`.
 //! 10. **A decision is kept as long as a request to commit can arrive**: until the epoch's floor is
 //!     above the transaction, or the epoch has ended. *Else* a late request to commit finds no
-//!     decision after the clean-up, and the log records the commit again.
+//!     decision because the log has removed it, and the log records the commit again.
 //!     `decisions::an_abort_is_kept_while_a_request_to_commit_may_arrive`,
 //!     `decisions::a_completed_commit_is_not_recorded_again`.
 //! 11. **Read-only transactions also ask the log** whether it has recorded an abort, although they
 //!     write nothing. *Else* a blocked participant can get an abort from the log and release its
-//!     locks before another participant takes its locks. Then the transaction reads data of two
-//!     different moments. `decisions::read_only_transactions_learn_of_an_abort`.
+//!     locks before another participant takes its locks. The two participants then read their data
+//!     at two different moments. `decisions::read_only_transactions_learn_of_an_abort`.
 //!
 //! ## Lost participants and coordinators
 //!
@@ -138,8 +139,8 @@
 //!     reported. `coordinator::a_single_participant_decides_in_one_phase`,
 //!     `resource::a_single_participant_repeats_its_answer_after_a_crash`,
 //!     `coordinator::a_single_silent_participant_leaves_the_outcome_unknown`.
-//! 15. **The last agent needs only one write** (R\*, BHG 7.4). If the log has its own part, it
-//!     checks this part, and carries it out in the write that records the decision. *Else* this
+//! 15. **The last agent needs only one write** (R\*, BHG 7.4). If the log has its own part, the log
+//!     checks this part. One write then carries out the part and records the decision. *Else* this
 //!     part costs one more round trip and one more record.
 //!     `coordinator::the_coordinators_own_part_is_decided_with_the_record`.
 //! 16. **The last agent can wait for its locks.** If the caller gives up, the log records an abort
@@ -150,9 +151,9 @@
 //! ## Waiting and limits
 //!
 //! 17. **A first attempt never waits for locks. After too many refusals, the next attempt waits in
-//!     a queue.** The coordinator then asks the participants in ascending order, and no later
-//!     transaction overtakes the waiting one. *Else* two transactions wait for each other, or a
-//!     writer waits for ever. `locks::readers_do_not_starve_a_waiting_writer`,
+//!     a queue.** In that attempt, the coordinator asks the participants in ascending order of
+//!     their ids, and no later transaction overtakes the waiting one. *Else* two transactions wait
+//!     for each other, or a writer waits for ever. `locks::readers_do_not_starve_a_waiting_writer`,
 //!     `locks::the_table_grants_the_same_locks_as_a_simple_model`,
 //!     `coordinator::a_patient_attempt_asks_participants_in_ascending_order`.
 //! 18. **Everything is bounded**, and a request beyond a limit gets a specific error. *Else* one

@@ -20,16 +20,16 @@
 //!
 //! # Waiting
 //!
-//! A first attempt never waits. The attempt is refused if another transaction holds or waits for a
-//! conflicting lock. After too many refusals, the caller retries with [`Patience::InTurn`]. This
-//! attempt joins the queues of all its keys in one step, and gets its locks when all earlier
-//! conflicting transactions have ended.
+//! The first attempt of a transaction never waits for locks. The attempt is refused if another
+//! transaction holds or waits for a conflicting lock. After too many refusals, the caller retries
+//! with [`Patience::InTurn`]. This attempt joins the queues of all its keys in one step, and gets
+//! its locks when all earlier conflicting transactions have ended.
 //!
 //! # Why there is no deadlock
 //!
 //! Each participant has its own [`LockTable`]. Within a table, a waiting transaction holds no
 //! locks, and all queues order the transactions in the same way. If an attempt may wait, the
-//! coordinator asks the participants one after the other, in ascending order
+//! coordinator asks the participants one after the other, in ascending order of their ids
 //! ([`Patience::InTurn`]). So while the attempt waits at one participant, it holds locks only at
 //! participants with lower ids. An attempt that never waits cannot cause a deadlock.
 //!
@@ -123,7 +123,7 @@ pub struct LockStatus {
     pub locks: usize,
 }
 
-/// Numbers the transactions in the order of their arrival.
+/// The number of a transaction in the order of arrival.
 type Ticket = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -132,9 +132,9 @@ struct LockRequest {
     exclusive: bool,
 }
 
-/// A range of keys, with a queue of transactions in order of arrival. Each of them holds or waits
-/// for a lock on this range. The first `ready` transactions in the queue are not blocked in this
-/// cell.
+/// A range of keys, with a queue of transactions in order of arrival. Each of these transactions
+/// holds or waits for a lock on this range. The first `ready` transactions in the queue are not
+/// blocked in this cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Cell {
     queue: VecDeque<LockRequest>,
@@ -155,7 +155,8 @@ struct Cut {
 struct Owner {
     txn: TxnId,
     locks: Vec<Lock>,
-    /// The number of locks that count towards the table's limit. It includes repeated locks.
+    /// The number of locks that count towards the table's limit. A lock that the transaction
+    /// requested twice counts twice.
     counted: usize,
     /// The number of [`Cell`]s in which an earlier transaction blocks this transaction. If the
     /// number is 0, this transaction holds its locks.
@@ -165,7 +166,7 @@ struct Owner {
 /// The locks of one participant: see the [module's documentation](self).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockTable {
-    /// The cut at the empty key always exists.
+    /// The cuts, by key. The cut at the empty key always exists.
     cuts: BTreeMap<Bytes, Cut>,
     owners: BTreeMap<Ticket, Owner>,
     tickets: BTreeMap<TxnId, Ticket>,
@@ -323,8 +324,9 @@ impl LockTable {
         Ok(Acquired::Waiting)
     }
 
-    /// Releases a transaction's locks or its places in the queues. Appends to `granted` the
-    /// transactions that now hold all of their locks, in no particular order.
+    /// Releases the locks of a transaction, or removes a waiting transaction from the queues.
+    /// Appends to `granted` the transactions that now hold all of their locks, in no particular
+    /// order.
     pub fn release(&mut self, txn: TxnId, granted: &mut Vec<TxnId>) {
         let Some(ticket) = self.tickets.remove(&txn) else { return };
         let Some(Owner { locks, counted, blocked, .. }) = self.owners.remove(&ticket) else {
@@ -377,7 +379,8 @@ impl LockTable {
         })
     }
 
-    /// Whether `test` is true for a cell that overlaps the span. The span needs no cuts.
+    /// Whether `test` is true for a cell that overlaps the span. This also works if the table has
+    /// no cuts at the ends of the span.
     fn any_cell(&self, span: &Span, test: impl Fn(&Cell) -> bool) -> bool {
         match span {
             Span::Key(key) => {
@@ -400,8 +403,8 @@ impl LockTable {
         }
     }
 
-    /// Cuts the gap that contains `key`. Both new cells get the queue of the gap. Does nothing if
-    /// the cut already exists.
+    /// Makes a cut at `key`, which splits the gap that contains this key. Both new cells get the
+    /// queue of the gap. Does nothing if the cut already exists.
     fn cut(&mut self, key: &Bytes) {
         let below = self.cuts.range::<Bytes, _>(..=key).next_back();
         let Some((_, Cut { gap, .. })) = below.filter(|(at, _)| *at != key) else { return };
@@ -430,7 +433,8 @@ impl LockTable {
     }
 }
 
-/// Calls `change` for each cell of a span, in ascending order. The span must have its cuts.
+/// Calls `change` for each cell of a span, in ascending order. The table must already have cuts at
+/// the ends of the span.
 fn change_cells(cuts: &mut BTreeMap<Bytes, Cut>, span: &Span, mut change: impl FnMut(&mut Cell)) {
     match span {
         Span::Key(key) => cuts.get_mut(key).into_iter().for_each(|cut| change(&mut cut.key)),

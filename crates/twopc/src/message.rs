@@ -28,7 +28,7 @@ pub enum Reply {
 /// A coordinator's request to a participant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
-    /// Promise to carry out either outcome. See
+    /// Promise to carry out the outcome, whether it is a commit or an abort. See
     /// [`Participant::prepare`](crate::Participant::prepare).
     Prepare {
         /// The participant's part.

@@ -9,8 +9,8 @@ thread_local! {
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])* $variant:ident = $name:literal,)*) => {
-        /// A deliberate bug. It either occurred in a similar system, or breaks one of this crate's
-        /// [rules](crate#the-rules).
+        /// A deliberate bug. Each bug either occurred in a similar system, or breaks one of this
+        /// crate's [rules](crate#the-rules).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $($(#[doc = $doc])* $variant,)*

@@ -12,7 +12,7 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 /// running. Calls can also arrive late or in another order. So an implementation must use the
 /// transaction's id to recognise repeated and late calls.
 /// [`ResourceManager`](crate::ResourceManager) does all of this for a store that has a log and
-/// locks. An adapter for a foreign database must follow the contract itself:
+/// locks. An adapter for an external database must itself follow these rules:
 ///
 /// 1. `prepare` returns a vote only when the promise is durable. The participant holds every lock,
 ///    including shared ones, until `finish`.
@@ -28,8 +28,8 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 ///    for an abort of a transaction that was never prepared. An abort can even arrive after the
 ///    commit: the log removes finished commits, and answers a late `resolve` with an abort.
 pub trait Participant: Send + Sync {
-    /// Takes the locks, does all work that can still be undone, and promises to carry out either
-    /// outcome.
+    /// Takes the locks, does all work that can still be undone, and promises to carry out the
+    /// outcome, whether it is a commit or an abort.
     ///
     /// # Errors
     /// [`ParticipantError::Refused`] if the participant is not prepared.
@@ -61,9 +61,9 @@ pub trait Participant: Send + Sync {
     /// applies the [`Rule`](crate::Rule) to its own vote, and commits in one durable step.
     ///
     /// # Errors
-    /// [`ParticipantError::Refused`] if the transaction has changed nothing and never will. After
-    /// [`ParticipantError::Unavailable`] the coordinator repeats the call, and the participant must
-    /// not carry out the transaction twice.
+    /// [`ParticipantError::Refused`] if the transaction has changed nothing, and will change
+    /// nothing later. After [`ParticipantError::Unavailable`] the coordinator repeats the call, and
+    /// the participant must not carry out the transaction twice.
     fn commit_one_phase(
         &self,
         txn: TxnId,
@@ -92,10 +92,10 @@ pub trait Participant: Send + Sync {
     }
 
     /// Returns up to `limit` transactions that have been prepared here for longer than
-    /// `prepared_for`, by the participant's clock. For each of these transactions, the host asks
-    /// the decision log for the outcome and calls [`finish`](Self::finish). The default
-    /// implementation returns no transaction. This is correct for a participant that asks the log
-    /// by itself.
+    /// `prepared_for`, measured with the participant's clock. For each of these transactions, the
+    /// host asks the decision log for the outcome and calls [`finish`](Self::finish). The default
+    /// implementation returns no transaction. This default is correct for a participant that asks
+    /// the log by itself.
     ///
     /// # Errors
     /// [`ParticipantError::Unavailable`].

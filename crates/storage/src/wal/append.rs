@@ -44,7 +44,7 @@ fn element_bytes_max(ops: &[LogOp]) -> usize {
 ///
 /// * Commands must leave the most space.
 /// * Elections may leave less, because a restarted node needs an election before it serves reads.
-/// * Removals of entries may leave even less, because they release segments.
+/// * Removals of entries may leave even less, because they let the log release old segments.
 ///
 /// Only [`Shared::append`] ignores this limit. A node uses that method to record that it has
 /// started.
@@ -81,7 +81,7 @@ impl Shared {
             self.look_for_space(state)?;
             let elements = self.append_elements(state, buffer, batch, share_left_by)?;
             // The log can free old segments only after a sync. Sync here, because the caller might
-            // have no other reason for a sync.
+            // never sync otherwise.
             let may_free = state.floor_lsn > state.durable_upto && state.unwritten.is_empty();
             if may_free && !state.has_reserve() {
                 self.sync_active(state)?;
@@ -172,7 +172,8 @@ impl Shared {
         }
         // If the log no longer needs its oldest segments, record the new *floor*: the number of the
         // oldest segment that is still needed. After the next sync, the log can release the
-        // segments below the floor. It can then reuse one of them for the rest of the batch.
+        // segments below the floor. If a part of the batch did not fit, the log can then reuse one
+        // of these segments for that part.
         if state.usage.oldest_needed() > state.floor
             && !state.lacks_groups
             && state.unwritten.is_empty()
@@ -212,7 +213,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Finishes the frame that starts at `start`, and assigns its number.
+    /// Finishes the frame that starts at `start`, and assigns its log sequence number.
     pub(super) fn finish_frame(&self, state: &mut State, buffer: &mut Vec<u8>, start: usize) {
         let stamp = self.stamp(state.active().number);
         frame::finish(buffer, start, stamp, state.next_lsn, state.durable_upto);
@@ -301,9 +302,9 @@ impl State {
         }
     }
 
-    /// Writes an empty state before the first record of a new group. The group may have had an
-    /// earlier log, and an old segment may still mark that log as destroyed. Without the empty
-    /// state, the next boot would treat the new log as destroyed too.
+    /// If the group is new, writes a record with an empty state before the group's other records.
+    /// The group may have had an earlier log, and an old segment may still mark that log as
+    /// destroyed. Without the empty state, the next boot would treat the new log as destroyed too.
     fn begin_log(&mut self, buffer: &mut Vec<u8>, group: GroupId) {
         if let btree_map::Entry::Vacant(new) = self.groups.entry(group) {
             let log = new.insert(GroupLog::default());

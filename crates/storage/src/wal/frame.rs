@@ -16,14 +16,16 @@
 //!
 //! `durable_upto` is the highest `lsn` that was known to be synced when this frame was written. It
 //! lets a reader tell damage from a *torn tail*, which is an incomplete write after a power cut. A
-//! bad frame counts as damage if the `durable_upto` of a later frame includes it.
+//! bad frame counts as damage if the `durable_upto` of a later frame shows that the bad frame was
+//! synced.
 
 use conclave_consensus::GroupId;
 
 use super::record;
 
 pub(super) const HEADER_BYTES: usize = 32;
-/// Alignment of frames. Because frames are aligned, a search does not have to check every byte.
+/// Alignment of frames. Because frames are aligned, a search for frames does not have to check
+/// every offset.
 pub(super) const ALIGN_BYTES: usize = 8;
 /// Maximum number of bytes that a frame adds to its records, for the header, the group and the
 /// padding.

@@ -1,6 +1,7 @@
 //! The data that the log keeps in memory: the record of each group, the location of each live
 //! entry, and the number of live entries in each segment. An entry is *live* until it is
-//! overwritten, truncated or cut. The entries themselves are only on disk.
+//! overwritten, or removed from the end or the start of the log. The entries themselves are only on
+//! disk.
 //!
 //! The location of an entry takes 16 bytes. Locations are stored in chunks of 64 slots. A chunk
 //! exists only if it has an entry, so large gaps between slots take no memory. Paxos creates such

@@ -12,10 +12,10 @@
 //!   (log sequence number) numbers the frames of the whole log (module `frame`).
 //! * *record*: one operation in a frame (module `record`). A *state record* contains the state of
 //!   one group's log, without its entries.
-//! * *live* entry: an entry that was not overwritten, truncated or cut. The *floor* is the oldest
-//!   segment that is still needed.
-//! * *damage*: synced bytes have changed. *Torn tail*: the remains of unsynced frames at the end of
-//!   the log. After a power cut, any part of these frames can be on the disk.
+//! * *live* entry: an entry that was not overwritten, and not removed from the end or the start of
+//!   the log. The *floor* is the oldest segment that is still needed.
+//! * *damage*: a change of bytes that were already synced. *Torn tail*: the remains of unsynced
+//!   frames at the end of the log. After a power cut, any part of these frames can be on the disk.
 //!
 //! # Invariants
 //!
@@ -25,31 +25,32 @@
 //! 3. Each segment except the first starts with the state records of all groups. So older segments
 //!    are needed only for their entries. A destroyed group is left out of these records once it is
 //!    [forgotten](crate::LogStore::forget). A later replica of the same group begins with an empty
-//!    state, which replaces the group's older records. A power cut can remove some state records
-//!    from the start of the active segment. In that case, the log writes all state records again
-//!    before it records a higher floor.
+//!    state, which replaces the older records of that group. A power cut can remove some state
+//!    records from the start of the active segment. In that case, the log writes all state records
+//!    again before it records a higher floor.
 //! 4. Segments are removed in order, and only after a *synced* frame has recorded a higher floor.
 //!    So a missing segment number always means damage.
 //! 5. Suppose that the boot expects frame *p* (by LSN), but finds no valid frame. If the header of
 //!    a later frame has `durable_upto >= p`, frame *p* was synced. In that case, the log is
 //!    damaged, and the boot fails. If there is no such header, the torn tail starts at frame *p*.
-//!    The boot overwrites the torn tail with zeros, so that its frames cannot become valid when the
-//!    log reuses their LSNs (module `recovery`). Damage in the last synced batch looks like a torn
-//!    tail and is removed too. [`WalStats::tail_bytes_cut`] counts all removed bytes.
-//! 6. After a boot, all data in the log is durable. A frame is known to be durable if the
-//!    `durable_upto` of a later frame includes it. The boot writes and syncs all other frames
+//!    The boot overwrites the torn tail with zeros, so that the frames of the tail cannot become
+//!    valid when the log reuses their LSNs (module `recovery`). Damage in the last synced batch
+//!    looks like a torn tail and is removed too. [`WalStats::tail_bytes_cut`] counts all removed
+//!    bytes.
+//! 6. After a boot, all data in the log is durable. A frame is known to be durable if a later frame
+//!    has a `durable_upto` of at least that frame's LSN. The boot writes and syncs all other frames
 //!    again, for two reasons. First, if the process crashed but the operating system did not, a
 //!    frame may still be only in the page cache. Second, after a failed sync, the page cache may
 //!    treat a frame as already written, so another sync would skip it.
-//! 7. After a failed write or sync the log refuses everything permanently. A full disk is
+//! 7. After a failed write or sync the log refuses all further operations. A full disk is
 //!    different: see below.
 //!
 //! # A full disk
 //!
-//! A segment is used only after its blocks are allocated and written. So the log usually notices a
+//! A segment is used only after its blocks are allocated and filled. So the log usually notices a
 //! full disk when it prepares the next segment, while the active segment still has room. From then
-//! on the log [has no reserve](crate::Appended::has_reserve), and its user should append only what
-//! is necessary. Likewise, the log has no reserve if the free space of the disk is [too
+//! on the log [has no reserve](crate::Appended::has_reserve), and the caller should append only
+//! what is necessary. Likewise, the log has no reserve if the free space of the disk is [too
 //! small](crate::DiskSpace::reserve_bytes).
 //!
 //! On a copy-on-write file system, a write into an allocated segment can fail too. The log keeps
@@ -65,9 +66,10 @@
 //! [`WalOptions::pinned_segments_max`] segments are in use and at most half of their bytes are
 //! live. The copied entries take at most a quarter of the new segment.
 //!
-//! Groups keep old entries for followers that lag behind. Full segments should take at most a
-//! quarter of the log's usable space. Above this limit, the log [asks](crate::LogStore::wanted_cut)
-//! its groups to cut these entries.
+//! Groups keep old entries for followers that lag behind. But the full segments should take at most
+//! a quarter of the usable space, which is the size of the log plus the free space of the disk.
+//! Above this limit, the log [asks](crate::LogStore::wanted_cut) its groups to remove their old
+//! entries.
 
 mod append;
 mod frame;
@@ -130,14 +132,14 @@ impl Default for WalOptions {
     }
 }
 
-/// The thread that prepares the next segment and removes old segments.
+/// Selects the thread that prepares the next segment and removes old segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preparation {
     /// A background thread, which prepares segments in advance. With this thread, the switch to the
     /// next segment needs only one sync.
     Background,
-    /// The thread that appends and syncs. The switch to the next segment is slower than with
-    /// `Background`, but the order of all disk operations is deterministic.
+    /// The thread that appends and syncs also prepares the segments. The switch to the next segment
+    /// is slower than with `Background`, but the order of all disk operations is deterministic.
     Inline,
 }
 
@@ -219,7 +221,7 @@ struct State {
     retired: VecDeque<Arc<Segment>>,
     /// A released segment whose file will be reused for a new segment, and the file's name.
     spare: Option<(String, Arc<Segment>)>,
-    /// Whether a job is running, such as the preparation of a segment. A job unlocks `State` while
+    /// Whether a job, such as the preparation of a segment, is running. A job unlocks `State` while
     /// it uses the disk.
     busy: bool,
     /// Encoded frames that the full disk did not accept. These frames belong at `offset`.

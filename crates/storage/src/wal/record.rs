@@ -186,7 +186,8 @@ impl<'a> Reader<'a> {
         self.at
     }
 
-    /// Decodes the group of the frame. Call this before the first call of `next`.
+    /// Decodes the id of the group to which the frame belongs. Call this before the first call of
+    /// `next`.
     pub(super) fn group(&mut self) -> Option<GroupId> {
         self.varint().map(GroupId)
     }

@@ -133,8 +133,8 @@ struct Replay {
     usage: Usage,
     floor: u32,
     /// Each segment except the first starts with state records. While the replay reads them, this
-    /// set collects their groups. It is `None` after the last of these records, and in the first
-    /// segment.
+    /// set collects their groups. The field is `None` after the last of these records, and in the
+    /// first segment.
     listed: Option<BTreeSet<GroupId>>,
     end: Option<End>,
     remains: Vec<Remains>,
@@ -258,7 +258,8 @@ impl Replay {
             let damage =
                 (damage || Mutant::TornTailIsDamage.is_on()) && !Mutant::DamageIsTornTail.is_on();
             if damage {
-                // Choose the position that the error reports. Report `end` in two cases:
+                // Choose the position that the error reports. Report the position `end` in two
+                // cases:
                 //
                 // - The later frame is in the same segment as `end`.
                 // - The next segment starts with a valid frame.

@@ -1,11 +1,11 @@
 //! Switches to the next segment, and removes old segments.
 //!
 //! A rotation syncs the active segment and continues in the prepared segment. The new segment
-//! starts with the records of all groups and the *floor*, which is the number of the oldest segment
-//! that is still needed. When the floor is durable, the log releases all older segments in order.
-//! The log renames one released segment and keeps it for reuse. Reuse makes syncs cheaper: the
-//! segment's blocks are already allocated and written, so a sync writes no metadata. The log
-//! removes the other released segments.
+//! starts with the state records of all groups and the *floor*, which is the number of the oldest
+//! segment that is still needed. When the record of the floor is durable, the log releases all
+//! segments below the floor, in order. The log renames one released segment and keeps it for reuse.
+//! Reuse makes syncs cheaper: the segment's blocks are already allocated and written, so a sync
+//! writes no metadata. The log removes the other released segments.
 
 use std::{
     io,
@@ -76,7 +76,8 @@ impl Shared {
         state: &mut MutexGuard<'_, State>,
     ) -> Result<Option<Arc<Segment>>, LogError> {
         loop {
-            // Check the log again, because the worker thread may have closed it in the meantime.
+            // Check again that the log is open, because the worker thread may have closed the log
+            // in the meantime.
             state.check()?;
             if let Some(next) = state.prepared.pop_front() {
                 return Ok(Some(next));
@@ -93,7 +94,8 @@ impl Shared {
     }
 
     /// Measures the free space, and tries again to prepare a segment if the last attempt failed.
-    /// Does nothing if the log has a worker thread, because that thread does both regularly.
+    /// Does nothing if the log has a worker thread, because that thread regularly does both of
+    /// these tasks.
     pub(super) fn look_for_space(&self, state: &mut MutexGuard<'_, State>) -> Result<(), LogError> {
         if self.options.preparation == Preparation::Background {
             return Ok(());
@@ -282,8 +284,8 @@ impl Shared {
             let Err(error) = self.run(&mut state, job) else { continue };
             let is_full = matches!(error, LogError::Full);
             if is_full || (preparing && !segment::is_failed_sync(&error)) {
-                // The log can still append to the active segment, so this is not fatal. The log now
-                // reports that it has no reserve.
+                // The log can still append to the active segment, so this failure is not fatal. The
+                // log now reports that it has no reserve.
                 if !is_full {
                     tracing::warn!(%error, "cannot prepare the next segment of the log");
                 }

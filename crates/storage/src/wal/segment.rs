@@ -13,8 +13,8 @@ use super::frame::Stamp;
 use crate::{Disk, DiskFile, LogError, disk_space::is_full};
 
 pub(super) const HEADER_BYTES: usize = 64;
-/// Minimum size of a segment. A segment must have room for the header, the records of all groups
-/// and a few entries.
+/// Minimum size of a segment. A segment must have room for the header, the state records of all
+/// groups and a few entries.
 pub(super) const SEGMENT_BYTES_MIN: u64 = 2048;
 /// Maximum size of a segment, because offsets have 32 bits.
 pub(super) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -81,7 +81,7 @@ fn encode_header(stamp: Stamp, size_bytes: u64) -> [u8; HEADER_BYTES] {
     out
 }
 
-/// The name of the operation that the error of a failed sync reports.
+/// If a sync fails, the error names the failed operation with this text.
 const SYNC: &str = "sync of a new segment";
 
 /// Whether the error reports a failed sync. After a failed sync, the state of the disk is unknown,

@@ -24,9 +24,9 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     /// tries again.
     fn recognises(&self, node: NodeId, incarnation: u64) -> io::Result<bool>;
 
-    /// Whether this node answers a connection from `node`, which belongs to the same cluster. If
-    /// false, the transport closes the connection without an answer. This check comes before
-    /// [`recognises`](Self::recognises).
+    /// Whether this node answers a connection from `node`, a node of the same cluster. If the
+    /// result is false, the transport closes the connection without an answer. This check comes
+    /// before [`recognises`](Self::recognises).
     fn admits(&self, _node: NodeId) -> bool {
         true
     }
@@ -37,9 +37,9 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
         VERSION_MIN
     }
 
-    /// Lets this node raise its [lowest accepted version](Self::version_min). The argument is the
-    /// lowest version that the other node accepts. The transport calls this method for every
-    /// connection between nodes, before it delivers any packet from the other node. Like
+    /// Gives this node the chance to raise its [lowest accepted version](Self::version_min). The
+    /// argument is the lowest version that the other node accepts. The transport calls this method
+    /// for every connection between nodes, before it delivers any packet from the other node. Like
     /// [`recognises`](Self::recognises), this method may block on disk I/O. By default, it does
     /// nothing.
     ///
@@ -89,7 +89,7 @@ pub type AnswerFuture<'a> = Pin<Box<dyn Future<Output = bytes::Bytes> + Send + '
 /// A future that serves a tunnel.
 pub type TunnelFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Accepts every node and provides no information.
+/// A doorkeeper that accepts every node, and gives no information about the cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenDoor;
 

@@ -18,7 +18,7 @@ use crate::{
 
 /// Maximum length of a question in an enquiry.
 pub(super) const QUESTION_BYTES_MAX: usize = 512;
-/// Maximum length of the information in reply to an enquiry.
+/// Maximum length of the information that a node sends in reply to an enquiry.
 const ABOUT_BYTES_MAX: usize = 4 << 20;
 
 /// The content of an enquiry. `node` and `cluster` are zero if the enquiring node does not know
@@ -33,8 +33,8 @@ pub struct Enquiry {
     /// stored a different id for this node.
     pub incarnation: u64,
     /// A question for the other node's [doorkeeper](crate::Doorkeeper::answer). At most 512 bytes.
-    /// A question is answered only if `cluster` is correct. Without a question, the reply is
-    /// [general information](crate::Doorkeeper::about).
+    /// The other node answers a question only if `cluster` is the id of its cluster. Without a
+    /// question, the reply is [general information](crate::Doorkeeper::about).
     pub question: bytes::Bytes,
 }
 
@@ -87,7 +87,7 @@ pub(crate) async fn enquire(
     Ok(About { node, cluster, incarnation: answer.incarnation, about })
 }
 
-/// Sends the last of the two messages that answer an enquiry, and closes the connection.
+/// Sends the second of the two messages that answer an enquiry, and closes the connection.
 pub(crate) async fn tell(stream: &mut dyn Stream, about: bytes::Bytes) -> io::Result<()> {
     write_word(stream, &AboutWord { about }).await?;
     // Ignore an error, because the other node may have closed the connection first.

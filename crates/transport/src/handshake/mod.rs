@@ -21,13 +21,14 @@
 //! node. A node cannot notice that it has lost its own data directory, so the other nodes must
 //! detect the loss.
 //!
-//! The dialing node also sends its own addresses. The receiver uses them if no configured address
-//! reaches the dialing node. This happens if a node has moved to another address, or if the
-//! receiver was offline for a long time and does not know a new leader yet.
+//! The dialing node also sends its own addresses. The receiver uses these addresses if it cannot
+//! reach the dialing node at any configured address. This happens if the dialing node has moved to
+//! another address, or if the receiver was offline for a long time and does not know a new leader
+//! yet.
 //!
-//! The layout of a word never changes. The messages are protobuf and can gain fields. Both nodes
-//! check the cluster and the node id, because another machine may have taken over an address. The
-//! nodes use the highest protocol version that both support.
+//! The layout of a word never changes. The messages are encoded with protobuf, so later versions
+//! can add fields. Both nodes check the cluster and the node id, because another machine may have
+//! taken over an address. The nodes use the highest protocol version that both support.
 
 mod doorkeeper;
 mod enquiry;
@@ -141,8 +142,10 @@ pub(crate) async fn introduce(
     if matches!(refusal, None | Some(Refusal::Other(_))) {
         // Check the other node's cluster and versions in two cases:
         //
-        // - It has accepted the connection. This node must accept it too.
-        // - It has refused with an unknown code. The check may reveal the reason.
+        // - The other node has accepted the connection. This node must still decide whether it
+        //   accepts the connection too.
+        // - The other node has refused with an unknown code. The check may reveal the reason for
+        //   the refusal.
         check(own, answer.cluster, (answer.version_min, answer.version_max))?;
     }
     if let Some(refusal) = refusal {

@@ -37,8 +37,8 @@ pub(super) async fn read_word<T: Message + Default>(
 ) -> Result<T, HandshakeError> {
     let mut prefix = [0; PREFIX_BYTES];
     let mut filled = 0;
-    // Check the prefix after each read, even while it is incomplete. A client of another protocol
-    // may send only a few bytes and then wait for an answer.
+    // Check the prefix after each read, even while the prefix is incomplete. The reason is that a
+    // client of another protocol may send only a few bytes and then wait for an answer.
     while filled < PREFIX_BYTES {
         let read = stream.read(&mut prefix[filled..]).await?;
         if read == 0 {

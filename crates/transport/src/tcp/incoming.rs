@@ -29,12 +29,12 @@ const READ_BYTES: usize = 64 << 10;
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
 /// Limit for one growth step of the read buffer while a long frame arrives. If the buffer already
-/// holds more bytes than this, it may double instead. So a peer must send much data before this
-/// node allocates much memory.
+/// holds more bytes than this limit, one step may double the buffer instead. So a peer must send
+/// much data before this node allocates much memory.
 const GROW_BYTES: usize = 1 << 20;
 
-/// Maximum time that a new connection waits for the permit of an older connection, which was told
-/// to close.
+/// At the connection limit, an older connection is told to close. The new connection waits at most
+/// this long for the freed permit.
 const CLOSE_LIMIT: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example if the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -99,7 +99,7 @@ struct Visit {
     entry: Entry,
 }
 
-/// The reason why a connection ended, if this reason needs a log message.
+/// A reason for the end of a connection that must be logged.
 #[derive(Debug, thiserror::Error)]
 enum Ended {
     #[error(transparent)]
@@ -261,9 +261,9 @@ impl Visit {
     }
 }
 
-/// Ensures that only one connection reads each lane of a node. After a network failure, a node can
-/// open a new connection while the old connection still looks alive. In that case, the new
-/// connection claims the lane, and the old connection stops.
+/// Ensures that each lane of a peer is read from only one connection at a time. After a network
+/// failure, a node can open a new connection while the old connection still looks alive. In that
+/// case, the new connection claims the lane, and the old connection stops.
 #[derive(Debug, Default)]
 pub(super) struct LaneReaders(Mutex<BTreeMap<(NodeId, Lane), Arc<LaneReader>>>);
 
@@ -301,7 +301,7 @@ impl LaneReaders {
         }
     }
 
-    /// Whether a connection from the node reads packets, or will soon start to read.
+    /// Whether this node reads packets from a connection of `node`, or will soon start to read.
     pub(super) fn has_reader(&self, node: NodeId) -> bool {
         let readers = self.0.lock();
         Lane::ALL.into_iter().any(|lane| readers.contains_key(&(node, lane)))

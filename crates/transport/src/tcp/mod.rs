@@ -50,8 +50,8 @@ use sockets::Listener;
 use unidentified::Unidentified;
 
 /// Maximum number of peers without configured addresses. This node knows such a peer only from the
-/// addresses that the peer advertises. Beyond this limit, this node still receives packets from
-/// further peers, but cannot answer them.
+/// addresses that the peer advertises. If more such peers connect, this node still receives their
+/// packets, but cannot answer them.
 const INTRODUCED_MAX: usize = 64;
 
 /// Settings of a [`TcpTransport`].
@@ -64,8 +64,8 @@ pub struct TcpOptions {
     /// The addresses on which this node accepts peers, each `host:port`, or `unix://path` on Unix.
     /// Port 0 selects a free port.
     pub listen: Vec<String>,
-    /// Maximum frame length to send or accept, in bytes without the header. Default 32 MiB. This
-    /// length must exceed the length of the longest entry.
+    /// Maximum length of a frame that this node sends or accepts, in bytes. The header does not
+    /// count. Default 32 MiB. This length must exceed the length of the longest entry.
     pub frame_bytes_max: usize,
     /// Limits of the queue for each peer on the consensus lane.
     pub consensus_queue: QueueBounds,
@@ -73,7 +73,7 @@ pub struct TcpOptions {
     pub bulk_queue: QueueBounds,
     /// Maximum number of accepted connections, including those that are still in their handshake.
     /// Default 256. At the limit, a new connection replaces the oldest connection that is still in
-    /// its handshake. If there is none, the new connection is closed.
+    /// its handshake. If no connection is in its handshake, the new connection is closed.
     pub inbound_max: usize,
     /// The addresses at which other nodes reach this node, each `host:port`. This node sends these
     /// addresses to every node that it dials. The dialed node uses them if it knows no other
@@ -89,7 +89,7 @@ pub struct TcpOptions {
     /// example with a TLS handshake. The timeout for that step is `handshake_timeout` or
     /// [`dial_timeout`](Self::dial_timeout), whichever is longer.
     pub handshake_timeout: Duration,
-    /// Maximum time of a write before the connection is closed. Default 5 s.
+    /// Maximum duration of a write. If a write takes longer, the connection is closed. Default 5 s.
     pub write_timeout: Duration,
     /// The pause after the first failure to connect. The pause doubles with each further failure.
     /// Default 50 ms.
@@ -282,7 +282,7 @@ impl Shared {
 
 /// A guard that shows that a task still runs. Each task holds a clone, and
 /// [`TcpTransport::shutdown`] waits until all clones are dropped. Pass the clone as the task's
-/// first argument. Rust drops the first argument last, so the guard outlives all other data of the
+/// first argument: Rust drops the first argument last, so the guard outlives all other data of the
 /// task.
 type Alive = mpsc::Sender<()>;
 
@@ -392,12 +392,12 @@ impl TcpTransport {
     }
 
     /// Adds a peer, or changes the addresses of an existing peer. Each address is `host:port`, or
-    /// anything else that the [`Connector`] understands. The transport dials them in turn until it
-    /// finds the node, and resolves names each time. A call with this node's own id or without
-    /// addresses has no effect.
+    /// anything else that the [`Connector`] understands. The transport dials the addresses in turn
+    /// until it finds the node. It resolves host names again for each dial. A call with this node's
+    /// own id or without addresses has no effect.
     ///
-    /// A node that was never added can also connect to this node. While it stays connected, the
-    /// transport sends packets to its advertised addresses.
+    /// A node that was never added can also connect to this node. While that node stays connected,
+    /// the transport sends packets to the addresses that it advertises.
     pub fn set_peer(&self, node: NodeId, addresses: &[impl AsRef<str>]) {
         let Some(alive) = self.alive.lock().clone() else { return };
         if node == self.shared.options.node || addresses.is_empty() {

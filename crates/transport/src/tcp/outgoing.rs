@@ -107,8 +107,8 @@ impl Peer {
     }
 
     /// Handles the addresses that the peer advertises. While a lane to the peer is disconnected,
-    /// this node also dials these addresses, after the configured ones. So it finds a peer that has
-    /// moved, even before the configuration changes.
+    /// this node also dials these addresses, after the configured ones. So this node finds a peer
+    /// that has moved, even before the configuration changes.
     pub(super) fn is_also_at(&self, said: &[String]) {
         if self.links.iter().all(|link| link.condition.lock().connected_since.is_some()) {
             return;
@@ -430,8 +430,8 @@ impl Backoff {
     }
 
     fn next(&mut self) -> Duration {
-        // The jitter has one purpose: nodes should not all redial at the same moment after a
-        // failure. A simple xorshift generator is good enough for that.
+        // The random change of the pause has one purpose: nodes should not all redial at the same
+        // moment after a failure. A simple xorshift generator is good enough for that.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

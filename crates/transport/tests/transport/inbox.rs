@@ -37,7 +37,7 @@ impl Inbox {
         Arc::new(Self::default())
     }
 
-    /// Waits until the received packets satisfy a condition, and takes all of them.
+    /// Waits until the received packets satisfy a condition, and then takes all received packets.
     pub(crate) fn take_when(
         &self,
         done: impl Fn(&[(NodeId, Packet)]) -> bool,

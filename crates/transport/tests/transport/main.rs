@@ -1,4 +1,5 @@
-//! Conformance tests of all transports, and tests for each transport.
+//! The conformance tests that all transports must pass, and the tests that are specific to one
+//! transport.
 
 mod codec;
 mod conformance;

@@ -401,7 +401,8 @@ fn both_nodes_report_the_reason_for_a_refusal() {
     }
 }
 
-/// A doorkeeper that raises its minimum protocol version to the minimum of each node that connects.
+/// A doorkeeper that raises its minimum protocol version to the minimum version of each node that
+/// connects.
 #[derive(Debug)]
 struct VersionMin(AtomicU32);
 

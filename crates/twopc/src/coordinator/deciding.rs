@@ -1,4 +1,5 @@
-//! Handles the phase from the last vote to the log's decision.
+//! Handles the phase of a transaction that starts with the last vote, and ends when the decision
+//! log has decided.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use super::{Answer, Cause, Coordinator, Phase, Running, StepError};
 use crate::{Decision, LogRefusal, Outcome, Proposal, TxnId, Verdict};
 
 impl Running {
-    /// The request to the log.
+    /// Builds the request that asks the log to decide this transaction.
     pub(super) fn proposal(&self, txn: TxnId, floor: TxnId) -> Proposal {
         let verdict = match &self.phase {
             Phase::Deciding { outcome: Some(outcome), .. } => Verdict::Outcome(outcome.clone()),
@@ -37,8 +38,9 @@ impl Coordinator {
                 path: path.clone(),
                 votes: running.votes().chain(own).collect(),
             },
-            // The log's answer contains its own vote, so the log took part in this transaction.
-            // Such a log computes the outcome from the votes, so report them as the cause.
+            // The log's answer contains its own vote, so the log took part in this transaction. In
+            // this case, the log has computed the outcome from the votes. So report the votes as
+            // the cause of the abort.
             (Outcome::Abort, Some(own)) => {
                 Answer::Aborted(Cause::Votes(running.votes().chain([own]).collect()))
             }
@@ -51,8 +53,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Called if the log refused to decide, or did not answer. Reports an abort only if it is
-    /// certain that no earlier request has recorded a commit or will record one.
+    /// Called if the log refused to decide, or did not answer. Reports an abort only if an earlier
+    /// request certainly has not recorded a commit, and cannot record one later.
     pub(super) fn undecided(
         &mut self,
         now: Duration,
@@ -63,8 +65,8 @@ impl Coordinator {
         let Phase::Deciding { outcome, uncertain, .. } = &mut running.phase else {
             return Err(StepError::Past(txn));
         };
-        // The last request is over: no further answer will come. So schedule the retry after the
-        // normal pause, without the extra wait of `decide_resend_after`.
+        // No further answer to the last request will come. So schedule the retry after the normal
+        // pause, without the extra wait of `decide_resend_after`.
         let due = running.due.min(now + self.config.pause(running.attempts));
         self.due.remove(&(running.due, txn));
         self.due.insert((due, txn));

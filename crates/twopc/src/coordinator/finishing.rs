@@ -1,4 +1,5 @@
-//! Handles the phase from the decision until every participant has carried out the outcome.
+//! Handles the last phase of a transaction. This phase starts with the decision, and ends when
+//! every participant has carried out the outcome.
 
 use std::time::Duration;
 
@@ -84,8 +85,9 @@ impl Coordinator {
         self.effects.push(Effect::Forget { txns, floor });
     }
 
-    /// Called when the last allowed attempt got no answer. Returns whether it has dropped the
-    /// transaction. A transaction in the phase `Voting` or `Deciding` is never dropped.
+    /// Called when the last allowed attempt to send a request got no answer. Returns whether the
+    /// coordinator has dropped the transaction. A transaction in the phase `Voting` or `Deciding`
+    /// is never dropped.
     pub(super) fn give_up(&mut self, txn: TxnId) -> bool {
         match self.running.get(&txn).map(|running| &running.phase) {
             Some(Phase::Alone) => self.answer(txn, Answer::Unknown),

@@ -1,5 +1,5 @@
-//! The coordinator asks all participants to prepare, asks the log to decide the outcome, and tells
-//! the outcome to the participants.
+//! The coordinator asks all participants to prepare, asks the decision log to decide the outcome,
+//! and tells the outcome to the participants.
 //!
 //! A transaction passes through `voting`, `deciding` and `finishing`, in this order. A coordinator
 //! writes nothing itself, so it has nothing to recover. The [decision log](crate::DecisionLog)
@@ -53,7 +53,7 @@ pub struct CoordinatorConfig {
     /// After the last attempt, the coordinator gives up. A prepared participant later asks the
     /// decision log for the outcome. The log also lists the commit in
     /// [`DecisionLog::unfinished`](crate::DecisionLog::unfinished), so that the coordinator can
-    /// resume it.
+    /// resume the delivery of the outcome.
     pub attempts_max: u32,
     /// Maximum number of transactions in progress. A transaction is in progress until all
     /// participants have confirmed its outcome. At this limit, the coordinator refuses new
@@ -123,23 +123,23 @@ pub enum Input {
         /// decision.
         why: Option<LogRefusal>,
     },
-    /// The caller cancels the transaction. The coordinator aborts it if this is still possible. If
-    /// the decision log takes part in the transaction, the log might still be waiting for locks. In
-    /// that case, the coordinator asks the log to record an abort.
+    /// The caller cancels the transaction. The coordinator aborts the transaction if an abort is
+    /// still possible. If the decision log takes part in the transaction, the log might still be
+    /// waiting for locks. In that case, the coordinator asks the log to record an abort.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
-    /// coordinator sends their outcome to the participants. At `in_flight_max` transactions, it
-    /// skips the remaining commits. The log reports them again later.
+    /// coordinator sends their outcome to the participants. Once `in_flight_max` transactions are
+    /// in progress, the coordinator skips the remaining commits. The log reports them again later.
     Adopt(Vec<Unfinished>),
 }
 
 /// An action that the *host* must carry out. The host is the program that runs the coordinator. The
-/// coordinator repeats a request that gets no answer, so the host can see duplicates. It can
-/// recognise them by the transaction's id.
+/// coordinator repeats a request that gets no answer, so the host can see duplicates. The host can
+/// recognise duplicates by the transaction's id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
     /// Call [`DecisionLog::open`](crate::DecisionLog::open) and answer with [`Input::Epoch`]. No
-    /// transaction can begin before that.
+    /// transaction can begin before this answer arrives.
     OpenEpoch,
     /// Send a request to a participant.
     Ask {
@@ -195,7 +195,7 @@ pub enum Answer {
     /// The coordinator cannot find out the outcome, for one of these reasons:
     ///
     /// - The transaction has a single participant, which does not answer.
-    /// - The transaction has a single participant, which has forgotten it.
+    /// - The transaction has a single participant, which has forgotten the transaction.
     /// - The coordinator's epoch ended while a request to the log was unanswered.
     Unknown,
 }
@@ -231,7 +231,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The refusal, if a participant or the log refused its part.
+    /// The refusal, if a participant or the log refused its part of the transaction.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
@@ -301,8 +301,8 @@ pub struct CoordinatorStatus {
     pub in_flight: usize,
     /// Number of transactions in progress that have no decision yet.
     pub undecided: usize,
-    /// Number of commits whose delivery the coordinator gave up after
-    /// [`attempts_max`](CoordinatorConfig::attempts_max) unanswered attempts. [`Input::Adopt`]
+    /// Number of commits that the coordinator stopped delivering, because a participant did not
+    /// answer in [`attempts_max`](CoordinatorConfig::attempts_max) attempts. [`Input::Adopt`]
     /// resumes their delivery.
     pub left: u64,
 }
@@ -358,7 +358,7 @@ enum Phase {
         /// Whether an earlier request to the log got no answer. The log may have carried out the
         /// earlier request, or may still carry it out.
         uncertain: bool,
-        /// What the caller learns if the log has recorded an abort.
+        /// The cause that the coordinator reports to the caller if the log has recorded an abort.
         cause: Cause,
     },
     /// The transaction is decided, and the caller has the result. Some participants have not
@@ -574,8 +574,8 @@ impl Coordinator {
         if running.attempts >= self.config.attempts_max && self.give_up(txn) {
             return;
         }
-        // Only requests to the log need `floor`, so compute it only while deciding. In other
-        // phases, `txn` is an unused placeholder.
+        // Only requests to the log need `floor`, so compute it only in the phase `Deciding`. In
+        // other phases, `floor` is not used, and gets `txn` as a placeholder.
         let floor = if is_deciding { self.floor(txn.epoch) } else { txn };
         let Some(running) = self.running.get_mut(&txn) else { return };
         running.attempts += 1;

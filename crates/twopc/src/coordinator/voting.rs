@@ -1,5 +1,5 @@
-//! Handles the first phase of a transaction, from the first request to a participant to the last
-//! vote.
+//! Handles the first phase of a transaction. This phase starts when the coordinator first asks a
+//! participant, and ends with the last vote.
 
 use std::time::Duration;
 
@@ -138,8 +138,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Aborts a transaction before the coordinator has asked the log to commit it. The abort needs
-    /// no record, because a transaction that the log does not know counts as aborted.
+    /// Aborts a transaction that the log cannot have committed: the coordinator has not asked the
+    /// log yet, or the log has refused. The abort needs no record, because a transaction that the
+    /// log does not know counts as aborted.
     pub(super) fn abort(&mut self, now: Duration, txn: TxnId, cause: Cause) {
         self.answer(txn, Answer::Aborted(cause));
         self.finish(now, txn, Outcome::Abort, false);

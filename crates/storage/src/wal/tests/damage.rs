@@ -163,7 +163,7 @@ fn damage_is_reported_with_segment_and_offset() {
     );
 }
 
-/// Checks that the error does not name the previous segment, which is intact.
+/// The error must name the damaged segment, and not the intact segment before it.
 #[test]
 fn damage_in_a_first_frame_is_reported_in_its_own_segment() {
     let (_, files, _) = whole();

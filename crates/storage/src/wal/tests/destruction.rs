@@ -19,7 +19,7 @@ const GOES: GroupId = GroupId(2);
 /// segment has 2 KiB.
 const ROUNDS: u64 = 40;
 
-/// The last durable step in the life of the group [`GOES`], as far as the test knows.
+/// The last step in the life of the group [`GOES`] that the test knows to be durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Step {
     #[default]
@@ -116,8 +116,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
                 log.append(&[(GOES, life(3))]).unwrap();
                 log.sync().unwrap();
             }
-            // With 0 more rounds, the old segments still exist. After 20 rounds, new segments have
-            // replaced them.
+            // If the test writes no more rounds, the old segments still exist. After 20 more
+            // rounds, new segments have replaced them.
             for rounds in [0, 20] {
                 let last = log.state(STAYS).last.0;
                 for slot in last + 1..=last + rounds {

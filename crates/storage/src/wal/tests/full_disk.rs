@@ -117,8 +117,9 @@ fn open_without_reserve(elements: &[Element]) -> (Wal, usize) {
 fn a_cut_makes_room_on_a_full_disk() {
     let (log, held) = open_without_reserve(&workload(3_000).elements());
     let cut = (GROUP, vec![LogOp::CutBelow(Slot(held as u64))]);
-    // The test does not call `sync` here. A real node would not either, because no client waits for
-    // a `CutBelow`. So `try_append` itself must sync, or no segment is released.
+    // The test does not call `sync` here. A real node would not call it either, because no client
+    // waits for a `CutBelow`. So `try_append` itself must sync. Otherwise the log releases no
+    // segment.
     assert_eq!(log.try_append(&[cut]).unwrap().elements, 1);
     until(|| log.try_append(&[]).unwrap().has_reserve);
 }

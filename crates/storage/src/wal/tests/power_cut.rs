@@ -1,6 +1,6 @@
-//! Cuts the power during every operation of a small log, with several outcomes for the unsynced
-//! data. The log must always open. Its content must include all synced data, and must be a prefix
-//! of the appended data.
+//! Cuts the power during each disk operation of a small log, and tries several outcomes for the
+//! unsynced data. The log must always open. Its content must include all synced data, and must be a
+//! prefix of the appended data.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -91,8 +91,9 @@ fn finish(workload: &Workload, log: &Wal, rest: &[Element]) {
     assert_eq!(workload.position(log, all, all), Some(all));
 }
 
-/// The process is killed first, and the power fails later. Between the two, a new process opens the
-/// log. It still sees the unsynced names and bytes, and must make them durable.
+/// The process is killed first, and the power fails later. Between these two events, a new process
+/// opens the log. The new process still sees the unsynced file names and bytes, and must make them
+/// durable.
 #[test]
 fn a_power_cut_after_a_killed_process_loses_no_synced_entry() {
     let workload = Workload::busy(24);

@@ -1,6 +1,6 @@
 //! A fixed workload of appends and syncs that covers all special cases of the log. Each *element*
-//! has operations of one group. The workload contains the expected content of the log after each
-//! element.
+//! of a batch has the operations of one group. The workload contains the expected content of the
+//! log after each element.
 
 use std::sync::Arc;
 
