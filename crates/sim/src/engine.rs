@@ -59,14 +59,15 @@ impl Engine {
         self == Self::Raft
     }
 
-    /// Whether a configuration already applies to its own slot. If false, it applies only to later
-    /// slots.
+    /// Whether a configuration already applies to the slot of the entry that contains it. If false,
+    /// the configuration applies only to later slots.
     pub(crate) fn governs_itself(self) -> bool {
         self == Self::Raft
     }
 
     /// Whether a group may still need its removed replicas after the new configuration is chosen.
-    /// If so, it needs them until a core reports the new configuration as committed.
+    /// If so, the group needs these replicas until a core reports the new configuration as
+    /// committed.
     pub(crate) fn replaces_config_on_commit(self) -> bool {
         self == Self::Paxos
     }

@@ -119,7 +119,8 @@ pub enum Action {
         /// The ids of the leases.
         leases: Vec<i64>,
     },
-    /// Writes the remaining time of leases to the log. The leader does this, not a client.
+    /// Writes the remaining time to live of leases to the log. This request comes from the leader,
+    /// not from a client.
     Remaining,
 }
 
@@ -170,7 +171,8 @@ pub enum Request {
 pub enum Level {
     /// The answer contains every write that was acknowledged before the read began.
     Linearizable,
-    /// The answer contains every write up to a revision that the client has already seen.
+    /// The answer contains every write up to `revision`. The client passes a revision that it has
+    /// already seen.
     Session {
         /// The revision.
         revision: i64,
@@ -294,7 +296,7 @@ impl Answer {
     }
 }
 
-/// The outcome of an operation for its client.
+/// The outcome of an operation, as far as its client knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// The client received an answer.

@@ -3,11 +3,11 @@
 //! # Vocabulary
 //!
 //! A *core* is the consensus engine of one replica. A *seed* decides everything: the [options] (the
-//! faults and their strength, the speed of threads, the load), the time of each fault, and each
-//! outcome. A *fault* breaks something: power, links, clocks, or the progress of a process. A
-//! *checker* ([`check`]) receives facts and reports whether an invariant is violated. A *history*
-//! contains the requests and answers of clients. A *mutant* is a deliberate bug, which shows that
-//! the checkers work.
+//! faults and their strength, the speed of threads, the load), the time of each fault, and the
+//! result of every other random choice. A *fault* breaks something: power, links, clocks, or the
+//! progress of a process. A *checker* ([`check`]) receives facts and reports whether an invariant
+//! is violated. A *history* contains the requests and answers of clients. A *mutant* is a
+//! deliberate bug, which shows that the checkers work.
 //!
 //! # Phases of a run
 //!

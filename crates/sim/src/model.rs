@@ -40,7 +40,7 @@ pub struct Model {
     revision: i64,
     compacted: i64,
     cells: BTreeMap<Key, Cell>,
-    /// The keys of each existing lease.
+    /// For each existing lease, the keys that are attached to it.
     leases: BTreeMap<i64, BTreeSet<Key>>,
     changes: Vec<Change>,
     /// Whether the group is allowed to use alarms.

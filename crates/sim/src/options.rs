@@ -78,7 +78,7 @@ pub struct FaultOptions {
     pub kill_every: SimTime,
     /// Mean interval between failed syncs of a node.
     pub sync_failure_every: SimTime,
-    /// Mean interval between full disks. Each such fault fills the disk of one node.
+    /// Mean interval between faults that fill the disk of one node.
     pub full_every: SimTime,
     /// Maximum time that a disk stays full.
     pub full_max: SimTime,
@@ -99,7 +99,7 @@ pub struct FaultOptions {
     /// * A joint configuration ends.
     /// * A removed replica's data is deleted.
     pub change_ambush_ppm: u64,
-    /// Maximum time between the removal of a replica and the wipe of its node.
+    /// Maximum time from the removal of a replica until its data is deleted from its node.
     pub retire_max: SimTime,
 }
 
@@ -141,7 +141,8 @@ pub struct NodeOptions {
     pub serve_bytes_per_second: Option<u64>,
     /// Maximum number of append messages in flight to a follower.
     pub inflight_messages_max: usize,
-    /// Maximum number of entries that the core has delivered but that are not yet applied.
+    /// Maximum number of entries that the core has passed to the state machine, and that still wait
+    /// to be applied.
     pub apply_window_entries: u64,
     /// Size of the applied entries that a core keeps in memory.
     pub cache_kept_bytes: usize,
@@ -180,8 +181,8 @@ pub struct LoadOptions {
 }
 
 impl LoadOptions {
-    /// The time at which a client sends a request that is due at `at`. If `at` is in a pause, the
-    /// client waits until the pause has ended.
+    /// The time at which a client sends a request that is due at `at`. If `at` is in a lull, the
+    /// client waits until the lull has ended.
     pub(crate) fn awake(&self, at: SimTime) -> SimTime {
         if self.lull == 0 {
             return at;
@@ -206,7 +207,7 @@ pub struct SleepOptions {
     pub alive_for: Duration,
 }
 
-/// Clients with watches, and the buffers that a member has for them.
+/// Clients with watches, and the buffers with which a member serves these clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchOptions {
     /// The number of clients. Each client has one stream.
@@ -220,8 +221,9 @@ pub struct WatchOptions {
     pub slow_max: SimTime,
     /// Mean duration of one step of the watch thread, which reads the changes for the watches.
     pub step: SimTime,
-    /// Interval between periodic progress responses of a member. The streams are divided into
-    /// groups, and the groups take turns: each interval serves one group.
+    /// Interval between periodic progress responses of a member. The member divides its streams
+    /// into subsets. After each interval, only the streams of the next subset get a progress
+    /// response.
     pub progress_every: SimTime,
     /// The sizes of the queues, responses, fragments and pages that a member uses to serve watches.
     pub hub: conclave_kv::watch::Options,
@@ -250,11 +252,11 @@ pub struct SessionOptions {
 pub struct Options {
     /// The number of nodes.
     pub nodes: u64,
-    /// The number of initial members. The members are on the first nodes. The other nodes are
-    /// *spare*: they have no replica at first.
+    /// The number of initial members. The members are on the nodes with the lowest numbers. The
+    /// other nodes are *spare*: they have no replica at first.
     pub members: u64,
-    /// The number of initial voters. The first members are voters, and the other members are
-    /// learners.
+    /// The number of initial voters. The members with the lowest numbers are voters, and the other
+    /// members are learners.
     pub voters: u64,
     /// The quorum sizes of the voters, or `None` for majorities.
     pub quorums: Option<Quorums>,
@@ -507,7 +509,7 @@ impl WatchOptions {
         }
     }
 
-    /// Clients that read quickly and stay with their member.
+    /// Clients that read their responses quickly and never move to another member.
     #[must_use]
     pub fn steady() -> Self {
         Self {
@@ -733,7 +735,7 @@ impl LoadOptions {
         Self {
             clients,
             // If answers took no time, all clients together would send 80 operations per second,
-            // whatever their number. In practice, they send about 60.
+            // for any number of clients. In practice, they send about 60.
             think: u64::from(clients) * SECOND / 80,
             patience: rng.between(200 * MS, 3 * SECOND),
             keys: *rng.pick(&[1, 4, 12, 40]),

@@ -46,7 +46,7 @@ pub enum Case {
     /// Node 1 was cut off for a while and lacks many chosen entries.
     ConstrainedElection,
     /// Each node reaches only its neighbours: 1 – 2 – 3 – 4 – 5. A node at one end was the leader.
-    /// The three nodes in the middle reach a quorum.
+    /// Each of the three nodes in the middle reaches a quorum.
     Chained,
     /// The leader is lost.
     LeaderLost,

@@ -6,9 +6,9 @@
 //!    operator empties the store and ends the clients' alarms. If the quota has caused an alarm,
 //!    that alarm must then end within a time limit.
 //! 4. *Liveness*: a write through every node is acknowledged within [`LIVENESS_ELECTIONS`] election
-//!    timeouts. If a node lacks entries, its time starts when it has caught up.
+//!    timeouts. If a node lacks entries, its time limit starts when the node has caught up.
 //! 5. *Drills*: one fault happens while a majority is healthy, and the healthy nodes must continue.
-//!    If leaders use leases for reads, further drills cut the leader off.
+//!    If leaders use leases for reads, further drills cut the leader off from the other nodes.
 //! 6. *Durability*: all nodes lose power at the same time. Afterwards each node must hold exactly
 //!    the data that results from the chosen entries. So every acknowledged write must be present.
 //!

@@ -16,7 +16,8 @@ fn alive(node: u64, epoch: u64) -> HostInput {
     HostInput::Packets { from: NodeId(node), packets: vec![Packet::Alive { epoch: Epoch(epoch) }] }
 }
 
-/// The information about nodes that the core received since the last call.
+/// Returns the `Input::Peer` inputs that the core has received since the last call of this
+/// function.
 fn told(fixture: &mut Fixture) -> Vec<String> {
     let steps = std::mem::take(&mut fixture.script.lock().steps);
     steps.into_iter().filter(|step| step.starts_with("peer")).collect()
@@ -65,7 +66,7 @@ fn only_changes_are_reported_and_only_to_groups_that_rely_on_the_node() {
         "repeated heartbeats, and one of a node that does not lead this group"
     );
     // Before the core gets its next input, the host tells it how long each node counts as alive.
-    // The leader's node comes first.
+    // The host reports the leader's node first.
     fixture.step(at(330), says(3, 30));
     assert_eq!(told(&mut fixture), ["peer 20 epoch 1 until 1310", "peer 30 epoch 1 until 1320"]);
     fixture.step(at(340), says(3, 30));
@@ -101,7 +102,7 @@ fn a_core_gets_a_tick_at_its_deadline_and_not_before() {
     let mut fixture = Fixture::new();
     let applied = || HostInput::Applied { group: GROUP, slot: Slot(0) };
     let ticks = |fixture: &Fixture| fixture.steps().iter().filter(|step| *step == "Tick").count();
-    // If the core postpones its deadline, the host keeps the old deadline until it has passed.
+    // If the core postpones its deadline, the host still asks for a tick at the old deadline.
     for (now, input, deadline, next) in [
         (0, applied(), 10, 10),
         (5, applied(), 20, 10),

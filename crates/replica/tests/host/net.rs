@@ -64,7 +64,7 @@ pub(crate) struct Net {
     proposals: u64,
     /// The commands that each node applied, in order.
     pub(crate) applied: BTreeMap<NodeId, Vec<ProposalId>>,
-    /// The time at which each command was applied on the node that proposed it.
+    /// For each command, the time at which the proposing node applied it.
     pub(crate) answered: BTreeMap<ProposalId, Time>,
     pub(crate) failed: BTreeMap<ProposalId, ProposeError>,
 }

@@ -39,7 +39,7 @@ fn a_proposal_for_one_ballot_is_neither_forwarded_nor_parked() {
     for leader in [Some(1), Some(2), None] {
         let mut fixture = Fixture::led_by(leader);
         // The host passes the command to the core even if another node leads. Only the core knows
-        // whether the ballot is current.
+        // whether the proposal's ballot is still the current ballot.
         assert!(fixture.step(Time(0), propose_in()).is_empty());
         assert_eq!(fixture.steps().last().map(String::as_str), Some("propose 1 in term 3"));
         for (refusal, expected) in [

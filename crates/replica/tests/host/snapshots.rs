@@ -49,7 +49,7 @@ fn prefix(pieces: u64) -> SnapshotPrefix {
     SnapshotPrefix { slot: if pieces > 0 { 9 } else { 0 }, pieces, digest: u128::from(pieces) }
 }
 
-/// A running fetch with a simulated source and storage.
+/// A running fetch of a snapshot. The test simulates the source and the storage.
 struct Fetching {
     fixture: Fixture,
     fetch: u64,
@@ -57,7 +57,7 @@ struct Fetching {
 }
 
 impl Fetching {
-    /// Starts a fetch from these replicas. Replica `n` is on node `10 * n`.
+    /// Starts a fetch whose sources are `replicas`. Replica `n` is on node `10 * n`.
     fn from(replicas: &[u64]) -> Self {
         let mut fixture = Fixture::new();
         let first = offer(&mut fixture, 9, replicas);
@@ -236,7 +236,7 @@ fn a_silent_source_is_replaced_by_one_that_makes_an_offer() {
     assert_eq!(stores(&it.small(20, 1)), [1]);
 }
 
-/// A new leader offers its own snapshot. The fetch tries this source first, because the earlier
+/// A new leader offers its own snapshot. The fetch tries the new leader first, because the earlier
 /// sources may be gone.
 #[test]
 fn the_latest_offer_is_tried_first_and_silent_sources_last() {
@@ -411,8 +411,8 @@ fn received_data_is_kept_after_a_fetch_has_ended() {
     let effects = offer(&mut it.fixture, 9, &[3]);
     assert_eq!(pulls(&effects), [(30, it.fetch, 3, 3)]);
     assert_eq!((stores(&it.small(30, 3)), it.resumed()), (vec![3], 1));
-    // The host keeps the data for some time after the fetch has ended. No other fetch uses the data
-    // in that time, so the host drops it.
+    // The host keeps the received pieces for some time after the fetch has ended. Here, no other
+    // fetch uses the pieces in that time, so the host drops them.
     it.stored(4);
     assert_eq!(forgets(&it.pass(SECOND * 40)), []);
     assert_eq!(it.failures(), 2);

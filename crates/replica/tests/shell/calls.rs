@@ -74,7 +74,7 @@ async fn unanswered_requests_are_limited() {
         Some(Arc::clone(&kept) as Arc<dyn Answerer>),
     );
     // The caller drops each request without waiting for the answer. So the caller never reaches its
-    // limit of open requests, but the answering node does.
+    // limit of open requests, but the receiving node reaches its own limit.
     for _ in 0..1_100 {
         let asked = asker.handle.ask(NodeId(2), Bytes::new());
         drop(tokio::time::timeout(Duration::ZERO, asked).await);

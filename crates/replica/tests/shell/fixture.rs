@@ -286,7 +286,7 @@ pub(crate) fn setup(
     GroupSetup { group, core: Box::new(core), machine: Box::new(Sum::default()), state }
 }
 
-/// Starts nodes that each have a replica of all groups. The group ids start at [`GROUP`].
+/// Starts `nodes` nodes, each with one replica of every group. The group ids start at [`GROUP`].
 pub(crate) fn start_many(nodes: u64, groups: u64) -> Vec<Node> {
     let network = MemoryNetwork::new();
     let members = Membership::of_voters((1..=nodes).map(|n| (ReplicaId(n), NodeId(n))));

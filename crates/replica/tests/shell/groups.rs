@@ -65,8 +65,8 @@ async fn one_sync_serves_all_groups_that_wait_for_it() {
         })
         .collect();
     for group in groups() {
-        // The new entry is in slot 3. Slot 1 has the no-op of the term, and slot 2 has the earlier
-        // entry.
+        // The new entry is in slot 3. Slot 1 has the no-op of the term, and slot 2 has the previous
+        // command of this test.
         while within(node.handle.status(group)).await.unwrap().last < Slot(3) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

@@ -1,5 +1,4 @@
-//! Tests that groups can be added to running shells and stopped, while another group serves
-//! requests.
+//! Tests that a running shell can add and stop groups while another group serves requests.
 
 use std::{
     collections::BTreeSet,
@@ -228,7 +227,7 @@ async fn the_shell_survives_the_removal_of_an_added_replica() {
     let removed = &nodes[gone].handle;
     assert!(matches!(within(removed.ended(ADDED)).await, GroupEnd::Removed));
     assert!(!removed.role(ADDED).unwrap().borrow().serving);
-    // `ended` keeps returning the reason until `stop_group` is called.
+    // `ended` keeps returning the reason for the group's end until `stop_group` is called.
     assert!(matches!(within(removed.ended(ADDED)).await, GroupEnd::Removed));
     within(removed.stop_group(ADDED)).await;
     within(removed.destroy_log(ADDED)).await.unwrap();
@@ -262,8 +261,8 @@ async fn a_thousand_groups_leave_nothing_behind() {
     assert_eq!(format!("{:?}", node.handle), before);
     assert_eq!(node.log.groups(), [GROUP]);
     for mut role in roles {
-        // The loop ends when the sender is dropped, that is, when all threads have released the
-        // group.
+        // The loop ends when the sender of the channel `role` is dropped, that is, when all threads
+        // have released the group.
         while within(role.changed()).await.is_ok() {}
     }
     let all: BTreeSet<GroupId> = [GROUP].into();

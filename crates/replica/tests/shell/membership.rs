@@ -47,7 +47,7 @@ async fn a_learner_is_added_catches_up_is_promoted_and_serves() {
         "the learner is known once the change is answered"
     );
 
-    // The new replica knows no members. It answers every replica that sends it a message.
+    // The new replica knows no members yet, but it answers every replica that sends it a message.
     let fourth = start_one(&network, 4, replica, &Membership::default(), &|_| {}, None);
     until(&fourth.handle, |config| config.learners.contains(&replica)).await;
     assert_eq!(add(&fourth.handle, 2).await, Ok(7));

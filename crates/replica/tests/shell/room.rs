@@ -1,4 +1,4 @@
-//! Tests full disks: a node waits for room, and continues without a restart.
+//! Tests full disks: a node waits for free space, and then continues without a restart.
 
 use std::{
     sync::{

@@ -124,7 +124,8 @@ async fn another_node_leads_after_the_leader_stops() {
     let leader = within(role.wait_for(|role| role.leader.is_some())).await.unwrap().leader.unwrap();
     let place = usize::try_from(leader.0 - 1).unwrap();
     nodes.remove(place).shell.unwrap().stop();
-    // If a proposal went to the lost leader, the host sends it again to the next leader.
+    // If a proposal went to the failed leader, the host sends the proposal again to the next
+    // leader.
     assert_eq!(add(&nodes[0].handle, 1).await, Ok(6));
     within(nodes[1].handle.read_barrier(GROUP)).await.unwrap();
 }

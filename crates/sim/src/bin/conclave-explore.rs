@@ -1,4 +1,5 @@
-//! Runs every schedule of a small group of replicas within given limits, and prints the result.
+//! Runs a small group of replicas with every possible order of events, within given limits, and
+//! prints the result.
 
 #![forbid(unsafe_code)]
 

@@ -22,9 +22,9 @@ Usage: conclave-recovery [--seeds N] [--svg FILE]
   --seeds N     number of seeds for each row (default 100)
   --svg FILE    write a chart of the partitions to FILE";
 
-/// Number of writes for each seed of the latency measurement.
+/// Number of writes that the latency measurement makes with each seed.
 const WRITES: u32 = 200;
-/// Number of seeds of the latency measurement.
+/// Number of seeds that the latency measurement runs.
 const LATENCY_SEEDS: u64 = 10;
 
 struct Arguments {

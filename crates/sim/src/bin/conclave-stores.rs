@@ -42,7 +42,8 @@ Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [-
   --verbose       print the seed's options and every event
 Exit code 1 if a check failed.";
 
-/// Maximum number of teams. With more teams, the names of their keys would collide.
+/// Maximum number of teams. A *team* is a set of clients that run transactions on the same keys.
+/// With more teams, the key names of different teams would collide.
 const TEAMS_MAX: u32 = 400;
 
 struct Arguments {

@@ -1,5 +1,5 @@
-//! Checks reads with bounded staleness. Such a read names a maximum age, and may miss only writes
-//! that are younger than this age.
+//! Checks reads with bounded staleness. Such a read names a maximum age. It must see all writes
+//! that are older than this age, and may miss newer writes.
 
 use std::time::Duration;
 

@@ -2,7 +2,8 @@
 //!
 //! * An acknowledged change is made exactly once, and as requested.
 //! * A change that was definitely refused is never made.
-//! * Every change has a request, except the end of a joint configuration.
+//! * No change is made without a request. The only exception is the change that ends a joint
+//!   configuration.
 //!
 //! [`check_durability`](super::check_durability) and [`check_replay`](super::check_replay) check
 //! the same rules for commands. This checker identifies members by their nodes, because a request

@@ -8,8 +8,9 @@ use crate::{
     model::Model,
 };
 
-/// Checks the answer to a read. `model` must be at the answer's revision, or one revision later if
-/// the read was refused. A refusal is correct only if the requested revision is compacted.
+/// Checks the answer to a read. `model` must be at the answer's revision. If the read was refused,
+/// `model` must be one revision later. A refusal is correct only if the requested revision is
+/// compacted.
 pub(super) fn check_committed_read(
     index: usize,
     operation: &Operation<impl AnyRequest>,
@@ -48,8 +49,8 @@ mod tests {
     use super::*;
     use crate::history::{Action, Answer, Ending, History, Level, Seen};
 
-    /// A transaction writes two keys. A read that mixes the states before and after the transaction
-    /// is wrong at both revisions.
+    /// A transaction writes two keys. A read that sees only one of the two writes matches neither
+    /// the revision before the transaction nor the revision after it.
     #[test]
     fn fires_on_a_stale_read_that_mixes_two_states() {
         let mut model = Model::default();

@@ -50,7 +50,9 @@ impl DeletedStores {
 
 /// Checks that an older seal never replaces a newer one. A *seal* tells a store whether it is
 /// deleted. If an older seal arrived late and replaced a newer one, a deleted store could accept
-/// writes, or a restored store could refuse them. `last` and `new` are the versions of the seals.
+/// writes, or a restored store could refuse them. Each seal carries a version of the store's
+/// catalog entry. `last` is the version in the previous seal, and `new` is the version in the new
+/// seal.
 ///
 /// # Errors
 /// If the new seal is older.

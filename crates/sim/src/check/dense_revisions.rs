@@ -19,7 +19,8 @@ const NAME: &str = "dense revisions";
 ///
 /// * Two acknowledged modifications have the same revision.
 /// * A revision is higher than the final one.
-/// * Too many revisions do not come from an acknowledged modification.
+/// * Some revision has no possible source: neither an acknowledged modification, nor an operation
+///   of unknown outcome, nor the end of a lease.
 pub fn check_dense_revisions(
     history: &History<impl AnyRequest>,
     last: i64,

@@ -8,7 +8,7 @@
 //! The checker records the writes to each log and the completed syncs. The checker distinguishes
 //! the *durable* part of a log from the *pending* part, which was written but not synced. A crash
 //! can remove the last pending writes, or all of them. A crash must change nothing else. If a log
-//! has other entries after a restart, it has lost data or accepted damaged data.
+//! differs in any other way after a restart, it has lost data or accepted damaged data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -53,7 +53,7 @@ pub struct DurableLog {
 }
 
 impl DurableLog {
-    /// An inactive checker, which accepts every applied and every chosen entry.
+    /// An inactive checker, which reports no violation when an entry is applied or chosen.
     #[must_use]
     pub fn asleep() -> Self {
         Self { asleep: true, ..Self::default() }
@@ -85,7 +85,7 @@ impl DurableLog {
         }
     }
 
-    /// Records that a sync made all earlier writes of the replica durable.
+    /// Records a sync, which makes all pending writes of the replica durable.
     pub fn synced(&mut self, replica: ReplicaId) {
         let of = self.replicas.entry(replica).or_default();
         for ops in std::mem::take(&mut of.pending) {
@@ -125,7 +125,8 @@ impl DurableLog {
 
     /// Forgets the entries of a replica that starts again with an empty disk and the same id. Call
     /// this only in a run that switches on a known bug (a *mutant*). In all other runs, the checker
-    /// must remember the entries of a lost disk, because the replica may have confirmed them.
+    /// must remember the entries of a lost disk, because the replica may have acknowledged them to
+    /// a leader.
     pub fn forget(&mut self, replica: ReplicaId) {
         self.replicas.remove(&replica);
     }
@@ -169,9 +170,9 @@ impl DurableLog {
     /// chosen. `membership` is the last configuration at or below the entry's slot, and `since` is
     /// the slot of `membership`.
     ///
-    /// Usually, the entry needs a quorum of `membership`. The leader may already count
-    /// acknowledgements with the next configuration, but each quorum of the next configuration is
-    /// also a quorum of `membership`.
+    /// Usually, the entry needs a quorum of `membership`. This rule holds even if the leader
+    /// already uses the next configuration to count acknowledgements, because each quorum of the
+    /// next configuration is also a quorum of `membership`.
     ///
     /// The exception is a joint `membership`, because the next configuration has only the incoming
     /// voters. If a core has written the next configuration to a slot after the entry, a quorum of

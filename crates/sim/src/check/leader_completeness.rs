@@ -3,8 +3,8 @@
 //!
 //! The checker does not know in which term an entry was committed. It uses an upper bound `T`
 //! instead: the term of the first node that applied the entry. The leaders of all terms above `T`
-//! must have the entry. The leader of a term below `T` is allowed to lack it. Such a leader may
-//! lack the entry even if delayed votes elect it after the entry was applied.
+//! must have the entry. The leader of a term below `T` is allowed to lack the entry, even if
+//! delayed votes elect this leader after the entry was applied.
 
 use std::collections::BTreeMap;
 

@@ -7,11 +7,12 @@ use super::Violation;
 
 /// Checks a replica that becomes leader. The replica may lead in two cases:
 ///
-/// * It has a vote in any of `configs`. These are the configurations in its log, starting with the
-///   last one that it knows to be committed. A vote in an older configuration is enough, because
-///   the replica might have the only complete log (Ongaro's thesis, section 4.2.2).
-/// * `promoted` is true: a configuration in another log gives the replica a vote. The replica might
-///   still be a learner in its own log.
+/// * The replica has a vote in at least one of `configs`. These are the configurations in its log,
+///   starting with the last configuration that the replica knows to be committed. A vote in an
+///   older configuration is enough, because the replica might have the only complete log (Ongaro's
+///   thesis, section 4.2.2).
+/// * `promoted` is true: a configuration in the log of another replica gives the replica a vote.
+///   The replica might still be a learner in its own log.
 ///
 /// # Errors
 /// If the replica is not allowed to lead.

@@ -20,14 +20,14 @@ struct Known {
     renewed: SimTime,
 }
 
-/// The end of a lease, which a leader proposed and the nodes applied.
+/// A command that ends a lease. A leader proposed the command, and the nodes applied it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseEnd {
     /// The lease.
     pub lease: i64,
-    /// The node that proposed the end.
+    /// The node that proposed to end the lease.
     pub node: u64,
-    /// When the node proposed the end.
+    /// When the node proposed to end the lease.
     pub at: SimTime,
 }
 

@@ -2,8 +2,8 @@
 //! request and its answer (Herlihy and Wing, 1990). The module `order` searches for such an order.
 //! This check does not use logs, slots or revisions.
 //!
-//! Each key is checked separately, because a history is linearizable if the history of each key is.
-//! An operation on several keys is split into one part for each key.
+//! Each key is checked separately, because the whole history is linearizable if the history of each
+//! key is linearizable. An operation on several keys is split into one part for each key.
 //! [`check_replay`](super::check_replay) checks that these keys change at the same moment.
 //!
 //! A write of unknown outcome may have happened at any time after its request, or never. Two rules
@@ -70,8 +70,8 @@ pub fn check_linearizability(
     patience: Duration,
 ) -> Result<(), Violation> {
     let mut keys: BTreeMap<Key, Vec<Part>> = BTreeMap::new();
-    // Skip refused operations, but only if the history has revisions. Without revisions, a refusal
-    // looks the same as a swap that failed because the key was missing.
+    // Skip refused operations, but only if the answers in the history contain revisions. Without
+    // revisions, a refusal looks the same as a swap that failed because the key was missing.
     let mut answers = history.operations().iter().filter_map(Operation::answer);
     let has_revisions = answers.any(|answer| answer.revision > 0);
     for (index, operation) in history.operations().iter().enumerate() {
@@ -122,8 +122,8 @@ fn search(parts: &[Part], patience: Duration) -> Verdict {
 /// Splits an operation into one part for each key. A refused operation has no parts, because it had
 /// no effect.
 fn split(operation: &Operation<impl AnyRequest>, part: &mut impl FnMut(Key, Register)) {
-    // This check handles only actions and linearizable reads. `check_replay` checks all other
-    // requests in the order of the log.
+    // This check handles only `Request::Action` and linearizable reads. `check_replay` checks all
+    // other requests in the order of the log.
     let action = match operation.request() {
         Request::Action(action) => action,
         Request::ReadWith { from, to, level: Level::Linearizable } => Action::Read { from, to },

@@ -5,8 +5,9 @@
 //!   token is the creation revision of its key in the lock's queue.
 //!
 //! The second rule matters if an owner pauses until its lease has expired, and then continues as if
-//! it still held the lock. To show that the simulation creates this situation, some writes do not
-//! check the token. Over many runs, some of these unchecked writes must violate the second rule.
+//! it still held the lock. Some writes deliberately do not check the token. Over many runs, some of
+//! these unchecked writes must violate the second rule. This shows that the simulation really
+//! creates such pauses.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -29,7 +30,7 @@ pub struct Owned {
     pub revision: i64,
 }
 
-/// Checks that each owner was the first in its queue.
+/// Checks that the key of each owner was the first key in the lock's queue.
 ///
 /// # Errors
 /// If the owner's key did not exist at the revision in the answer, or if another key was before it

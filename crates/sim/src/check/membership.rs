@@ -44,7 +44,7 @@ impl MembershipRules {
     }
 
     /// Records a node that booted. The node's state contains all slots up to `slot` and the
-    /// configuration `membership`. `entries` are the later entries of its log.
+    /// configuration `membership`. `entries` are the entries of the node's log after `slot`.
     pub fn booted(&mut self, node: u64, slot: Slot, membership: &Membership, entries: &[Entry]) {
         self.logs.insert(node, BTreeMap::from([(slot, (Ballot::default(), membership.clone()))]));
         entries.iter().for_each(|entry| self.put(node, entry));
@@ -154,8 +154,8 @@ impl MembershipRules {
         }
     }
 
-    /// Checks that a leader appends no entry after the next configuration. That configuration must
-    /// be the last entry of the leader's ballot.
+    /// Checks that a leader appends no more entries once it has appended the next configuration.
+    /// That configuration must be the last entry of the leader's ballot.
     fn check_beyond(&self, node: u64, entry: &Entry) -> Result<(), Violation> {
         let (slot, ended) = (entry.slot, entry.ballot.config + 1);
         let mut log = self.logs.get(&node).into_iter().flat_map(|log| log.range(..slot));

@@ -50,7 +50,8 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
     let mut events = Events::of(operations);
     let mut placed = vec![0_u64; operations.len().div_ceil(64)];
     let mut known = HashSet::new();
-    // The operations that already have a place in the order, each with the state before it.
+    // The operations that already have a place in the order. Each is stored with the state that the
+    // model had before this operation.
     let mut order: Vec<(usize, S)> = Vec::new();
     let mut at = events.first();
     for steps in 1_u64.. {
@@ -97,7 +98,7 @@ fn flip(set: &mut [u64], operation: usize) {
 struct Events {
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// For each event, its operation if the event is a call, or `None` for any other event.
+    /// For each call event, the index of its operation. All other events have `None`.
     calls: Vec<Option<usize>>,
     /// For each operation, its call event and, if it has returned, its return event.
     of_operation: Vec<(usize, Option<usize>)>,

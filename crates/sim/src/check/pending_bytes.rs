@@ -1,11 +1,11 @@
-//! Checks that a node stops applying entries while too much data waits for the running checkpoint.
-//! Without this limit, the node's memory would grow while clients write faster than the disk can
-//! store the data.
+//! Checks that a node stops applying entries if too much unsaved data accumulates in memory while a
+//! checkpoint runs. Without this limit, the node's memory would grow while clients write faster
+//! than the disk can store the data.
 
 use super::Violation;
 
-/// Limit for the data that waits in memory while a checkpoint runs, as a multiple of the size that
-/// triggers a checkpoint. A node at the limit must not apply entries.
+/// Limit for the unsaved data in memory while a checkpoint runs. The limit is a multiple of the
+/// amount of unsaved data that triggers a checkpoint. A node at the limit must not apply entries.
 const LIMIT: usize = 4;
 
 /// Checks a node that applies entries while a checkpoint is running. `pending` is the number of

@@ -2,7 +2,7 @@
 //!
 //! * A linearizable read sees every write that was acknowledged before the read began. It never
 //!   shows an older state than an earlier read.
-//! * A read with a maximum age may miss only writes that are younger than this age.
+//! * A read with a maximum age sees all writes that are older than this age.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,8 +14,8 @@ use crate::clock::SimTime;
 pub struct ReadFreshness {
     /// Maximum drift of a slow clock, in parts per million.
     drift_ppm: u64,
-    /// Each increase of the highest revision, as `(time, new revision)`. Of the increases that are
-    /// older than [`AGE_MAX`], the list keeps only the most recent one.
+    /// Each increase of the highest revision, as `(time, new revision)`. The list drops increases
+    /// that are older than [`AGE_MAX`], except the most recent of them.
     told: VecDeque<(SimTime, i64)>,
 }
 

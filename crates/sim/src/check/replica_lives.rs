@@ -1,4 +1,4 @@
-//! Checks that no replica of a store loses data that it has confirmed to other replicas:
+//! Checks that no replica of a store loses data that it has acknowledged to other replicas:
 //!
 //! * A replica runs in only one data directory.
 //! * A replica never restarts without its data.

@@ -15,7 +15,8 @@ pub struct SnapshotTurns {
     bytes_per_second: Option<u64>,
     /// The time and the size in bytes of the last snapshot piece that any node received.
     last: Option<(Time, usize)>,
-    /// For each waiting node, the other nodes that have received a snapshot piece during its wait.
+    /// For each waiting node, the other nodes that have received a snapshot piece since this node
+    /// began to wait.
     passed_by: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 

@@ -17,7 +17,7 @@ pub struct StoreIds {
 }
 
 impl StoreIds {
-    /// Checks the entry of a new store.
+    /// Checks the catalog entry of a new store.
     ///
     /// # Errors
     /// If an earlier store had the same group id.

@@ -18,7 +18,8 @@ impl WatchedRevisions {
     /// revision after the last one that this watch has received.
     ///
     /// # Errors
-    /// If the watch has missed or repeated a revision, or if another watch got other changes.
+    /// If the watch has missed or repeated a revision, or if another watch got different changes
+    /// for the same revision.
     pub fn received(
         &mut self,
         store: GroupId,

@@ -61,14 +61,15 @@ pub enum Told {
         /// The revision.
         revision: i64,
     },
-    /// The watch ended because its next changes are compacted.
+    /// The watch ended because a compaction has removed the changes that it had to send next.
     Compacted {
         /// The oldest revision that the watch can still read.
         oldest: i64,
     },
 }
 
-/// All requests and responses of one watch, over all its streams.
+/// All requests and responses of one watch. The watch can use several streams, one after the other,
+/// because its client can reconnect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watched {
     /// The changes that the watch requests.
@@ -124,7 +125,8 @@ struct Account<'a> {
     /// the watch's streams. If a revision has arrived only in part, the index points to that
     /// revision's first change. `None` until the first stream starts.
     whole: Option<usize>,
-    /// The revision that the next response must continue, if the last response was a fragment.
+    /// If the last response was a fragment, this is its incomplete revision. The next response must
+    /// continue this revision.
     open: Option<i64>,
 }
 
@@ -367,8 +369,8 @@ mod tests {
         }
     }
 
-    /// Checks these responses to a watch from revision 2 on. Returns the violated guarantee, if
-    /// any.
+    /// Checks the responses `told` for a watch that starts at revision 2. Returns the violated
+    /// guarantee, if any.
     fn broken(wishes: Wishes, told: Vec<Told>) -> Option<&'static str> {
         let mut watched = Watched::new(wishes, 2);
         let begins = [Told::Asked { from: 2 }, Told::Created { revision: 6 }];

@@ -34,8 +34,9 @@ impl Bank {
 }
 
 /// Detects a *long fork*: reader A sees write 1 but not write 2, and reader B sees write 2 but not
-/// write 1. A long fork can happen if several nodes take snapshots independently. Each reader reads
-/// a whole group of keys. Each key is written only once, by its own transaction.
+/// write 1. A long fork can happen if several nodes take snapshots independently. In this check,
+/// each reader reads a whole group of keys. Each key is written only once, and each write is a
+/// separate transaction.
 #[derive(Clone, Debug, Default)]
 pub struct LongFork {
     seen: BTreeMap<u32, Vec<u8>>,
@@ -98,7 +99,7 @@ pub struct Appends {
 /// The outcome of a transaction in the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The transaction committed and read these lists.
+    /// The transaction committed. The value contains the lists that it read.
     Read(Vec<Vec<i64>>),
     /// The transaction had no effect.
     Nothing,

@@ -1,8 +1,8 @@
 //! Checks that every transaction is atomic, and that every answer to a client is correct. The
 //! checks use only recorded facts, not the state of the processes.
 //!
-//! A transaction commits in one of two *branches*. If its conditions hold, it commits with its
-//! changes. If a condition fails, it commits without changes.
+//! A transaction can commit in two ways, which are called *branches*. If its conditions hold, it
+//! commits with its changes. If a condition fails, it commits without changes.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ pub struct Fate {
     /// The participants that must all commit if the transaction commits, even if a condition fails
     /// and nothing changes. A read-only participant is included only in two cases:
     ///
-    /// * It is the last agent (the decision log with its own part).
+    /// * It is the *last agent*: the decision log, which executes its own part of the transaction.
     /// * It is the only participant of the transaction.
     writers: ParticipantSet,
     /// The participants that have durably promised to commit.

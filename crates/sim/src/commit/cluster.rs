@@ -47,11 +47,12 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Duplicates this packet. If the packet is a proposal to the log, the duplicate names process
-    /// 0 as its sender. This makes the coordinator drop the answer to the duplicate.
+    /// Duplicates this packet. If the packet is a proposal to the decision log, the duplicate names
+    /// process 0 as its sender. This makes the coordinator drop the answer to the duplicate.
     ///
-    /// The log might refuse the duplicate. The coordinator must not mistake that refusal for the
-    /// answer to its own call of [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
+    /// The answer must be dropped because the log might refuse the duplicate. The coordinator must
+    /// not mistake that refusal for the answer to its own call of
+    /// [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
     #[must_use]
     pub fn again(&self) -> Self {
         let mut copy = self.clone();
@@ -372,7 +373,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets a coordinator ask the log for the unfinished commits whose ids are higher than `after`.
+    /// Makes a coordinator ask the decision log for unfinished commits, but only for transactions
+    /// whose ids are higher than `after`.
     pub fn sweep(&self, number: u8, after: TxnId, happened: &mut Happened) {
         let process = &self.processes[usize::from(number)];
         let epoch = process.machine.status().epoch.unwrap_or(Epoch(0));

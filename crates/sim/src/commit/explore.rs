@@ -1,9 +1,10 @@
 //! Explores two-phase commit exhaustively. The explorer runs the production code of the
-//! coordinator, the participants and the decision log in every schedule within bounds.
+//! coordinator, the participants and the decision log. It tries every order of events within given
+//! limits.
 //!
 //! From each state, the explorer tries every possible next step:
 //!
-//! * A packet arrives. It can also stay in flight, so that it can arrive again.
+//! * A packet arrives. A copy of the packet can stay in flight and arrive again later.
 //! * A disk completes its oldest write.
 //! * A process reaches its next deadline.
 //! * A process crashes and restarts.
@@ -18,7 +19,8 @@
 //!
 //! No process compares its clock with the clock of another process. So the explorer needs no global
 //! time: every input arrives at time 0, and every timeout happens at the process's next deadline.
-//! The explorer tries every order of timeouts, but the timeouts of one process keep their order.
+//! The explorer tries every order of the timeouts of different processes. The timeouts of a single
+//! process always happen in the order of their deadlines.
 //!
 //! # Caveats
 //!
@@ -57,8 +59,8 @@ pub struct Bounds {
     /// Maximum number of times that a second process of the coordinator starts while the first
     /// process still runs.
     pub usurpers: u8,
-    /// The explorer runs all remaining work to completion from about one in `rest_every` states,
-    /// and checks the result. 1 means that it does so from every state.
+    /// The explorer selects about one in `rest_every` states. From each selected state, it runs all
+    /// remaining work to completion and checks the result. 1 selects every state.
     pub rest_every: u64,
     /// The number of states after which the exploration stops, even if it is incomplete.
     pub states_max: usize,

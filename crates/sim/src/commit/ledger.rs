@@ -15,7 +15,8 @@ use super::shard::{Branches, Data, carry_out, judge};
 /// A request to the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Question {
-    /// Opens an *epoch* for this owner. The owner can record decisions only in its current epoch.
+    /// Opens an *epoch* for the coordinator with this number. A coordinator can record decisions
+    /// only in its current epoch.
     Open(u8),
     /// Decides a transaction.
     Decide(Proposal),
@@ -24,8 +25,9 @@ pub enum Question {
     /// Reports that all participants have completed the listed transactions. The second field is
     /// the epoch's [floor](Proposal::floor): the log refuses to commit older transactions.
     Forget(Vec<TxnId>, TxnId),
-    /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. The
-    /// answer contains only transactions whose id is higher than the given `TxnId`.
+    /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. A
+    /// commit is *unfinished* until all participants have completed it. The answer contains only
+    /// transactions whose id is higher than the given `TxnId`.
     Unfinished(Epoch, TxnId),
 }
 

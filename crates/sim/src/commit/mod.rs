@@ -3,9 +3,9 @@
 //!
 //! [`cluster`] contains all coordinators, the participants and the decision log, and executes their
 //! effects. Two drivers use `cluster`. [`explore()`] tries every possible order of events for a few
-//! transactions. [`run()`] simulates many concurrent clients in one long schedule, which a seed
-//! selects. [`audit`] checks each transaction (atomicity, unanimous votes, correct answers), and
-//! [`anomalies`] checks the data that clients read.
+//! transactions. [`run()`] simulates many concurrent clients in one long run, in which a seed
+//! selects the order of events. [`audit`] checks each transaction (atomicity, unanimous votes,
+//! correct answers), and [`anomalies`] checks the data that clients read.
 
 pub mod anomalies;
 pub mod audit;

@@ -45,7 +45,8 @@ pub type Data = BTreeMap<u32, Vec<i64>>;
 const YES: &[u8] = &[1];
 const NO: &[u8] = &[0];
 
-/// The rule for the outcome: the transaction changes data only if all conditions hold.
+/// The rule that combines the votes into an outcome: the transaction changes data only if all
+/// conditions hold.
 #[derive(Clone, Copy, Debug)]
 pub struct Branches;
 
@@ -175,7 +176,7 @@ fn locks(part: &Bytes) -> Vec<Lock> {
 /// An output of a participant, for other processes or for the checkers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Said {
-    /// A reply to its coordinator.
+    /// A reply to the coordinator of the transaction.
     Reply(TxnId, Reply),
     /// A request to the decision log.
     Resolve(TxnId),

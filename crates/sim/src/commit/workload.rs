@@ -22,7 +22,7 @@ const APPENDS: u32 = 1_000;
 const FORKS: u32 = 100_000_000;
 /// The first key of the workload that looks for [`WriteSkew`].
 const PAIRS: u32 = 200_000_000;
-/// Number of keys to which concurrent transactions append.
+/// Number of *hot keys*: the keys to which concurrent transactions append.
 const HOT_KEYS: u32 = 6;
 /// Number of transactions that use the same hot keys. Later transactions use new hot keys.
 const HOT_FOR: u32 = 150;
@@ -60,8 +60,9 @@ pub(super) struct Clients {
     skews: WriteSkew,
     appends: Appends,
     underway: BTreeMap<TxnId, Underway>,
-    /// Maps each client to its process number in the history. A process must not continue after a
-    /// transaction of unknown outcome, so the client then gets a new number.
+    /// Maps each client to its process number in the history that `adya` checks. In such a history,
+    /// a process must not continue after a transaction of unknown outcome. So after such a
+    /// transaction, the client gets a new number.
     processes: BTreeMap<u32, i64>,
     /// The number of consecutive lock conflicts of each client.
     refusals: BTreeMap<u32, u32>,
@@ -124,7 +125,7 @@ impl Clients {
         self.appends.check()
     }
 
-    /// Drafts the next transaction of a client.
+    /// Generates the next transaction of a client, and keeps it in `drafted`.
     pub(super) fn think(&mut self, client: u32) -> Plan {
         let (asked, mut plan) = match self.rng.below(100) {
             0..25 => self.transfer(),

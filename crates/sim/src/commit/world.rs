@@ -3,8 +3,8 @@
 //! the result.
 //!
 //! The seed decides the number of coordinators and participants, the latency of links and disks,
-//! and the strength of the faults. It also selects low limits for timeouts, attempts and memory, so
-//! that the run reaches these limits.
+//! and the strength of the faults. The seed also selects low limits for timeouts, attempts and
+//! memory, so that the run reaches these limits.
 //!
 //! The faults are:
 //!

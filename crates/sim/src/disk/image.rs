@@ -1,5 +1,5 @@
-//! Simulates one file of a disk. The simulation stores the durable content and every later version
-//! of each sector.
+//! Simulates one file of a disk. For each sector, the simulation stores the durable content and all
+//! later versions.
 //!
 //! A disk writes whole sectors, in any order and at any moment between two syncs. So after a power
 //! cut, a sector can hold any version from the durable one to the newest one. The file can have any
@@ -55,8 +55,8 @@ struct Version {
 pub enum Lie {
     /// The write never happened.
     Lost,
-    /// The disk writes the data the given number of sectors too far. The position wraps around at
-    /// the end of the file.
+    /// The disk writes the data to a wrong position, which is the given number of sectors after the
+    /// right one. The position wraps around at the end of the file.
     Misdirected(u64),
 }
 
@@ -79,8 +79,8 @@ pub(super) struct Image {
     /// The lengths of the file since the last sync. The first is the durable length and has the
     /// operation number 0. Empty if the length has not changed.
     lengths: Vec<(OpNumber, usize)>,
-    /// The old durable content of each sector that a failed sync marked as clean without writing
-    /// it.
+    /// The sectors that a failed sync marked as clean but did not write, each with its old durable
+    /// content.
     forsaken: BTreeMap<u64, Version>,
     /// The number of syncs that wrote at least one sector.
     batches: u64,

@@ -10,7 +10,7 @@
 //! a bit flips, or a confirmed write is lost or stored in the wrong place.
 //!
 //! Each handle of the disk or of a file belongs to one boot of the node. After a power cut or the
-//! end of the process, older handles return errors.
+//! end of the process, all handles of that boot return errors.
 
 mod image;
 

@@ -84,7 +84,7 @@ fn number(text: &str) -> (u64, usize) {
     (text[..length].parse().unwrap_or(0), length)
 }
 
-/// The end of the string literal at the start of `text`.
+/// The position at which a string literal ends. `text` must begin with this literal.
 fn string_end(text: &str) -> usize {
     let mut escaped = false;
     for (at, byte) in text.bytes().enumerate().skip(1) {

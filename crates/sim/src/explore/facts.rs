@@ -1,4 +1,5 @@
-//! Records facts about earlier steps, and checks the invariants that involve all replicas.
+//! Records facts about the steps that led to a state, and checks the invariants that involve all
+//! replicas.
 
 use conclave_consensus::{Ballot, Membership, ProposalId, ReplicaId};
 
@@ -8,7 +9,7 @@ use crate::{
     engine::Engine,
 };
 
-/// The facts about earlier steps that the checks need.
+/// What the checks must remember about the steps that led to a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Facts {
     /// The leader of each ballot, if the ballot itself does not name its leader.

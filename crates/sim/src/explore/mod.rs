@@ -1,18 +1,19 @@
 //! Explores small groups of consensus cores exhaustively. The cores are the production code of Raft
 //! or Multi-Paxos.
 //!
-//! A simulation tries random schedules, but the explorer runs *all* schedules within [`Bounds`]. It
-//! takes two or three real cores of one [`Engine`](crate::engine::Engine). It combines deliveries,
-//! losses, repetitions, timeouts, proposals, membership changes, completed writes and crashes in
-//! every order. The search is breadth-first, so it reports a violation with the fewest possible
-//! steps.
+//! A simulation tries random *schedules* (orders of events), but the explorer runs *all* schedules
+//! within [`Bounds`]. The explorer takes two or three real cores of one
+//! [`Engine`](crate::engine::Engine). It combines deliveries, losses, repetitions, timeouts,
+//! proposals, membership changes, completed writes and crashes in every order. The search is
+//! breadth-first, so it reports a violation with the fewest possible steps.
 //!
 //! # Vocabulary
 //!
 //! * A *replica state* consists of a core, its disk and its pending writes. Equal replica states
 //!   share one copy. The effect of an action on a replica state is computed once and then cached.
 //! * A *state* consists of one replica state for each replica, the messages in flight, and the
-//!   facts about earlier steps. It also counts the steps that the bounds limit, such as crashes.
+//!   facts about earlier steps. A state also has a counter for each kind of step that has a limit,
+//!   such as crashes.
 //!
 //! # Checks
 //!
@@ -21,7 +22,7 @@
 //! * A ballot (in Raft, a term) has at most one leader.
 //! * If two logs have the same ballot at a slot, they hold the same entry there. In Raft, these
 //!   logs also hold the same entries at all earlier slots.
-//! * A leader holds everything that was chosen before its ballot.
+//! * A leader holds every entry that was chosen in a lower ballot.
 //! * Only one entry is ever chosen at a slot.
 //! * A chosen entry is durable on a quorum, even after crashes. In Multi-Paxos, the quorum belongs
 //!   to the membership that applies to the entry's slot. In Raft, the quorum may instead belong to
@@ -56,10 +57,10 @@
 //! # Caveats
 //!
 //! The remaining time of a random election timeout is not part of a state. If two states differ
-//! only in this time, the explorer continues from only one of them, and can miss a violation. There
-//! are no false alarms, because every visited state can really be reached. The explorer treats two
-//! copies of a message in flight as one message. Snapshots, reads and leadership transfers are not
-//! explored.
+//! only in this time, the explorer continues from only one of them, and can miss a violation. But
+//! the explorer never reports a false violation, because every visited state can really be reached.
+//! The explorer treats two copies of a message in flight as one message. Snapshots, reads and
+//! leadership transfers are not explored.
 
 mod canonical;
 mod facts;
@@ -77,7 +78,7 @@ use crate::check::Violation;
 /// Maximum number of replicas that can be explored together.
 pub const REPLICAS_MAX: usize = 3;
 
-/// A step before the exploration. Replica numbers start at 1.
+/// A fixed step that runs before the exploration begins. Replica numbers start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Move {
     /// The replica starts an election before any other replica does. Then all messages arrive and
@@ -106,13 +107,13 @@ pub struct Bounds {
     pub replicas: usize,
     /// Whether the last node starts without a replica, so that a membership change can add one.
     pub spare: bool,
-    /// Fixed steps that run before the exploration. They are a shortcut to states that need many
-    /// steps, such as logs with entries of earlier leaders. Without an opening, the exploration
-    /// starts with empty disks.
+    /// Fixed steps that run before the exploration. They are a shortcut to states that take many
+    /// steps to reach, such as states whose logs have entries of earlier leaders. Without such
+    /// steps, the exploration starts with empty disks.
     pub opening: &'static [Move],
     /// Maximum term. In Multi-Paxos, the limit applies to the round of a ballot, and each replica
     /// can lead at most once per round. A membership change also starts a new round, but such a
-    /// round does not count.
+    /// round does not count towards the limit.
     pub terms: u64,
     /// Maximum number of times that a replica searches for a leader between two boots. Only
     /// Multi-Paxos counts these searches.

@@ -51,7 +51,7 @@ pub(super) enum Change {
     AddLearner,
     Promote(ReplicaId),
     Remove(ReplicaId),
-    /// Removes all other replicas in one request.
+    /// Removes all replicas except the leader, in one request.
     Alone,
 }
 

@@ -1,4 +1,4 @@
-//! Handles the answers of the stores to the calls of a node.
+//! Handles the answers that a node receives when it calls a store.
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::TxnResponse;

@@ -1,5 +1,5 @@
-//! Moves money between accounts in all stores. An account that does not exist has its opening
-//! balance.
+//! Moves money between accounts in all stores. If the key of an account does not exist yet, the
+//! account has its initial balance.
 
 use std::collections::BTreeMap;
 
@@ -21,15 +21,15 @@ const OPENING: i64 = 50;
 pub(super) struct Transfer {
     /// The accounts with their expected and their new balances.
     moves: [(usize, Option<i64>, i64); 2],
-    /// Where the responses contain the current balances. The responses contain balances only if the
-    /// expected balances were wrong.
+    /// The positions of the current balances in the responses. The responses contain balances only
+    /// if the expected balances were wrong.
     places: Vec<ResultIndex>,
 }
 
 /// What the clients know about the bank.
 #[derive(Debug)]
 pub(super) struct Bank {
-    /// The prefix of all accounts of the team.
+    /// The key prefix of all accounts that this team of clients uses.
     folder: String,
     stores: Vec<GroupId>,
     check: anomalies::Bank,
@@ -70,7 +70,7 @@ impl Bank {
         (Transfer { moves, places }, Wanted::Txn(parts.into_parts()))
     }
 
-    /// Learns the balances from the answer to a transfer.
+    /// Updates the known balances with the answer to a transfer.
     pub(super) fn transferred(
         &mut self,
         Transfer { moves, places }: &Transfer,

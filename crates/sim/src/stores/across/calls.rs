@@ -1,5 +1,5 @@
-//! Sends requests to the stores. Any node can have a request for any store. A node with a replica
-//! of that store carries out the request.
+//! Sends requests to the stores. Such a request is a *call*. Any node can call any store. A node
+//! with a replica of that store carries out the call.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ pub(in crate::stores) enum AcrossTask {
     /// Continues a read whose keys were locked. The node has sent a command that waited for the
     /// locks. Now the node reads the keys at the revision of that command.
     Counted(Box<Read>),
-    /// Renews a lease. The request arrived at this time.
+    /// Renews a lease. The `Time` says when the request arrived.
     Renew(GroupId, i64, Time, Asker),
     /// Tells a [`Keeper`](conclave_kv::Keeper) that its read barrier is confirmed. A keeper ends
     /// expired leases. The `Ballot` is this node's ballot as leader of the store.
@@ -128,10 +128,11 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a call that still has no answer to all other replicas, as `Route::ask` does. For
-    /// example, the first replica cannot answer while it fetches a snapshot. The node also keeps
-    /// waiting for the first replica. Otherwise a slow store would get ever more calls, and answer
-    /// each one too late.
+    /// If a call still has no answer, sends the call to all other replicas, as `Route::ask` does.
+    /// This helps if the first replica cannot answer, for example because it is fetching a
+    /// snapshot. The node also keeps waiting for the first replica. If the node abandoned slow
+    /// calls and sent new ones, a slow store would get more and more calls, and answer each one too
+    /// late.
     pub(super) fn ask_others(
         &mut self,
         context: &mut Context,

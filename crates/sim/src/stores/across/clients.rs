@@ -59,7 +59,8 @@ pub(in crate::stores) struct Clients {
     machines: u64,
     requests: u64,
     underway: BTreeMap<u64, Underway>,
-    /// The teams. Client `n` belongs to `teams[n % teams.len()]`.
+    /// The *teams*, which are sets of clients that use the same keys. Client `n` belongs to
+    /// `teams[n % teams.len()]`.
     teams: Vec<Team>,
     pub(in crate::stores) is_stopped: bool,
 }
@@ -231,7 +232,8 @@ impl Clients {
         is_needed
     }
 
-    /// Forgets the audits so far.
+    /// Forgets which teams have read all accounts, so that `audit` makes every team read them
+    /// again.
     pub(in crate::stores) fn begin_audit(&mut self) {
         self.teams.iter_mut().for_each(|team| team.is_audited = false);
     }

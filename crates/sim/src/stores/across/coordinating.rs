@@ -102,7 +102,7 @@ pub(in crate::stores) struct Across {
     /// The number of calls so far.
     pub(super) called: u64,
     forgotten: u64,
-    /// Reads whose keys a transaction has locked.
+    /// The reads that wait because a transaction has locked their keys.
     pub(super) blocked: Vec<Read>,
     /// When this node first saw each unfinished transaction. Covers only the stores that the node
     /// leads.
@@ -137,7 +137,7 @@ fn log_of(group: GroupId) -> u32 {
     u32::try_from(group.0).unwrap_or(u32::MAX)
 }
 
-/// The store that decides the outcome.
+/// The store that decides the outcome of a transaction with these parts.
 fn anchor_of(parts: &[(GroupId, TxnRequest)]) -> Option<GroupId> {
     parts.iter().map(|(group, _)| *group).max()
 }

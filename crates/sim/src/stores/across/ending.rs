@@ -22,9 +22,9 @@ const RESTORE_MAX: SimTime = 60 * SECOND;
 /// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
 /// when all stores have a leader again.
 const LOCKED_MAX: SimTime = 3 * SECOND;
-/// Maximum time until all transactions have ended. The limit leaves time to recover a commit that
-/// is unfinished after five seconds. The leader of the deciding store (the *anchor*) then sends the
-/// outcome to the other stores, which can take several attempts.
+/// Maximum time until all transactions have ended. The limit includes time for recovery: if a
+/// commit is still unfinished after five seconds, the leader of the deciding store (the *anchor*)
+/// sends the outcome to the other stores. This can take several attempts.
 const END_MAX: SimTime = 60 * SECOND;
 
 impl World {
@@ -110,7 +110,8 @@ impl World {
         self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
     }
 
-    /// Describes each replica of a store that has no leader. Empty if all stores have a leader.
+    /// For each store without a leader, describes the replicas of this store. Empty if all stores
+    /// have a leader.
     fn leaderless(&self) -> String {
         let Some(store) = self.store_without_leader() else { return String::new() };
         let replicas = self.nodes.iter().filter_map(|node| {

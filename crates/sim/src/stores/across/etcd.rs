@@ -111,7 +111,7 @@ impl Parts {
         }
     }
 
-    /// Finds the results of these reads in the responses.
+    /// Returns the positions at which the responses will contain the results of `reads`.
     pub(super) fn places(&self, reads: &[(GroupId, usize)]) -> Vec<ResultIndex> {
         let part = |group| self.0.keys().position(|of| *of == group).unwrap_or_default();
         reads.iter().map(|(group, op)| (part(*group), *op)).collect()

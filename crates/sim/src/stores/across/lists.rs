@@ -27,8 +27,8 @@ const HOT_FOR: u32 = 100;
 /// Number of keys in each group of the *long fork* workload. The workload writes the keys of a
 /// group one by one, and never writes a key twice.
 const GROUP: u32 = 4;
-/// Maximum number of transactions of a team. Key names contain a number, and each team has its own
-/// range of this many numbers.
+/// Maximum number of transactions of a team of clients. Key names contain a number, and each team
+/// has its own range of numbers. This constant is the size of that range.
 const TEAM_NUMBERS: u32 = 10_000_000;
 
 /// A request whose outcome the client does not know yet.
@@ -116,9 +116,9 @@ impl Lists {
             self.appended += 1;
             appends.push((name, self.appended));
             let (store, folder) = (self.store_of(name), format!("list/{name}/"));
-            // Read the list in order to lock all of it, because puts of different keys do not
-            // conflict. Without the lock, transaction A could come before B in one list, and after
-            // B in another list.
+            // This read locks the whole list. The lock is needed because puts of different keys do
+            // not conflict. Without the lock, transaction A could come before B in one list, and
+            // after B in another list.
             parts.read(store, list(&folder));
             parts.put(store, put(&format!("{folder}{}", self.appended), 0));
         }

@@ -10,8 +10,8 @@
 //! - [`answers`] handles the answers of the stores.
 //! - [`recovering`] finishes the transactions of lost coordinators.
 //! - [`leases`] ends expired leases.
-//! - [`clients`] sends the requests. [`teams`] chooses them and checks the answers, with the
-//!   workloads [`bank`], [`lists`] and [`rows`].
+//! - [`clients`] sends the requests. [`teams`] chooses the requests and checks the answers. It uses
+//!   the workloads [`bank`], [`lists`] and [`rows`].
 //! - [`watching`] watches all keys.
 //! - [`ending`] checks that all transactions end.
 
@@ -92,17 +92,17 @@ pub(super) enum AcrossEvent {
     Cancel(u64),
     /// The node begins the next attempt of a transaction.
     Attempt(u64),
-    /// A node has a request for a store.
+    /// A node's call to a store arrives.
     Call(GroupId, Arc<calls::Call>, Asker),
     /// If this call still has no answer, the node sends it to all other replicas of the store.
     AskOthers(GroupId, Arc<calls::Call>, Asker),
     /// A store has answered a call of this node.
     Answered(u64, Result<Bytes, CallError>),
-    /// The leader of a store asks this coordinator whether it still runs a transaction.
+    /// The leader of a store asks whether this node's coordinator still runs the given transaction.
     IsRunning(NodeId, TxnId, Asker),
     /// The connection for a call breaks, or the call takes too long.
     Broken(u64),
-    /// A coordinator has a deadline.
+    /// The deadline of a coordinator is reached.
     Tick,
     /// The node looks for expired leases.
     KeepLeases,

@@ -176,8 +176,8 @@ impl Node {
     ) -> Result<(), Violation> {
         let Some(listener) = commit.listeners.get(at) else {
             // The *floor* is a coordinator's promise never to ask for a decision about an older
-            // transaction. Only the coordinator that owns the epoch may raise the floor. So send
-            // the lowest possible value.
+            // transaction. Only the coordinator that owns the epoch may raise the floor. This node
+            // acts in place of that coordinator, so it sends the lowest possible floor.
             let floor = TxnId { epoch: commit.txn.epoch, sequence: 0 };
             return self.forget_transactions(context, anchor, across::forget(&[commit.txn], floor));
         };

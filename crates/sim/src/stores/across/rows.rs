@@ -29,7 +29,8 @@ const LEASED: usize = 0;
 const ROWS: usize = 3;
 /// Number of operations on a row of keys. After that, clients use a new row.
 const OPERATIONS: usize = 60;
-/// Number of rows and of leases that each team can use. Two teams never use the same row or lease.
+/// Number of rows, and also of leases, that each team of clients can use. Two teams never use the
+/// same row or lease.
 const TEAM_NUMBERS: u32 = 1_000_000;
 /// Maximum real time to check one row. The limit is high, so that a valid history also passes if
 /// this process is slow.
@@ -67,10 +68,10 @@ type Drawn = (What, Wanted, bool);
 struct Active {
     stores: [GroupId; 2],
     row: Row,
-    /// The last known values.
+    /// The last known value of each cell.
     known: [Option<Value>; CELLS],
     lease: Option<i64>,
-    /// Number of operations whose outcome is still open.
+    /// Number of operations that have not ended yet.
     open: usize,
     left: usize,
 }
@@ -172,7 +173,8 @@ impl Rows {
         self.close(*row)
     }
 
-    /// Ends an operation on a row of keys. Checks the row if this was its last operation.
+    /// Ends an operation on a row of keys. If this was the last operation on the row, checks the
+    /// row.
     fn close(&mut self, row: u32) -> Result<(), Violation> {
         let Some(active) = self.active.get_mut(&row) else { return Ok(()) };
         active.open -= 1;
