@@ -113,9 +113,9 @@ impl Peer {
         }
     }
 
-    /// Handles an acknowledgement: the follower holds every slot up to `matched`. If
-    /// `matched < floor()`, the follower still needs a snapshot. Returns whether `matched` is
-    /// higher than in all earlier acknowledgements.
+    /// Handles an acknowledgement: the follower holds every slot up to `matched`. A follower in the
+    /// mode `Snapshot` still needs its snapshot if `matched < floor()`. Returns whether `matched`
+    /// is higher than in all earlier acknowledgements.
     pub(crate) fn accepted(&mut self, matched: Slot, floor: impl FnOnce() -> Slot) -> bool {
         let news = matched > self.matched;
         self.overdue = false;
@@ -151,7 +151,8 @@ impl Peer {
     /// begins at `first`.
     pub(crate) fn needs(&self, first: Slot) -> Slot {
         match self.mode {
-            // If the fetch took too long, the leader may already have cut its log beyond `awaits`.
+            // If the follower took too long to fetch the snapshot, the leader may already have cut
+            // its log beyond `awaits`.
             Mode::Snapshot => self.awaits.max(first),
             Mode::Probe { .. } | Mode::Replicate => self.matched.next(),
         }

@@ -10,7 +10,7 @@
 //! * An entry of a higher term was chosen at a *lower* slot: `Dropped`. Every later leader holds
 //!   the chosen entry (Raft paper, section 5.4.3), and terms never decrease along a log. So the log
 //!   of a later leader cannot contain the truncated entry. Usually the chosen entry is the no-op of
-//!   a new leader, which decides all truncated proposals at the same time.
+//!   a new leader. This one entry decides the outcome of all truncated proposals.
 //! * A snapshot covers the proposal's slot, or too many proposals are in doubt: `Unknown`.
 
 #[cfg(feature = "mutants")]

@@ -1,4 +1,4 @@
-//! Lets an idle group sleep, by the [common rules](conclave_consensus::parts::Sleep).
+//! Lets an idle group sleep, by the [rules of both engines](conclave_consensus::parts::Sleep).
 //!
 //! If a follower enters a higher term while it sleeps, it tells its old leader about this term,
 //! because the old leader might also be asleep.
@@ -44,7 +44,7 @@ impl Raft {
     }
 
     /// Wakes the replica if the condition for its sleep no longer holds. Must be called before
-    /// every input except `Peer`.
+    /// every input except `Input::Peer`.
     pub(crate) fn wake_if_needed(&mut self) {
         if self.is_asleep() && self.sleep.is_over(&self.sleeper()) {
             self.wake();

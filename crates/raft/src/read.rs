@@ -1,7 +1,7 @@
 //! Serves linearizable reads without a log entry. [`Reads`] describes the rules.
 //!
-//! A leader serves as soon as an entry of its term is committed. Before that, it does not know
-//! which entries are committed.
+//! A leader serves reads as soon as an entry of its term is committed. Before that, the leader does
+//! not know which entries are committed.
 
 use conclave_consensus::{
     Entries, Message, ReadId, ReadMode, ReplicaId, StepError,

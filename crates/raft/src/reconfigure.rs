@@ -1,4 +1,4 @@
-//! How a leader changes the membership (thesis, chapter 4).
+//! How a leader changes the membership (Ongaro's thesis, chapter 4).
 //!
 //! ```text
 //!              appended                 committed: next entry appended at once
@@ -15,18 +15,20 @@
 //! 3. A leader appends a configuration only after two entries are committed: an entry of its own
 //!    term, and the configuration in force. Without this rule, two successive leaders could count
 //!    quorums in two different new configurations (the bug of single-server changes, Ongaro's note
-//!    of 2015). Several entries could also end the same joint configuration.
+//!    of 2015). Without the rule, several entries could also end the same joint configuration.
 //! 4. Once a joint configuration is committed, any serving leader appends the new configuration. It
 //!    does so even if another leader began the change, or if the change takes away its own vote.
 //! 5. A leader that appends its own removal continues to lead until the removal is committed
 //!    (section 4.2.2). During this time it accepts no proposals and does not count itself for
 //!    quorums. Then it tells the voter with the most complete log to start an election, and steps
-//!    down. Until it knows that its removal is committed, it may start new elections, because its
-//!    log can be the only complete log. Its own vote does not count.
+//!    down. Until the removed leader knows that its removal is committed, it may start new
+//!    elections, because its log can be the only complete log. Its own vote does not count in these
+//!    elections.
 //! 6. A learner can start an election after a candidate with a shorter log has asked for its vote.
-//!    This candidate already knows that the learner has become a voter. The last leader may have
-//!    crashed after sending its last entries only to the learner. In that case, no other replica
-//!    can win. Like the removed leader of invariant 5, the learner leads without a vote.
+//!    This candidate already knows that the learner has become a voter. The rule is needed because
+//!    the last leader may have crashed after sending its last entries only to the learner. In that
+//!    case, only the learner can win. Like the removed leader of invariant 5, the learner leads
+//!    without a vote.
 //! 7. A removed replica belongs to no quorum. But the leader still sends entries to it, so that the
 //!    replica's host learns of the removal and can destroy the replica. After the removal is
 //!    committed, the leader continues for [`LEAVING_ELECTIONS`] election timeouts. A removed
@@ -130,7 +132,7 @@ impl Raft {
         let membership = self.members.current();
         let next = membership.changed(changes, ReplicaId(first))?;
         // `next_replica` may already be above `end`, because callers of `add_assigned` choose their
-        // own, higher ids. So fail only if this change has taken a new id.
+        // own, higher ids. So the check fails only if this change has assigned a new id.
         let is_beyond = next.next_replica.0 > end && next.next_replica != membership.next_replica;
         if is_beyond { Err(ChangeError::IdsExhausted) } else { Ok(next) }
     }
@@ -249,8 +251,8 @@ impl Raft {
             && !self.members.current().is_joint()
     }
 
-    /// Gives a vote to each learner that has caught up, if the setting `promote_within_entries` is
-    /// set.
+    /// Promotes each learner that has caught up to a voter, if the setting `promote_within_entries`
+    /// is set.
     pub(crate) fn promote_ready_learners(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !self.may_start_change() {

@@ -205,7 +205,7 @@ impl Raft {
         Ok(())
     }
 
-    /// The index of the first entry that this log does not hold.
+    /// The index in `entries` of the first entry that this replica's log does not hold.
     fn first_new(&self, entries: &[Entry]) -> Option<usize> {
         entries.iter().position(|entry| {
             entry.slot > self.committed && self.log.ballot_at(entry.slot) != Some(entry.ballot)
@@ -312,7 +312,7 @@ impl Raft {
         self.answer_beat(from, beat.round, asleep);
     }
 
-    /// Answers the leader's heartbeat with the number `round`. `asleep` says whether this replica
+    /// Answers the leader's heartbeat whose number is `round`. `asleep` says whether this replica
     /// now sleeps because the group is idle.
     pub(crate) fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool) {
         let priority = u32::from(self.settings.priority);

@@ -1,7 +1,7 @@
 //! Fetches and installs snapshots, and cuts the log below checkpoints.
 //!
-//! A leader never sends a snapshot itself. It only tells the follower to fetch one, and names a
-//! slot that the snapshot must contain. The follower's host then fetches the last durable
+//! A leader never sends a snapshot itself. The leader only tells the follower to fetch one, and
+//! names a slot that the snapshot must contain. The follower's host then fetches the last durable
 //! checkpoint of another replica. The follower installs this snapshot only if it contains slots
 //! that the follower has not delivered yet. Without this condition, a delayed snapshot could remove
 //! acknowledged entries.
@@ -17,8 +17,9 @@ use crate::{
 
 impl Raft {
     pub(crate) fn on_snapshot_offer(&mut self, from: ReplicaId, offer: SnapshotOffer) {
-        // During a fetch, ignore further offers from the same replica. But pass an offer from a
-        // different replica to the host, because the first source might no longer be reachable.
+        // During a fetch, ignore further snapshot offers from the same replica. But pass an offer
+        // from a different replica to the host, because the first source might no longer be
+        // reachable.
         if self.fetch.is_installing() || self.fetch == Fetch::Asked(from) {
             return;
         }
@@ -59,7 +60,7 @@ impl Raft {
             meta
         };
         self.become_follower(self.meta.term, self.leader);
-        // Earlier writes must reach the log before the reset.
+        // Writes that are still queued must reach the log before the snapshot resets the log.
         self.flush_acknowledgement();
         self.outbox.flush(self.ballot(), self.now);
         self.lose_below_snapshot(meta.slot);
@@ -142,7 +143,8 @@ impl Raft {
         live.map(move |peer| peer.needs(first))
     }
 
-    /// Cuts the log below a slot. The newest checkpoint must contain all entries before this slot.
+    /// Cuts the log below slot `start`. The newest checkpoint must contain all entries before
+    /// `start`.
     pub(crate) fn cut_below(&mut self, start: Slot) {
         if start > self.log.first() {
             self.log.cut_below(start);

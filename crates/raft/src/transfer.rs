@@ -1,4 +1,4 @@
-//! Transfers leadership to another voter (thesis, section 3.10).
+//! Transfers leadership to another voter (Ongaro's thesis, section 3.10).
 //!
 //! During a transfer, the leader accepts no proposals, and waits until the target's log is
 //! complete. Then it tells the target to start an election immediately.
@@ -8,7 +8,7 @@
 //! Each replica has a [priority](conclave_consensus::Settings::priority). Elections ignore the
 //! priorities, so that the group quickly gets a new leader when the replica with the highest
 //! priority is down. After this replica has returned, the leader transfers leadership to it. This
-//! takes only one round trip.
+//! transfer takes only one round trip.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -34,7 +34,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Tells the target to start an election if `replica` is the target and its log is complete.
+    /// If `replica` is the target of the transfer and its log is complete, tells it to start an
+    /// election.
     pub(crate) fn hand_over_if_ready(&mut self, replica: ReplicaId) {
         let Role::Leader(leader) = &mut self.role else { return };
         let is_complete =

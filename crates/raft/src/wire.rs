@@ -19,7 +19,8 @@ use prost::Message as _;
 pub(crate) const HEAD_BYTES_MAX: usize = 1_024;
 /// Maximum term. No group reaches it. The limit prevents overflows when a term is increased.
 pub(crate) const TERM_MAX: u64 = 1 << 62;
-/// Maximum lease promise: one hour, like the maximum election timeout.
+/// Maximum duration of a lease promise (see `crate::lease`): one hour, like the maximum election
+/// timeout.
 pub(crate) const PROMISE_US_MAX: u64 = 3_600_000_000;
 pub(crate) const SLOT_MAX: u64 = 1 << 62;
 const VERSION: u32 = 1;
@@ -50,13 +51,13 @@ pub(crate) enum Body {
     PreVote(Candidacy),
     #[prost(message, tag = "4")]
     PreVoteReply(VoteReply),
-    /// Asks for the receiver's vote in this term (Figure 2, RequestVote).
+    /// Asks for the receiver's vote in this term (Raft paper, figure 2, RequestVote).
     #[prost(message, tag = "5")]
     Vote(Candidacy),
     #[prost(message, tag = "6")]
     VoteReply(VoteReply),
-    /// Entries after a given slot (Figure 2, AppendEntries). Without entries, the message compares
-    /// the logs or reports the commit slot.
+    /// Entries after a given slot (Raft paper, figure 2, AppendEntries). Without entries, the
+    /// message compares the logs or reports the commit slot.
     #[prost(message, tag = "7")]
     Append(Append),
     #[prost(message, tag = "8")]
@@ -141,7 +142,7 @@ pub(crate) struct Beat {
     #[prost(uint64, tag = "1")]
     pub(crate) committed: u64,
     /// The number of the leader's latest round of heartbeats ([`crate::read`]). The reply repeats
-    /// it.
+    /// this number.
     #[prost(uint64, tag = "2")]
     pub(crate) round: u64,
     /// The duration of the lease promise that the leader requests, in microseconds
@@ -215,8 +216,8 @@ impl From<ReadMessage> for Body {
 
 impl Body {
     /// Whether the message counts as an answer. The receiver accepts answers only from replicas
-    /// that it knows. A follower's questions to its leader also count as answers. Requests of a
-    /// leader or a candidate may come from any replica.
+    /// that it knows. A follower's request to its leader (`ReadAsk`) also counts as an answer.
+    /// Requests of a leader or a candidate may come from any replica.
     pub(crate) fn is_answer(&self) -> bool {
         match self {
             Self::PreVoteReply(_)

@@ -6,15 +6,17 @@
 //!
 //! Three nodes run in one process. Each node has its own threads. The nodes communicate over TCP on
 //! the loopback interface. Each node syncs its log to a temporary directory. The state machine is
-//! etcd's data model, in memory. Idle groups sleep, and the nodes exchange heartbeats for them.
+//! etcd's data model, in memory. Idle groups sleep, and the nodes exchange heartbeats in place of
+//! these groups.
 //!
-//! The active groups share three limits equally: the bytes that are in no checkpoint yet, the log
-//! size in memory, and the log size on disk.
+//! Three limits are divided equally among the active groups. They limit the data written since the
+//! last checkpoint, the log size in memory, and the log size on disk.
 //!
 //! With `idle`, the groups get no requests. With `CLIENTS`, that many clients put values of 256
 //! bytes. Each client sends its next put after the answer to its previous put. The clients are
-//! spread evenly over groups and nodes, so followers receive and forward two out of three puts. The
-//! output shows the CPU time of the whole process by thread, including the clients.
+//! spread evenly over groups and nodes, so two out of three puts arrive at a follower, which
+//! forwards them. The output shows the CPU time of the whole process by thread, including the
+//! clients.
 //!
 //! Each `GROUPS` argument is a number of groups, and starts a separate measurement. With clients,
 //! the argument can also be `HOSTED:ACTIVE`: the nodes have `HOSTED` groups, and the clients use

@@ -60,8 +60,8 @@ fn idle((name, engine): (&str, Engine), groups: u64, quiesce: bool) {
     );
 }
 
-/// Puts `at_once` values per simulated millisecond, into one active group after another. Returns
-/// the CPU time per put in microseconds.
+/// Puts `at_once` values per simulated millisecond. The active groups receive the puts in turn.
+/// Returns the CPU time per put in microseconds.
 fn put(hosted: u64, active: u64, at_once: u64) -> f64 {
     let mut cluster = Cluster::new(NODES, hosted, true);
     cluster.run(Duration::from_secs(20));

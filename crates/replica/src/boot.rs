@@ -106,9 +106,9 @@ pub fn begin_epoch(log: &dyn LogStore, cluster: u64, node: NodeId) -> Result<Epo
     Ok(Epoch(record.epoch))
 }
 
-/// Reads the data from which a group's core is created. `state` is the log position of the last
-/// checkpoint. The log provides the entries after this position. If there is no checkpoint, the
-/// group starts with the membership `initial`.
+/// Reads the data from which a group's core (its consensus engine) is created. `state` is the log
+/// position of the last checkpoint. The log provides the entries after this position. If there is
+/// no checkpoint, the group starts with the membership `initial`.
 ///
 /// # Errors
 /// If the log is destroyed, if entries are missing between the state and the log, or if the log
@@ -133,9 +133,9 @@ pub fn boot_group(
     if first.0 > state.slot.0 + 1 {
         return Err(BootError::Gap { group, state: state.slot, first });
     }
-    // An intact log never ends before the state, for two reasons. Entries are durable in the log
-    // before a checkpoint contains them. Before the replica installs a snapshot, it resets the log
-    // to the slot of the snapshot.
+    // An intact log never ends before the last slot of the state, for two reasons. First, entries
+    // are durable in the log before a checkpoint contains them. Second, before the replica installs
+    // a snapshot, it resets the log to the slot of the snapshot.
     if found.last < state.slot {
         return Err(BootError::LogBehind { group, state: state.slot, last: found.last });
     }
@@ -159,7 +159,7 @@ pub fn boot_group(
 /// not use `core` again, but create another core from the changed log.
 ///
 /// # Errors
-/// If the engine does not support this, or the log cannot be written.
+/// If the engine does not support this change, or the log cannot be written.
 pub fn force_sole_member(
     log: &dyn LogStore,
     group: GroupId,

@@ -17,7 +17,7 @@ pub enum ReconfigureError {
     /// The leader has not committed an entry of its own term yet. The request had no effect.
     #[error("the new leader has not committed an entry yet: try again later")]
     NotServing,
-    /// Another change is running. The request had no effect.
+    /// Another membership change is running. The request had no effect.
     #[error("another membership change is not complete: wait for its end")]
     InProgress,
     /// The learner has not caught up enough to become a voter. The request had no effect.
@@ -46,7 +46,7 @@ pub enum ReconfigureError {
     Busy,
 }
 
-/// Says which node can handle the request, if that is known.
+/// Names the node that can handle the request, if the leader is known.
 fn whom_to_ask(leader: &Option<NodeId>) -> String {
     leader.map_or_else(String::new, |leader| format!(": send the request to node {leader}"))
 }

@@ -52,7 +52,7 @@ pub enum HostInput {
         group: GroupId,
         /// The id of the request. When the transfer has ended, the host returns
         /// [`HostEffect::Failed`] with this id, even after a success. A transfer adds no log entry,
-        /// so `Failed` is its only report.
+        /// so only `Failed` can report its end.
         id: ProposalId,
         /// The node of the new leader.
         to: NodeId,
@@ -60,7 +60,7 @@ pub enum HostInput {
     /// A request to change a group's membership. Either all changes are made or none. On success,
     /// the host delivers the log entry with the changes. This entry has the id of the request. On
     /// failure, the host returns [`HostEffect::ChangeRefused`] or [`HostEffect::Failed`] with the
-    /// id. The request is never forwarded.
+    /// same id. The request is never forwarded.
     Reconfigure {
         /// The id of the group.
         group: GroupId,
@@ -108,8 +108,8 @@ pub enum HostInput {
         /// Describes all pieces of the snapshot that are stored now.
         have: SnapshotPrefix,
     },
-    /// A piece of a snapshot was dropped, because it did not follow the pieces that were already
-    /// stored.
+    /// A piece of a snapshot was dropped, because it was not the next piece after the pieces that
+    /// were already stored.
     PieceStrange {
         /// The id of the group.
         group: GroupId,

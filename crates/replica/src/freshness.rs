@@ -51,7 +51,7 @@ mod tests {
         assert!(!freshness.is_within(age, Time(0)), "no barrier was passed");
         assert_eq!(freshness.age(Time(0)), None);
         freshness.passed(Time(7));
-        // A barrier that started earlier does not make the state more recent.
+        // A barrier that started before the recorded barrier does not make the state more recent.
         freshness.passed(Time(3));
         assert!(freshness.is_within(age, Time(16)) && !freshness.is_within(age, Time(17)));
         assert!(!freshness.is_within(Duration::ZERO, Time(7)));

@@ -34,7 +34,7 @@ fn panicked() -> StateError {
 
 impl SnapshotSource for IsolatedTransfer<dyn SnapshotSource> {
     fn meta(&self) -> SnapshotMeta {
-        // After a panic, return a snapshot at slot 0, which no request accepts.
+        // After a panic, return a snapshot at slot 0, which is too old for every request.
         run(true, || self.0.meta()).unwrap_or_default()
     }
 

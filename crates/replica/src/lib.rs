@@ -3,9 +3,9 @@
 //! # Threads and decisions
 //!
 //! The host makes decisions and never waits. The logic of the shell's threads is in separate types,
-//! so that a simulator can use it too: [`LogBatch`] for the log, [`Applier`] for the state machine
-//! of a group, and [`SnapshotTransfers`] for snapshots between nodes. The log operations of each
-//! group reach the log in the order in which the group's core returned them.
+//! so that a simulator can use this logic too: [`LogBatch`] for the log, [`Applier`] for the state
+//! machine of a group, and [`SnapshotTransfers`] for snapshots between nodes. The log operations of
+//! each group reach the log in the order in which the group's core returned them.
 
 #![forbid(unsafe_code)]
 

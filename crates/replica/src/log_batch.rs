@@ -46,8 +46,8 @@ pub struct Logged {
     /// Packets to send.
     pub packets: Vec<(NodeId, Packet)>,
     /// For each group, the last [`Mark`] whose operations are now durable. Pass it to the host in a
-    /// [`HostInput::Logged`](crate::HostInput::Logged). This also completes all earlier marks of
-    /// the group.
+    /// [`HostInput::Logged`](crate::HostInput::Logged). This input also confirms all earlier marks
+    /// of the group.
     pub marks: BTreeMap<GroupId, Mark>,
     /// Snapshots to install. Pass each to the [`Applier`](crate::Applier) of its group.
     pub installs: Vec<(GroupId, ApplyWork)>,
@@ -75,7 +75,7 @@ impl LogBatch {
         self.waiting.insert(place, Waiting::Logged { mark, packets: then });
     }
 
-    /// Adds the `Reset` of a [`HostEffect::Install`](crate::HostEffect::Install).
+    /// Adds the log operation `Reset` of a [`HostEffect::Install`](crate::HostEffect::Install).
     pub fn install(&mut self, group: GroupId, mark: Mark, meta: SnapshotMeta) {
         self.operations.push((group, vec![LogOp::Reset(Box::new(meta.clone()))]));
         self.waiting.push(Waiting::Install(Box::new(ApplyWork::Install { mark, meta })));
@@ -108,11 +108,11 @@ impl LogBatch {
     }
 
     /// Chooses operations for the next sync, and moves them to the front. Returns how many elements
-    /// of `operations` it has chosen. Together they have about `bytes_max` bytes.
+    /// of `operations` it has chosen. Together, the chosen elements have about `bytes_max` bytes.
     ///
-    /// If the batch is larger than `bytes_max`, the groups share these bytes equally: each group's
-    /// first operations come before the later operations of all other groups. The operations of one
-    /// group keep their order.
+    /// If the batch is larger than `bytes_max`, the groups share these bytes equally: the first
+    /// operations of all groups come first, and their later operations follow. The operations of
+    /// one group keep their order.
     #[must_use]
     pub fn begin_turn(&mut self, bytes_max: usize) -> usize {
         if self.operations.iter().map(size_bytes).sum::<usize>() <= bytes_max {
@@ -145,8 +145,8 @@ impl LogBatch {
         self.operations.iter().take_while(has_room).count()
     }
 
-    /// Removes the first elements of [`operations`](Self::operations), and returns them as a
-    /// separate batch, with the work that waits for them.
+    /// Removes the given number of elements from the front of [`operations`](Self::operations).
+    /// Returns them as a separate batch, with the work that waits for them.
     #[must_use]
     pub fn split_to(&mut self, elements: usize) -> Self {
         if elements == self.operations.len() {

@@ -33,8 +33,9 @@ impl Room {
         }
     }
 
-    /// Combines `self`, the free space for the log, with the state of checkpoints. While a
-    /// checkpoint waits for free space (`is_postponed`), the result is at best `Reserve`.
+    /// Returns the room that is left if checkpoints are also considered. `self` is the room for the
+    /// log alone. While a checkpoint waits for free space (`is_postponed`), `Enough` becomes
+    /// `Reserve`.
     #[must_use]
     pub fn with_checkpoint(self, is_postponed: bool) -> Self {
         if is_postponed { self.max(Self::Reserve) } else { self }

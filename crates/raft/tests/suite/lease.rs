@@ -1,4 +1,4 @@
-//! Tests reads under a lease (Ongaro's thesis, section 6.4.1).
+//! Tests reads under a leader lease (Ongaro's thesis, section 6.4.1).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests membership changes: the rules in chapter 4 of the thesis, and known bugs of other systems.
+//! Tests membership changes: the rules in chapter 4 of Ongaro's thesis, and known bugs of other
+//! systems.
 
 use conclave_consensus::{
     Input, Kind, Membership, MembershipChange as Change, NodeId, Outcome, ReadMode, Settings, Slot,
@@ -45,9 +46,9 @@ fn thesis_4_3_in_a_joint_configuration_both_majorities_must_agree() {
     }
 }
 
-/// Regression test: a leader was re-elected while it moved replicas to other nodes. It believed
-/// that a dead replica was active, and removed two other voters. The remaining voters could never
-/// form a quorum.
+/// Regression test: a leader was re-elected while it moved replicas to other nodes. The leader
+/// believed that a dead replica was active, and removed two other voters. The remaining voters
+/// could never form a quorum.
 #[test]
 fn a_silent_replica_is_not_active_after_an_election() {
     let mut cluster = led_by_one(RAFT, 3);
@@ -114,7 +115,8 @@ fn thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed() 
         assert!(cluster.deliver_at(0));
     }
     // Only replica 2 holds the entry that removes replica 2. Replica 1 does not know this entry, so
-    // it still needs the vote of replica 2. Replica 2 refuses, because its own log is longer.
+    // it still needs the vote of replica 2. Replica 2 refuses this vote, because its own log is
+    // longer.
     cluster.isolate(replica(2));
     cluster.network.clear();
     cluster.run(ELECTION * 3);
@@ -129,8 +131,8 @@ fn thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed() 
 }
 
 /// Replica 1, the last leader, is down. Only replica 3 knows that the learner, replica 4, has
-/// become a voter. So replica 3 asks for its vote. Replica 4 has the longest log, and replica 2 has
-/// the shortest log.
+/// become a voter. So replica 3 asks replica 4 for a vote. Replica 4 has the longest log, and
+/// replica 2 has the shortest log.
 #[test]
 fn thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote() {
     let mut cluster = Cluster::with(RAFT, 3, 1, 1, Settings::default());
@@ -164,8 +166,8 @@ fn thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote() {
     cluster.check_outcomes();
 }
 
-/// Only replica 3 knows that the learner, replica 4, has become a voter. So replica 3 asks for its
-/// vote. But replica 4 already follows a leader of a later term.
+/// Only replica 3 knows that the learner, replica 4, has become a voter. So replica 3 asks replica
+/// 4 for a vote. But replica 4 already follows a leader of a later term.
 #[test]
 fn thesis_4_2_2_a_learner_with_a_leader_ignores_a_candidate_of_an_earlier_term() {
     let mut cluster = Cluster::with(RAFT, 3, 1, 1, Settings::default());
@@ -341,7 +343,7 @@ fn a_new_replica_learns_the_first_members_from_slot_1() {
 }
 
 /// The first leader writes the initial members at slot 1. A second leader with an empty log can
-/// overwrite this entry, so it must write the members too.
+/// overwrite this entry, so the second leader must also write the members.
 #[test]
 fn each_leader_of_an_empty_log_writes_the_first_members_at_slot_1() {
     let mut cluster = Cluster::new(RAFT, 3, 1);

@@ -77,8 +77,8 @@ pub(crate) fn a_completed_write_does_not_count_for_truncated_entries() {
         assert!(cluster.deliver_at(0));
     }
     // Replica 3 is writing four entries to its disk. The other replicas crash before these entries
-    // are durable on their disks. After they restart, one of them becomes the leader of a later
-    // term, and replaces the four entries with one entry.
+    // are durable on their disks. After these replicas restart, one of them becomes the leader of a
+    // later term, and replaces the four entries with one entry.
     cluster.crash(replica(1));
     cluster.network.clear();
     assert_eq!(cluster.status(replica(2)).last, Slot(5));
@@ -110,7 +110,7 @@ pub(crate) fn a_truncated_entry_that_is_chosen_later_is_never_reported_dropped()
     let mut cluster = Cluster::new(RAFT, 5, 1);
     cluster.elect_this(replica(1));
     cluster.run(HEARTBEAT * 2);
-    // The entry reaches only replicas 1 and 2.
+    // The entry of the next proposal reaches only replicas 1 and 2.
     for id in 3..=5 {
         cluster.cut.insert((replica(1), replica(id)));
     }
@@ -118,7 +118,7 @@ pub(crate) fn a_truncated_entry_that_is_chosen_later_is_never_reported_dropped()
     cluster.run_until_idle();
     cluster.cut.clear();
     // Replicas 1 and 2 are isolated, and replica 3 wins the next election. Its no-op reaches only
-    // replica 1, so only replica 1 overwrites its entry.
+    // replica 1, so only replica 1 overwrites the proposal's entry.
     cluster.isolate(replica(1));
     cluster.isolate(replica(2));
     cluster.now = cluster.now.after(ELECTION * 3);

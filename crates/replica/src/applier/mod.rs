@@ -29,17 +29,19 @@ pub struct CheckpointPolicy {
     pub first_percent: u8,
 }
 
-/// Limit for the pending bytes, as a multiple of [`CheckpointPolicy::pending_bytes`]. At this
-/// limit, the group applies no entries until the running checkpoint has ended.
+/// Hard limit for the pending bytes, as a multiple of [`CheckpointPolicy::pending_bytes`]. The
+/// pending bytes are the bytes of the state that exist only in memory. At this limit, the group
+/// applies no entries until the running checkpoint has ended.
 const SATURATION: usize = 4;
 /// Maximum time from applying an entry until a checkpoint is due. `Applier::spread` can almost
 /// double this time. An almost idle group rarely reaches the limits of `CheckpointPolicy`. Without
 /// this maximum, its last checkpoint could be very old, and a restart would replay all later
 /// entries.
 const UNSAVED_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of empty entries (entries with no command) since the last checkpoint. More of
-/// them cause a new checkpoint. Each new leader adds one empty entry. These entries are cheap to
-/// store and to replay, so a few elections should not make an unused group write a checkpoint.
+/// Maximum number of empty entries (entries with no command) since the last checkpoint. Above this
+/// number, the group takes a new checkpoint. Each new leader adds one empty entry. These entries
+/// are cheap to store and to replay, so a few elections should not make an unused group write a
+/// checkpoint.
 const EMPTY_ENTRIES_MAX: u64 = 32;
 /// Minimum pause before a checkpoint that is due only because the state machine [asks for
 /// it](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
@@ -54,9 +56,9 @@ const REST_MAX: Duration = Duration::from_secs(10);
 const SPREAD: Duration = Duration::from_secs(2);
 /// Pause before the retry of a checkpoint that failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum delay per applied entry. The delay slows down clients while a checkpoint runs. It starts
-/// when the pending bytes reach half of their hard limit (see [`SATURATION`]), and grows with them.
-/// At the hard limit, the group applies no entries.
+/// Maximum delay per applied entry. The delay slows down clients while a checkpoint runs. The delay
+/// is zero until the pending bytes reach half of their hard limit (see [`SATURATION`]). Then it
+/// grows with the pending bytes. At the hard limit, the group applies no entries.
 const DELAY_MAX: Duration = Duration::from_micros(200);
 /// Maximum total delay before the entries of one batch are applied.
 const DELAY_TOGETHER_MAX: Duration = Duration::from_millis(20);
@@ -106,8 +108,8 @@ pub struct Applier {
     has_new_commands: bool,
     /// The log position of the running checkpoint.
     running: Option<SnapshotMeta>,
-    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found entries that are in
-    /// no checkpoint, whether completed or running.
+    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found entries that neither
+    /// a completed nor a running checkpoint contains.
     unsaved_since: Option<Time>,
     /// A checkpoint is due when this time has passed since `unsaved_since`.
     unsaved_max: Duration,
@@ -115,8 +117,8 @@ pub struct Applier {
     postponed: Option<(Box<dyn Job>, Time)>,
     /// Whether the last attempt to write the running checkpoint failed because the disk was full.
     is_postponed: bool,
-    /// The start time of the last checkpoint. [`due_checkpoint`](Self::due_checkpoint) resets it to
-    /// `None` when it notices that the checkpoint has ended.
+    /// The start time of the last checkpoint. [`due_checkpoint`](Self::due_checkpoint) resets this
+    /// field to `None` after the checkpoint has ended.
     began: Option<Time>,
     /// The earliest time for a checkpoint that the state machine asks for. Checkpoints with other
     /// causes can start earlier.
@@ -183,9 +185,9 @@ impl Applier {
         let delay = match self.waiting.front()? {
             ApplyWork::Entries(_) if self.is_replaced() => Duration::ZERO,
             ApplyWork::Entries(_) if self.is_saturated() => return None,
-            // An installation waits for the running checkpoint, because both write to the state
-            // engine. The exception is a checkpoint that was postponed because the disk is full:
-            // the installation replaces that checkpoint, and may free disk space.
+            // The installation of a snapshot waits for the running checkpoint, because both write
+            // to the state engine. The exception is a checkpoint that was postponed because the
+            // disk is full: the installation replaces that checkpoint, and may free disk space.
             ApplyWork::Install { .. } if self.is_checkpointing() && self.postponed.is_none() => {
                 return None;
             }
@@ -279,7 +281,8 @@ impl Applier {
     /// - A limit of the [`CheckpointPolicy`] is reached.
     /// - An applied command has waited too long for a checkpoint. The limit is one minute, plus up
     ///   to another minute that `spread` derives from the group's id.
-    /// - The state machine [asks for it](StateMachine::needs_checkpoint), and a pause has passed.
+    /// - The state machine [asks for a checkpoint](StateMachine::needs_checkpoint), and the pause
+    ///   after the last checkpoint is over.
     ///
     /// `now` must come from the same clock as the time that is passed to `Host::step`.
     pub fn due_checkpoint(&mut self, now: Time) -> Option<Box<dyn Job>> {
@@ -379,16 +382,18 @@ impl Applier {
         let is_at_limit = self.is_at_limit();
         let job = self.machine.checkpoint(self.at.clone())?;
         self.has_new_commands = false;
-        // Keep the replicas from taking their checkpoints at the same time. If this checkpoint is
-        // not caused by a limit, all replicas take it at about the same slot. So make the next one
-        // due at `first_percent` of the limits again. Each replica has a different `first_percent`.
+        // Keep the replicas from taking their checkpoints at the same time. If no limit of the
+        // policy causes this checkpoint, all replicas take it at about the same slot. So make the
+        // next checkpoint due at `first_percent` of the limits again. Each replica has a different
+        // `first_percent`.
         self.due_percent = if is_at_limit { 100 } else { self.policy.first_percent };
         self.running = Some(self.at.clone());
         Some(job)
     }
 
     /// Call this if the job of a checkpoint has failed with [`StateError::Full`]. `again` is a copy
-    /// of the job, which [`due_checkpoint`](Self::due_checkpoint) returns after a pause.
+    /// of the job. After a pause, [`due_checkpoint`](Self::due_checkpoint) returns this copy for a
+    /// retry.
     pub fn postpone(&mut self, again: Box<dyn Job>, now: Time) {
         self.postponed = Some((again, now.after(FULL_PAUSE)));
         self.is_postponed = true;
@@ -448,8 +453,9 @@ impl Applier {
 
     /// Whether a queued snapshot will replace a checkpoint that was postponed because the disk is
     /// full. If so, the entries ahead of the snapshot are applied regardless of the memory limit,
-    /// so that the installation can begin. Applying them needs little memory, because the core
-    /// delivers only a [window](conclave_consensus::Settings::apply_window_bytes) of entries.
+    /// so that the installation can begin. Applying these entries needs little memory, because the
+    /// core delivers only a limited [window](conclave_consensus::Settings::apply_window_bytes) of
+    /// entries that are not applied yet.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         let mut last_first = self.waiting.iter().rev();
@@ -522,8 +528,8 @@ fn has_one_reply_each(
 /// Corrects `replies[told..]`, so that each entry with a waiting client has exactly one reply:
 ///
 /// - Keeps the first reply of each such entry, or adds an empty reply if there is none.
-/// - Drops all other replies. They could tell a client that its command is applied before it really
-///   is.
+/// - Drops all other replies. Such a reply could tell a client too early that its command is
+///   applied.
 fn keep_first_replies(
     entries: &[Entry],
     waits: &dyn Fn(ProposalId) -> bool,

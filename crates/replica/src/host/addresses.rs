@@ -18,7 +18,7 @@ use conclave_consensus::{MEMBERS_MAX, Membership, NodeId, ReplicaId};
 /// Maximum length of the list [`Addresses::former`], and also of the list [`Addresses::heard`].
 const REMEMBERED_MAX: usize = MEMBERS_MAX;
 
-/// The nodes of one group's replicas, as far as this host knows them.
+/// Records on which node each replica of one group runs, as far as this host knows.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     in_force: Membership,
@@ -44,7 +44,7 @@ impl Addresses {
         heard.retain(|(replica, _)| !in_force.nodes.contains_key(replica));
     }
 
-    /// Returns the node of a replica, if this node is known.
+    /// Returns the node of a replica, if the host knows it.
     pub(super) fn of(&self, replica: ReplicaId) -> Option<NodeId> {
         let known = self.in_force.nodes.get(&replica).copied();
         known.or_else(|| find(&self.former, replica)).or_else(|| find(&self.heard, replica))

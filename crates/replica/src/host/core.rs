@@ -21,8 +21,8 @@ pub(super) struct Core {
     core: Box<dyn Consensus>,
     replica: ReplicaId,
     is_isolated: bool,
-    /// Whether the core has failed. This can be true only for isolated groups: a failure in any
-    /// other group ends the process.
+    /// Whether the core has failed. Only an isolated group can set this flag, because a failure in
+    /// a group that is not isolated ends the process.
     has_failed: Cell<bool>,
 }
 
@@ -86,8 +86,8 @@ impl Core {
         }
     }
 
-    /// For a failed core, the deadline is zero. So the host steps this core immediately, and
-    /// notices the failure.
+    /// The core's next deadline. For a failed core, the deadline is zero. So the host calls `step`
+    /// on this core immediately, and notices the failure.
     #[inline]
     pub(super) fn next_deadline(&self) -> Option<Time> {
         self.ask(|core| core.next_deadline()).unwrap_or(Some(Time(0)))

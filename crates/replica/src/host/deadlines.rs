@@ -10,8 +10,8 @@ use super::{Group, fetch::Fetch};
 /// Groups by deadline. Each group is listed under the time in `Group::indexed`.
 ///
 /// The real deadline can be later, because each message from the leader postpones a follower's
-/// deadline. The host then visits the group too early. One extra visit costs less than updating the
-/// index for each message.
+/// deadline. If the real deadline is later, the host visits the group too early. One extra visit
+/// costs less than updating the index for each message.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines(BTreeSet<(Time, GroupId)>);
 

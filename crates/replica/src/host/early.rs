@@ -1,8 +1,8 @@
 //! Keeps messages for groups that this node does not have yet.
 //!
-//! When a group is created, its nodes add the group at slightly different times. The first replica
-//! immediately asks the other replicas for their votes. If these early requests were dropped, the
-//! group would have no leader until the first replica asks again.
+//! When a group is created, its nodes add the group at slightly different times. The replica that
+//! is added first immediately asks the other replicas for their votes. If these early requests were
+//! dropped, the group would have no leader until the first replica asks again.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -56,8 +56,8 @@ impl Host {
     /// Delivers the messages that arrived shortly before a new group was added.
     pub(crate) fn deliver_early(&mut self, now: Time, group: GroupId) {
         let messages = self.early.take(now, group);
-        // Deliver the messages only to a replica that has never run. If it has run on this node
-        // before, the messages may have been meant for that earlier run.
+        // Deliver the messages only to a replica that has never run. If the replica has run on this
+        // node before, the messages may have been meant for that earlier run.
         let is_new = |status: Status| (status.last, status.ballot) == Default::default();
         if !self.status(group).is_some_and(is_new) {
             return;

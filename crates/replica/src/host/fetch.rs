@@ -16,19 +16,19 @@
 //! - A missing piece is requested again after a wait. The first wait is one timeout or twice the
 //!   average latency of a piece, whichever is longer. The wait doubles with each request, up to
 //!   eight times its first value, but never exceeds sixteen timeouts.
-//! - If a source is silent, the fetch changes to another source. It first waits for [`PATIENCE`]
-//!   timeouts or twice the usual interval between two pieces, whichever is longer. The fetch
-//!   prefers the source that the core named most recently. If there is no other source and nothing
-//!   was received, the fetch ends after [`SILENCE_MAX`] timeouts.
+//! - If a source is silent, the fetch changes to another source. Before this change, the fetch
+//!   waits for [`PATIENCE`] timeouts or twice the usual interval between two pieces, whichever is
+//!   longer. The fetch prefers the source that the core named most recently. If there is no other
+//!   source and nothing was received, the fetch ends after [`SILENCE_MAX`] timeouts.
 //! - If the next source has the same snapshot, the fetch continues where the previous source
 //!   stopped. If every source that answers has a different snapshot, the fetch first retries the
 //!   silent sources. The retries last one second per 16 MiB of received data, but at most 60
 //!   timeouts. If they fail, the fetch drops the received data, and starts again with another
 //!   snapshot.
 //! - A fetch also ends if it stores nothing for [`STANDSTILL_MAX`] timeouts, or if nothing was
-//!   received and no source can serve it. If the core still needs a snapshot, it requests one
-//!   again. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the next fetch can
-//!   continue with this data.
+//!   received and no source can send the snapshot. If the core still needs a snapshot, the core
+//!   requests one again. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the
+//!   next fetch can continue with this data.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -50,9 +50,9 @@ const STANDSTILL_MAX: u32 = 60;
 /// Number of [timeouts](super::HostConfig::piece_timeout) for which the received data is kept after
 /// a fetch has ended.
 pub(super) const KEPT_FOR: u32 = 120;
-/// Number of received bytes per second of retries. Before a fetch drops its received data, it
-/// retries the silent sources. The more data it would lose, the longer it retries:
-/// `bytes / WORTH_A_SECOND_BYTES` seconds.
+/// The amount of received data that justifies one second of retries. Before a fetch drops its
+/// received data, it retries the silent sources. The more data the fetch would lose, the longer it
+/// retries: `bytes / WORTH_A_SECOND_BYTES` seconds.
 const WORTH_A_SECOND_BYTES: u64 = 16 << 20;
 /// Maximum number of sources of a fetch. If the consensus core names more sources, the fetch
 /// forgets the oldest one.
@@ -124,7 +124,7 @@ struct Asked {
 /// A received piece of a snapshot.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Piece {
-    /// Describes all earlier pieces.
+    /// Describes all pieces before this piece.
     pub(super) after: SnapshotPrefix,
     pub(super) body: Bytes,
     /// Whether this is the last piece.
@@ -285,8 +285,8 @@ impl Fetch {
         self.ask(now, steps);
     }
 
-    /// Handles the report that storage has dropped `piece`, because it does not follow the stored
-    /// pieces. After a timeout, the fetch requests all remaining pieces again.
+    /// Handles the report that storage has dropped `piece`, because it is not the next piece after
+    /// the stored pieces. After a timeout, the fetch requests all remaining pieces again.
     pub(super) fn mismatched(&mut self, now: Time, piece: u64) {
         if piece >= self.handed {
             return;
@@ -416,8 +416,8 @@ impl Fetch {
     fn patience_ends(&self) -> Time {
         let timeouts = if self.sources.len() == 1 { SILENCE_MAX } else { PATIENCE };
         let ends = self.heard.after((self.timeout * timeouts).max(self.pace * 2));
-        // End the wait no later than `retry_until`. Ignore that limit if `heard` is later: the
-        // current source's last answer, or the first request to it, then came after `retry_until`.
+        // End the wait no later than `retry_until`. But ignore this limit if it had already passed
+        // when the current source last answered, or was first asked (the time `heard`).
         self.retry_until.filter(|until| *until > self.heard).map_or(ends, |until| ends.min(until))
     }
 

@@ -20,8 +20,9 @@ use super::{
 };
 use crate::{HostEffect, ProposeError};
 
-/// Maximum time for which the host keeps resending a command after its deadline, as a multiple of
-/// [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much earlier.
+/// Maximum time after a command's deadline for which the host keeps resending the command, as a
+/// multiple of [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much
+/// earlier.
 const PATIENCE: u32 = 3;
 /// Minimum time between two notifications by [`Host::announce_bindings`] for the same group.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -112,8 +113,8 @@ impl Host {
     /// unknown.
     ///
     /// Ignores the report if its first id is `ProposalId::NONE`. This id warns that the report may
-    /// be about an earlier copy of the command. This host learns the outcome from the chosen
-    /// entries instead.
+    /// be about an earlier copy of the command. In that case, this host learns the outcome from the
+    /// chosen entries.
     pub(super) fn refused(
         &mut self,
         group: GroupId,
@@ -138,7 +139,7 @@ impl Host {
         }
     }
 
-    /// Tells the other nodes that this new leader respects [bindings](super::in_flight), which
+    /// Tells the other nodes that this new leader supports [bindings](super::in_flight), which
     /// limit the ballot and the slots in which a forwarded command can be proposed. This
     /// notification precedes all other messages of the new ballot.
     pub(super) fn begin_to_lead(&mut self, group: GroupId, place: usize) {
@@ -178,7 +179,8 @@ impl Host {
         let group = note.group();
         if let (Some(leads), Some(g)) = (note.leads, self.groups.get_mut(group)) {
             g.in_flight.hear(leads);
-            // The outcome of forwarded commands may be decided already. So check the group now.
+            // The leader's announcement may decide the outcome of forwarded commands. So check the
+            // group now.
             self.touched.add(group, g);
             self.have_filled(group);
         }

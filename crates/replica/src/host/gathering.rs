@@ -2,8 +2,8 @@
 //! larger batches.
 //!
 //! Each batch costs a log record on every replica and several messages, even if it has only one
-//! command. On a node with many busy groups, most batches are small without gathering. The overhead
-//! per batch would then exceed the cost of the commands.
+//! command. Without gathering, most batches on a node with many busy groups would be small. The
+//! overhead per batch would exceed the cost of the commands.
 //!
 //! # Rules
 //!
@@ -18,8 +18,8 @@
 //!    commands, and ends when all proposed commands are chosen. If several batches in a row are
 //!    still incomplete when their wait ends, the missing clients have probably left. So the next
 //!    batch waits for only one round.
-//! 4. The host delays the commands on their way to the consensus engine, and keeps their order. For
-//!    the engine and for the other nodes, a gathered command is a command that has arrived a little
+//! 4. The host delays the commands on their way to the consensus engine, and keeps their order. So
+//!    to the engine and to the other nodes, a gathered command only seems to have arrived a little
 //!    later.
 //!
 //! [`HostConfig::gather_groups_min`]: super::HostConfig::gather_groups_min
@@ -45,7 +45,7 @@ const DRAINS: usize = 16;
 /// Commands that have arrived at the leader.
 #[derive(Debug)]
 pub(super) enum Arrived {
-    /// Commands of this node's clients. They fail at `until` if no leader is found.
+    /// Commands of this node's clients. The commands fail at `until` if no leader is found.
     Here { batch: Vec<Proposal>, until: Time },
     /// Commands that another node has forwarded.
     From { node: NodeId, batch: Vec<Proposal> },
@@ -140,7 +140,7 @@ impl Busy {
 
 impl Host {
     /// Handles commands that arrive. If this node leads the group and many groups are busy, gathers
-    /// the commands. Otherwise proposes them now.
+    /// the commands. Otherwise proposes the commands now.
     pub(super) fn arrive(&mut self, group: GroupId, arrived: Arrived) {
         let gathers = !self.config.gather_for.is_zero()
             && self.busy.groups() >= self.config.gather_groups_min;

@@ -14,8 +14,8 @@
 //!    each node must also increase ([`Taken`]). So the leader never proposes a copy that arrives
 //!    late or twice.
 //! 2. A leader appends batches in the order in which it accepts them. So once a command is chosen,
-//!    the outcome of each earlier command of the same node and ballot is final too: it is already
-//!    chosen, or it is lost.
+//!    the outcome of each earlier command of the same node and ballot is final too: the earlier
+//!    command is already chosen, or it is lost.
 //! 3. A command is lost if other entries are chosen in all slots that its binding allows.
 //! 4. In some engines, a new leader names the last [slot](conclave_consensus::LossRule::At) in
 //!    which commands of earlier ballots can be chosen. Once the log is chosen up to this slot, each
@@ -46,7 +46,7 @@ const RESEND_AFTER: Duration = Duration::from_millis(500);
 /// protects a slow leader from overload.
 const RESENT_BYTES_MAX: usize = 1 << 20;
 /// Initial value of [`InFlight::reach`]: how many slots beyond the end of the log a bound command
-/// may take. `reach` doubles each time it proves too small.
+/// may take. `reach` doubles each time it is too small for a batch.
 const REACH: u64 = 16;
 /// Maximum value of [`InFlight::reach`]: how many slots beyond the end of the log a bound command
 /// can take. The limit is necessary, because a new leader must fill all these slots with no-ops.
@@ -143,7 +143,7 @@ impl InFlight {
     /// batch must be sent without a binding, for one of these reasons:
     ///
     /// - The leader of `ballot` does not support bindings.
-    /// - Too many bytes are pending.
+    /// - The commands in flight have reached the total size `bytes_max`.
     /// - [`reach`](Self::reach) is above [`REACH_MAX`].
     pub(super) fn limit(&self, ballot: Ballot, bytes_max: usize) -> Option<Slot> {
         let leads = self.leads_in(ballot)?;
@@ -155,8 +155,8 @@ impl InFlight {
     }
 
     /// Call this when the leader has declined commands because their slot limit was too low. `last`
-    /// is the last slot of the leader's log. Doubles [`reach`](Self::reach) if it was too small for
-    /// these commands.
+    /// is the last slot of the leader's log. Doubles [`reach`](Self::reach) if `reach` was too
+    /// small for these commands.
     pub(super) fn reach_beyond(&mut self, last: Slot, declined: &[Sent]) {
         let known = self.leader_last.replace(last);
         let is_short = |sent: &Sent| known.is_some_and(|known| sent.upto.0 >= known.0 + self.reach);
@@ -215,9 +215,9 @@ impl InFlight {
     /// is lost if it is [bound](self). If it is unbound, its outcome stays unknown.
     pub(super) fn decided(&mut self, present: Ballot) -> Vec<Sent> {
         let delivered = self.delivered;
-        // Fast path: usually no command is decided yet. It is enough to check the oldest command
-        // and the oldest bound command. The commands are sorted by ballot, and the bound commands
-        // also by their slot limit.
+        // Fast path: usually no command is decided yet. The commands are sorted by ballot, and the
+        // bound commands also by their slot limit. So it is enough to check the oldest command and
+        // the oldest bound command.
         let is_earlier = self.sent.front().is_some_and(|oldest| oldest.ballot < present);
         let oldest_bound =
             if self.bound > 0 { self.sent.iter().find(|sent| sent.is_bound()) } else { None };

@@ -72,11 +72,11 @@ impl Host {
     }
 
     /// Removes the replica of a group. The host drops the group's effects that
-    /// [`drain`](Self::drain) has not returned yet. It ignores later inputs and packets for the
-    /// group. Pending requests get no answer.
+    /// [`drain`](Self::drain) has not returned yet. The host also ignores later inputs and packets
+    /// for the group. Pending requests get no answer.
     ///
-    /// If you add the group again, boot its core with another seed. With the same seed, the core
-    /// could accept a late answer to a message from its earlier run.
+    /// If you add the group again, boot its core with another random seed. With the same seed, the
+    /// core could accept a late answer to a message from its earlier run.
     pub fn remove_group(&mut self, group: GroupId) {
         let Some(gone) = self.groups.remove(group) else { return };
         self.deadlines.remove(group, &gone);

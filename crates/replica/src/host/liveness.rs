@@ -10,19 +10,21 @@
 //!    sleeping groups would rely on a replica that cannot act.
 //! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. When a
 //!    remote node returns, restarts or falls silent, the host immediately informs the groups whose
-//!    leader is on that node or on the local node. The other groups do not rely on that node while
-//!    they sleep, so the host informs them just before their next step.
-//! 3. A core's information about other nodes expires after some time. Before each step of the core,
-//!    the host renews this information if less than half of `alive_for` is left. The host reports
-//!    the leader's node first, because a follower checks that node for every request.
+//!    leader is on that node or on the local node. The remaining groups do not rely on that remote
+//!    node while they sleep. So the host informs each of them only just before the next step of its
+//!    core.
+//! 3. The host tells a core with `Input::Peer` until when another node counts as alive. Before each
+//!    step of the core, the host renews this report if it expires in less than half of `alive_for`.
+//!    The host reports on the leader's node first, because a follower checks that node for every
+//!    request.
 //! 4. A node keeps sending heartbeats after it removes its replica of a group. So heartbeats do not
-//!    reveal the removal, and the host must announce it to the group's other nodes. Each of them
-//!    then tells its core of this group, and no other core, that the sender is silent. The host
-//!    repeats the announcement after `alive_for`, because the first packet can be lost. If both
-//!    packets are lost, heartbeats are usually lost too, and the other nodes treat this node as
-//!    silent.
-//! 5. If a heartbeat changes nothing about a node's liveness, it costs the same for ten thousand
-//!    groups as for one.
+//!    reveal the removal, and the host must announce it to the group's other nodes. Each of these
+//!    nodes then reports the sender as silent, but only to the core of this group. The host repeats
+//!    the announcement after `alive_for`, because the first packet can be lost. If both packets are
+//!    lost, the sender's heartbeats are usually lost too, so the other nodes treat the sender as
+//!    silent anyway.
+//! 5. If a heartbeat changes nothing about a node's liveness, its cost is the same with ten
+//!    thousand groups as with one group.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -142,7 +144,7 @@ impl Nodes {
         }
     }
 
-    /// Tells a core which nodes are alive, if its information could be outdated.
+    /// Tells a core which nodes are alive, if the last report to this core could be outdated.
     pub(super) fn refresh(
         &self,
         now: Time,

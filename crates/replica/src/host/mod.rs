@@ -11,9 +11,11 @@
 //! - It forwards proposals to the leader's node. If the leader fails and a proposal is lost, the
 //!   host forwards the proposal to the next leader (see `in_flight`). While no leader is known,
 //!   proposals are *parked*: they wait, with limits for their number, bytes and time.
-//! - It fetches snapshots in pieces, from any source that can continue them (see `fetch`).
-//! - It exchanges heartbeats with every other node, one heartbeat for all groups together (see
-//!   `liveness`), and visits only groups that are due (see `deadlines`).
+//! - It fetches snapshots in pieces. If the sending node fails, another node can continue the
+//!   transfer (see `fetch`).
+//! - It exchanges heartbeats with the other nodes. One heartbeat serves all groups together (see
+//!   `liveness`). At a tick, the host visits only the groups whose deadline has passed (see
+//!   `deadlines`).
 
 mod addresses;
 mod core;
@@ -58,7 +60,7 @@ use crate::{
     groups::Groups,
 };
 
-/// Options of a host.
+/// The settings of a host.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
     /// The id of this node.
@@ -84,9 +86,9 @@ pub struct HostConfig {
     /// - After 10 timeouts, the fetch ends if it has received nothing and has no other node to ask.
     /// - After 60 timeouts without a stored piece, the fetch ends.
     pub piece_timeout: Duration,
-    /// Interval at which this node sends a heartbeat to every other node. One heartbeat serves all
-    /// shared groups and lets idle groups sleep (`Settings::quiesce`). With `None`, the default,
-    /// the host sends no heartbeats and ignores the heartbeats of other nodes.
+    /// Interval at which this node sends a heartbeat to each node with which it shares a group. One
+    /// heartbeat serves all shared groups and lets idle groups sleep (`Settings::quiesce`). With
+    /// `None`, the default, the host sends no heartbeats and ignores the heartbeats of other nodes.
     pub alive_every: Option<Duration>,
     /// Time for which a node counts as alive after a heartbeat. Use the length of an election
     /// timeout. This time should be several times `alive_every`. Default 1 s.
@@ -101,7 +103,7 @@ pub struct HostConfig {
 }
 
 impl HostConfig {
-    /// The default options for a node.
+    /// The default settings for a node.
     #[must_use]
     pub fn of(node: NodeId, epoch: Epoch) -> Self {
         Self {
@@ -132,7 +134,7 @@ pub struct HostCounters {
     pub leader_changes: u64,
     /// Snapshot fetches that were started or restarted.
     pub fetches: u64,
-    /// Interrupted fetches that continued with the data that they had already received.
+    /// Interrupted fetches that kept their received data and continued.
     pub fetches_resumed: u64,
     /// Fetches whose received data was dropped because no source could continue them.
     pub fetches_anew: u64,
@@ -177,8 +179,9 @@ struct Group {
     unpark_at: Option<Time>,
     /// The nodes of the other members.
     nodes: BTreeSet<NodeId>,
-    /// The time at which the core needs new information about the other nodes. Zero means that this
-    /// information has changed, so the core needs it before its next step.
+    /// The time at which the core needs a new report of which nodes are alive (`Input::Peer`). Zero
+    /// means that the nodes or their liveness have changed, so the core needs the report before its
+    /// next step.
     refresh_at: Time,
     /// The group's deadline in [`Deadlines`].
     indexed: Option<Time>,
@@ -218,15 +221,15 @@ pub struct Host {
     scratch: Vec<Effect>,
     /// The number of groups whose core needs the input `Applied` before it delivers more entries.
     awaiting_applied: usize,
-    /// Counter for the numbers of batches that are forwarded with a binding (see [`in_flight`]).
-    /// All groups share the counter, so a group that is removed and added again never reuses a
-    /// number.
+    /// This counter gives a number to each batch that is forwarded with a binding (see
+    /// [`in_flight`]). All groups share the counter, so a group that is removed and added again
+    /// never reuses a number.
     forwards: u64,
     /// The number of fetches since the node started. Each fetch gets its id from this counter,
     /// which all groups share.
     fetches: u64,
     counters: HostCounters,
-    /// How much room the disks of this node have.
+    /// How much free space the disks of this node have.
     room: Room,
     now: Time,
 }
@@ -288,8 +291,8 @@ impl Host {
         self.awaiting_applied > 0
     }
 
-    /// Processes one input. `now` must be read after the input arrived, and must never go
-    /// backwards.
+    /// Processes one input. The caller must read `now` from its clock after the input has arrived.
+    /// `now` must never go backwards.
     pub fn step(&mut self, now: Time, input: HostInput) {
         self.now = self.now.max(now);
         match input {
@@ -433,8 +436,8 @@ impl Host {
         self.call_core(group, |core, now| core.step(now, input))
     }
 
-    /// Calls a method of a core after updating the core's information about other nodes. A violated
-    /// invariant stops the node. Returns `None` for an unknown group.
+    /// Tells a core which nodes are alive, if necessary, and then calls a method of the core. A
+    /// violated invariant stops the node. Returns `None` for an unknown group.
     fn call_core(
         &mut self,
         group: GroupId,
@@ -561,8 +564,8 @@ impl Host {
                 }
                 Effect::FetchSnapshot { at_least, from } => self.fetch(group, at_least, &from),
                 Effect::InstallSnapshot { mark, meta } => {
-                    // `generation` numbers the state directories. Never lower it, because a later
-                    // fetch may already use a higher number.
+                    // `generation` numbers the state directories. Never lower this number, because
+                    // a later fetch may already use a higher number.
                     g.generation = g.generation.max(meta.generation);
                     // The snapshot does not show which forwarded commands it contains. So their
                     // outcome is unknown.

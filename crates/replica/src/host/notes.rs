@@ -4,16 +4,16 @@
 //! support notes, and ignore such a packet.
 //!
 //! A [`Binding`] limits the ballot and the slots in which the leader can propose a forwarded batch.
-//! It travels as the first element of the batch, with the empty proposal id. A host sends bindings
-//! only to a leader that has announced support for them.
+//! The binding travels as the first element of the batch, with the empty proposal id. A host sends
+//! bindings only to a leader that has announced support for them.
 
 use bytes::Bytes;
 use conclave_consensus::{Ballot, GroupId, LossRule, Proposal, ProposalId, ReplicaId, Slot};
 use conclave_transport::Packet;
 use prost::{DecodeError, Message as _};
 
-/// The request id in every [`Note`]. Hosts send each other notes as `Packet::Response`, so they
-/// need an id that no real request has.
+/// The request id in every [`Note`]. Hosts send each other notes as `Packet::Response`, so a note
+/// needs an id that no real request has.
 pub(crate) const NOTE: u64 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

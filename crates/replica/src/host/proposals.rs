@@ -4,7 +4,7 @@
 //! - It forwards the proposal to the leader's node.
 //! - It *parks* the proposal, which then waits until a leader is known.
 //!
-//! Reads, transfers and membership changes go only to this node's core.
+//! Reads, leadership transfers and membership changes go only to this node's core.
 
 use std::time::Duration;
 
@@ -104,8 +104,8 @@ impl Host {
     }
 
     /// Proposes the waiting (*parked*) batches again when their pause has ended. The retry is
-    /// needed because a leader can refuse proposals for a while, for example during a failing
-    /// transfer. If there is no leader, the batches keep waiting.
+    /// needed because a leader can refuse proposals for a while, for example during a leadership
+    /// transfer that later fails. If there is no leader, the batches keep waiting.
     pub(super) fn unpark_if_due(&mut self, group: GroupId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -194,8 +194,8 @@ impl Host {
         self.answer_change(group, id, result);
     }
 
-    /// Answers a membership change if the core has refused it. If the core has accepted the change,
-    /// it reports the outcome later.
+    /// Answers the request for a membership change if the core has refused the change. If the core
+    /// has accepted the change, the core reports the outcome later.
     fn answer_change(
         &mut self,
         group: GroupId,

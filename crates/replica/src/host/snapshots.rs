@@ -18,8 +18,8 @@ const UNKNOWN_NODE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Pause after a failed fetch while the disks of this node are almost full, as a multiple of
 /// [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout). An immediate retry would
-/// probably fail too. The pause does not end early when space becomes free: that space may be just
-/// the deleted data of the failed fetch.
+/// probably fail too. The pause does not end early when space becomes free. That space may come
+/// only from deleting the data of the failed fetch.
 const FULL_PAUSE: u32 = 40;
 
 /// A node that fetches a snapshot, but is not a known member of the group.
@@ -32,7 +32,8 @@ pub(super) struct UnknownNode {
 }
 
 impl Host {
-    /// Fetches a snapshot for the core. If a fetch is already running, only gives it more sources.
+    /// Fetches a snapshot for the core. If a fetch is already running, only adds more sources to
+    /// that fetch.
     pub(super) fn fetch(&mut self, group: GroupId, at_least: Slot, from: &[ReplicaId]) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -131,9 +132,9 @@ impl Host {
         }
     }
 
-    /// Ends the current fetch, and tells the core that it has failed. A pause follows, in which new
-    /// requests of the core fail immediately. The pause is longer if the disks of this node are
-    /// almost full.
+    /// Ends the current fetch, and tells the core that the fetch has failed. A pause follows, in
+    /// which the core's new requests for a snapshot fail immediately. The pause is longer if the
+    /// disks of this node are almost full.
     pub(super) fn fetch_failed(&mut self, group: GroupId) {
         let Some(g) = self.groups.get_mut(group) else { return };
         self.touched.add(group, g);

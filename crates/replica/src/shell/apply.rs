@@ -68,7 +68,8 @@ const TURN_MAX: Duration = Duration::from_micros(500);
 const ENTRIES_PER_PART: usize = 32;
 
 /// Number of applied entries after which the thread reports the results of all groups. Reporting in
-/// batches is cheap: a report wakes each receiver only once, however many results it contains.
+/// batches is cheap: a report wakes each receiver only once, even if the report contains many
+/// results.
 const ENTRIES_PER_REPORT: usize = 128;
 
 /// Results that the thread will report together: replies for clients, and inputs for the host.
@@ -127,10 +128,10 @@ struct Applying {
     /// Whether the thread looks for due checkpoints of this group.
     is_watched: bool,
     /// Whether this replica was removed and the other replicas no longer need it. Under
-    /// Multi-Paxos, they may still need it for some time: it may be the only replica that knows
-    /// that the removal is chosen.
+    /// Multi-Paxos, the others may still need a removed replica for some time, because it may be
+    /// the only replica that knows that the removal is chosen.
     is_released: bool,
-    /// Set if the group must end. The end waits until no checkpoint is running.
+    /// Set if the group must end. The group ends only after its running checkpoint has finished.
     ending: Option<Ending>,
 }
 

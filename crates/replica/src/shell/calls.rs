@@ -28,7 +28,7 @@ pub trait Answerer: Send + Sync + fmt::Debug {
 }
 
 /// Sends the answer to a request. If the responder is dropped, the other node gets no answer, and
-/// its timeout ends the request.
+/// its request times out.
 #[derive(Debug)]
 pub struct Responder {
     to: NodeId,
@@ -95,8 +95,8 @@ impl Calls {
     }
 
     /// Handles the requests and responses of services, and removes them from the packets. The
-    /// remaining packets are for the host. They include responses with the id [`NOTE`], which are
-    /// messages between hosts.
+    /// remaining packets are for the host. These packets include responses with the id [`NOTE`],
+    /// which are messages between hosts.
     pub(crate) fn receive(
         &self,
         from: NodeId,

@@ -3,7 +3,8 @@
 use conclave_consensus::Time;
 
 /// Reads CLOCK_BOOTTIME, the clock that all hosts of this crate use. This clock is monotonic, and
-/// continues while the machine is suspended. So leases expire even while the machine is suspended.
+/// continues while the machine is suspended. So leader leases expire even while the machine is
+/// suspended.
 #[must_use]
 pub fn now() -> Time {
     let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);

@@ -1,4 +1,4 @@
-//! Options of a [`Shell`](super::Shell), which runs the groups of a node in several threads.
+//! The settings of a [`Shell`](super::Shell), which runs the groups of a node in several threads.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -6,10 +6,10 @@ use conclave_consensus::{Entry, Epoch, GroupId, NodeId};
 
 use crate::{CheckpointPolicy, HostConfig};
 
-/// Options of a [`Shell`](super::Shell).
+/// The settings of a [`Shell`](super::Shell).
 #[derive(Clone, Debug)]
 pub struct ShellConfig {
-    /// Options of the host.
+    /// The settings of the host.
     pub host: HostConfig,
     /// Determines when checkpoints are taken.
     pub checkpoint: CheckpointPolicy,
@@ -31,9 +31,9 @@ pub struct ShellConfig {
     /// [`HostConfig::piece_timeout`], and the fetch gives up.
     pub serve_bytes_per_second: Option<u64>,
     /// Idle time after which a group may [unload](conclave_storage::StateMachine::unload) its data.
-    /// The actual delay is between this time and twice this time. This option affects only groups
-    /// that were added to the running shell. `None`, the default, means that no group unloads its
-    /// data.
+    /// The actual idle time is between this value and twice this value. This setting affects only
+    /// groups that were added to the running shell. `None`, the default, means that no group
+    /// unloads its data.
     pub unload_after: Option<Duration>,
     /// Receives events of the groups, for example for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,
@@ -51,7 +51,7 @@ pub trait ShellObserver: Send + Sync + fmt::Debug {
 }
 
 impl ShellConfig {
-    /// The default options for a node. `epoch` is the result of
+    /// The default settings for a node. `epoch` is the result of
     /// [`begin_epoch`](crate::begin_epoch).
     #[must_use]
     pub fn of(node: NodeId, epoch: Epoch) -> Self {

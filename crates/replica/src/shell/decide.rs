@@ -1,6 +1,6 @@
 //! Runs the task that passes inputs to the host and distributes the host's effects. This task never
-//! waits for a disk, so it can run on the transport's runtime without blocking it. One thread can
-//! then both receive a peer's message and send the host's answer.
+//! waits for a disk, so it can run on the transport's runtime without blocking this runtime. As a
+//! result, the same thread can both receive a peer's message and send the host's answer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,7 @@ const READS_EVERY: Duration = Duration::from_millis(50);
 pub(super) async fn run(shared: Arc<Shared>, host: Host, groups: Vec<Arc<Group>>) {
     let groups = groups.into_iter().map(|group| (group.id, group)).collect();
     step_on(&shared, host, groups).await;
-    // The mailbox is closed now. Drop its last inputs, so that callers no longer wait for an
+    // The mailbox is closed now. Drop its last inputs, so that their callers stop waiting for an
     // answer.
     shared.inbox.clear();
 }
@@ -68,8 +68,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         if !shared.inbox.take(&mut alarm, wait, &mut inputs).await {
             return;
         }
-        // Read the clock only after the inputs have arrived. An earlier reading could make an
-        // expired lease or timeout look valid.
+        // Read the clock only after the inputs have arrived. A time that was read earlier could
+        // make an expired lease or timeout look valid.
         let now = clock::now();
         for input in inputs.drain(..) {
             match input {
@@ -152,8 +152,8 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
 const JOINED_BYTES: usize = 1 << 20;
 
 /// Proposals that the task took from the mailbox at the same time, joined into one batch per group.
-/// Joining lets the host call each core only once, even if the groups' proposals arrive
-/// interleaved.
+/// So the host calls each core only once, even if the proposals of different groups arrive mixed
+/// together.
 #[derive(Default)]
 struct Proposals(BTreeMap<GroupId, Joined>);
 

@@ -3,13 +3,14 @@
 //! A group ends on this node if a caller stops the group, if the membership no longer contains this
 //! node's replica, or if the group fails. In each case, the threads of the shell end their work for
 //! the group in this order:
-//! 1. The host's task stops stepping the core, and fails all waiting requests.
+//! 1. The host's task stops passing inputs to the core, and answers all waiting requests with an
+//!    error.
 //! 2. The log thread makes the last operations durable.
 //! 3. The apply thread waits for a running checkpoint.
-//! 4. The catch-up thread drops the transfers and the state machine.
+//! 4. The catch-up thread drops the snapshot transfers and the state machine.
 //!
 //! Each thread first passes on all earlier results of the group, and then the [`Ending`]. So if the
-//! group is added again later, it gets no results from its earlier run.
+//! group is added again later, the group gets no results from its earlier run.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ pub enum GroupEnd {
     /// The state engine failed.
     #[error("the state of the group failed: {0}")]
     State(StateError),
-    /// A part of the group panicked.
+    /// A component of the group, such as its core or its state machine, panicked.
     #[error("the {0} of the group panicked")]
     Panicked(&'static str),
     /// The group or the whole shell was stopped, or the shell does not have this group.

@@ -14,7 +14,7 @@ pub enum Fatal {
     State {
         /// The id of the group.
         group: GroupId,
-        /// The error of the engine.
+        /// The error of the state engine.
         r#source: conclave_storage::StateError,
     },
     /// A core found a violated invariant.

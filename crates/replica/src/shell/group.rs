@@ -1,4 +1,4 @@
-//! The data of a group that the shell's threads and handles share.
+//! The data that the shell's threads and handles share for each group.
 
 use std::sync::{
     Arc,
@@ -22,7 +22,7 @@ pub struct Role {
     pub serving: bool,
 }
 
-/// The data of a group that several threads use.
+/// The data that several threads share for one group.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: GroupId,
@@ -64,8 +64,8 @@ impl Group {
         }
     }
 
-    /// Call this after the host has stopped stepping the group. Fails all waiting reads, and
-    /// publishes that this node knows no leader.
+    /// Call this after the host has stopped passing inputs to the group's core. Fails all waiting
+    /// reads, and publishes that this node knows no leader.
     pub(super) fn close(&self) {
         self.gate.fail_all();
         self.role.send_modify(|role| (role.leader, role.serving) = (None, false));

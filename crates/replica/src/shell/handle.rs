@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{HostCounters, HostInput, ProposeError, ReconfigureError, Room};
 
-/// A handle of a running [`Shell`](super::Shell), which runs the groups of a node. It is cheap to
-/// clone.
+/// A handle of a running [`Shell`](super::Shell), which runs the groups of a node. The handle is
+/// cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(super) shared: Arc<Shared>,
@@ -81,9 +81,9 @@ impl Handle {
     /// and the number `n` of the group's other unanswered proposals. The proposal counts until the
     /// guard is dropped.
     ///
-    /// The shell accepts the proposal only if the node has room for it and for `n` more. So one
-    /// group can use at most half of the node's limit, even if its proposals pile up without a
-    /// quorum.
+    /// The shell accepts the proposal only if the node's limit on unanswered proposals allows this
+    /// proposal and `n` more. So one group can use at most half of this limit, even if the group
+    /// has no quorum and gets more and more proposals.
     fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, usize) {
         if self.shared.has_one_group() {
             return (None, 0);
@@ -95,8 +95,8 @@ impl Handle {
         (counted, others)
     }
 
-    /// How much room the disks of this node have. Check this before you propose a command: if there
-    /// is no room, the command waits for free space.
+    /// How much free space the disks of this node have. Check this before you propose a command: if
+    /// the disks are full, the command waits for free space.
     #[must_use]
     pub fn room(&self) -> Room {
         *self.shared.room.borrow()
@@ -108,7 +108,7 @@ impl Handle {
     /// The call returns after this node has applied the log entry with the changes. If the voters
     /// change, the group may still be in a *joint* configuration when the call returns: the old and
     /// the new voters decide together. The engine leaves the joint configuration by itself. Watch
-    /// [`membership`](Self::membership) to see when.
+    /// [`membership`](Self::membership) to learn when this happens.
     ///
     /// There is no time limit. If the caller drops the future after a timeout, the outcome is
     /// unknown.
@@ -160,8 +160,8 @@ impl Handle {
         self.shared.groups.read(group, |of| of.membership())
     }
 
-    /// Returns after this node's state contains every write that was acknowledged before the call.
-    /// Waits for a leader without a time limit.
+    /// Waits until this node's state contains every write that was acknowledged before the call. If
+    /// there is no leader, waits for one without a time limit.
     ///
     /// # Errors
     /// See [`BarrierError`]. The call does not fail if there is no leader, so the caller should set
@@ -170,7 +170,7 @@ impl Handle {
         self.read_barrier_within(group, Duration::ZERO).await
     }
 
-    /// Returns after this node's state contains every write that was acknowledged at least `age`
+    /// Waits until this node's state contains every write that was acknowledged at least `age`
     /// before the call. If the state is known to be recent enough, the call returns immediately. If
     /// a running read barrier started recently enough, the call waits for it and starts no new
     /// barrier.
@@ -193,7 +193,8 @@ impl Handle {
     }
 
     /// The maximum age of this node's state: the state contains every write that was acknowledged
-    /// at least this long ago. `None` if this is unknown, because no read barrier has passed yet.
+    /// at least this long ago. `None` if this is unknown, because no read barrier has completed
+    /// yet.
     #[must_use]
     pub fn state_age(&self, group: GroupId) -> Option<Duration> {
         self.shared.groups.read(group, |of| of.gate.age(clock::now())).flatten()
@@ -213,7 +214,7 @@ impl Handle {
         self.shared.send_to_host(HostInput::Transfer { group, id, to });
     }
 
-    /// Like [`transfer`](Self::transfer), but returns after the transfer has ended. `Ok` means that
+    /// Like [`transfer`](Self::transfer), but waits until the transfer has ended. `Ok` means that
     /// this node no longer leads. [`role`](Self::role) then shows the next leader.
     ///
     /// # Errors
@@ -308,9 +309,9 @@ impl Handle {
     }
 }
 
-/// Yields to the runtime's other ready tasks, and then starts the next read barrier by dropping
-/// `baton`. During the delay, reads that have already arrived on a connection can join this
-/// barrier.
+/// Starts the next read barrier by dropping `baton`, but first yields to the runtime's other ready
+/// tasks. These tasks can add reads that have already arrived on a connection, so that the same
+/// barrier also serves these reads.
 fn pass_on(baton: Option<Baton>) {
     if let Some(baton) = baton {
         tokio::spawn(async move {

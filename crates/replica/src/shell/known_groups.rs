@@ -1,5 +1,5 @@
-//! The table in which the handles of a shell find its groups. The threads of the shell have their
-//! own tables, so that they need no lock.
+//! The table in which the handles of a shell find the shell's groups. The threads of the shell have
+//! their own tables, so that they need no lock.
 
 use std::sync::Arc;
 

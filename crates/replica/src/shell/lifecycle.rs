@@ -20,8 +20,8 @@ pub enum AddError {
     /// The data of the group is inconsistent.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The shell already has this group. This includes a group that has ended by itself, until
-    /// [`Handle::stop_group`] is called.
+    /// The shell already has this group. The shell keeps even a group that has ended by itself,
+    /// until [`Handle::stop_group`] is called.
     #[error("the node already has group {0}: stop it first")]
     Exists(GroupId),
     /// The group's log is destroyed.
@@ -54,8 +54,8 @@ impl Handle {
     /// [`ended`](Self::ended) reports the failure. In contrast, the failure of a group passed to
     /// [`Prepared::new`](super::Prepared::new) stops the whole shell.
     ///
-    /// If the group ran before in this process, boot its core with another seed. With the same
-    /// seed, the core could accept a late answer to a message from its earlier run.
+    /// If the group ran before in this process, boot its core with another random seed. With the
+    /// same seed, the core could accept a late answer to a message from its earlier run.
     ///
     /// # Errors
     /// See [`AddError`].
@@ -86,11 +86,11 @@ impl Handle {
     }
 
     /// Stops a group on this node. When the call returns, no thread of the shell uses the group's
-    /// state machine or its state. Callers that wait for the group get the error `Stopped`. Does
-    /// nothing if the shell does not have the group.
+    /// state machine or the group's state. Callers that wait for an answer from the group get the
+    /// error `Stopped`. Does nothing if the shell does not have the group.
     ///
-    /// If the whole shell is stopping, the call returns without waiting for the threads.
-    /// [`Shell::stop`](super::Shell::stop) waits for them instead.
+    /// If the whole shell is stopping, the call returns without waiting for the threads. In that
+    /// case, [`Shell::stop`](super::Shell::stop) waits for the threads.
     pub async fn stop_group(&self, group: GroupId) {
         let shared = &self.shared;
         let Some(group) = shared.groups.read(group, Arc::clone) else { return };

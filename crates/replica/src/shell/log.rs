@@ -18,11 +18,11 @@ use crate::{HostInput, LogBatch, Logged, Room};
 
 /// Pause before the next attempt to write to a full disk.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
-/// Interval at which an idle thread checks how much room the disk has.
+/// Interval at which the thread checks the free space on the disk while the thread is idle.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Approximate number of bytes that the thread writes before it syncs the log and takes new jobs.
-/// The limit applies only if the node has several groups. It keeps a group that writes a lot from
-/// delaying the others for long.
+/// The limit applies only if the node has several groups. With this limit, a group that writes a
+/// lot cannot delay the other groups for long.
 const TURN_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! A bounded queue to a thread or a task. The receiver takes all items at once, so one wake-up
+//! A bounded queue to a thread or a task. The receiver takes all items together, so one wake-up
 //! serves everything that has arrived.
 
 use std::{pin::Pin, time::Duration};
@@ -9,8 +9,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// A queue with many senders and one receiver. A thread waits on a [`Condvar`], a task on a
-/// [`Notify`].
+/// A queue with many senders and one receiver. If the receiver is a thread, it waits on a
+/// [`Condvar`]. If it is a task, it waits on a [`Notify`].
 #[derive(Debug)]
 pub(crate) struct Mailbox<T, B = Condvar> {
     state: Mutex<State<T>>,
@@ -92,7 +92,7 @@ impl<T, B: Bell> Mailbox<T, B> {
             state.items.append(items)
         }
         // A full queue must wake the receiver now, because `offer` refuses further items without
-        // waking it.
+        // waking the receiver.
         if state.items.len() >= self.items_max || urgent() {
             self.wake(state);
         }
@@ -133,8 +133,8 @@ impl<T, B: Bell> Mailbox<T, B> {
 }
 
 impl<T> Mailbox<T, Condvar> {
-    /// Waits at most `wait` for items, and moves them to `into`, which must be empty. Returns
-    /// `false` if the mailbox is closed and empty.
+    /// Waits for items, at most for the duration `wait`, and moves them to `into`, which must be
+    /// empty. Returns `false` if the mailbox is closed and empty.
     pub(crate) fn take(&self, wait: Option<Duration>, into: &mut Vec<T>) -> bool {
         debug_assert!(into.is_empty(), "the buffer for the items must be empty");
         let mut state = self.state.lock();
@@ -195,8 +195,8 @@ impl<T> Mailbox<T, Notify> {
             state.waiting = state.items.is_empty() && !state.closed;
             state.waiting
         };
-        // A notification can arrive between the check above and the wait below. `Notify` stores it,
-        // so the wait ends immediately.
+        // A notification can arrive between the check above and the wait below. `Notify` stores the
+        // notification, so the wait ends immediately.
         match wait {
             // Yield even if items are waiting, so that a constant stream of items cannot starve
             // other tasks. Items that arrive meanwhile are taken too.

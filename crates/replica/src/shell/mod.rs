@@ -1,11 +1,11 @@
-//! The shell: a task and several threads around a [`Host`](crate::Host). They wait for clocks,
-//! disks and sockets, and the host makes the decisions.
+//! The shell: a task and several threads around a [`Host`](crate::Host). The task and the threads
+//! wait for clocks, disks and sockets. The host makes the decisions.
 //!
 //! - The host's task usually runs on the transport's runtime. It waits for its mailbox and the next
-//!   deadline, steps the host, and carries out the host's effects.
+//!   deadline, passes inputs to the host, and carries out the host's effects.
 //! - The thread `log` waits for its mailbox and the disk. It appends the operations of all groups
-//!   and syncs them together. After the sync, it gives the host's task the packets that had to
-//!   wait, and this task sends them.
+//!   and syncs them together. After the sync, the thread passes the packets that waited for this
+//!   sync to the host's task, which sends them.
 //! - The thread `apply` waits for its mailbox. It applies chosen entries, answers clients, and
 //!   releases waiting reads.
 //! - The thread `checkpoint` waits for its mailbox and the disk. It writes checkpoints.

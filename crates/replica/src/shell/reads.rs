@@ -5,11 +5,12 @@
 //! during a barrier are collected and share the next barrier.
 //!
 //! Some reads accept a stale state, up to a maximum age. Such a read can also use an earlier
-//! barrier that started at most that long ago. The read first tries the last completed barrier, and
-//! then the running barriers. If all are too old, it needs a new barrier.
+//! barrier, if the time since the start of this barrier is at most the maximum age. The read first
+//! tries the last completed barrier, and then the running barriers. If all these barriers are too
+//! old, the read needs a new barrier.
 //!
-//! If a barrier fails because there is no leader, it is started again. The retries have no time
-//! limit, so callers must set their own timeout.
+//! If a barrier fails because there is no leader, the barrier is started again. The retries have no
+//! time limit, so callers must set their own timeout.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -55,7 +56,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct WaitingRead {
     pub(crate) turn: oneshot::Receiver<Turn>,
-    /// The [`Baton`], if this reader must start the barrier. Dropping the baton starts it.
+    /// The [`Baton`], if this reader must start the barrier. Dropping the baton starts the barrier.
     pub(crate) baton: Option<Baton>,
 }
 
@@ -97,8 +98,8 @@ struct State {
 }
 
 /// The duty to start the next read barrier, which all waiting reads will share. Dropping the baton
-/// starts the barrier. Before the drop, the holder lets other tasks run, so that they can add their
-/// reads.
+/// starts the barrier. The holder of the baton first lets other tasks run, so that they can add
+/// their reads.
 #[derive(Debug)]
 pub(crate) struct Baton(Arc<ReadGate>);
 
@@ -190,7 +191,7 @@ impl ReadGate {
         drop(baton);
     }
 
-    /// Returns a `Baton`, whose drop starts the next barrier. Returns `None` if a reader already
+    /// Returns a `Baton`. Dropping it starts the next barrier. Returns `None` if a reader already
     /// has the baton, or if no barrier can start now.
     fn baton(self: &Arc<Self>, state: &mut State) -> Option<Baton> {
         if state.baton || !self.may_begin(state) {
@@ -287,10 +288,11 @@ impl ReadGate {
 }
 
 impl State {
-    /// Releases the readers of a barrier whose entries are applied. The first reader that still
-    /// waits gets the baton, and so starts the next barrier.
+    /// Releases the readers of a barrier after the entries that the barrier requires are applied.
+    /// The first reader that still waits gets the baton, and so starts the next barrier.
     ///
-    /// Do not drop the baton in this method. The drop locks the state again, which would deadlock.
+    /// Do not drop the baton in this method. Dropping the baton locks the gate's state a second
+    /// time, which would deadlock.
     fn release(&mut self, round: Round, baton: &mut Option<Baton>) {
         self.freshness.passed(round.began);
         self.readers -= round.readers.len();
@@ -439,7 +441,8 @@ mod tests {
         drop(first.baton.take());
         let asked = clock::now();
         while clock::now() <= asked {}
-        // These reads arrive while the barrier runs, and while its entries are not applied yet.
+        // The second read arrives while the barrier runs. The third read arrives after the barrier
+        // is confirmed, but before the entries that the barrier requires are applied.
         let mut second = enter_at(clock::now()).unwrap();
         gate.confirmed(ReadId(1), Slot(5));
         let mut third = enter_at(clock::now()).unwrap();

@@ -21,8 +21,8 @@ pub struct GroupSetup {
 }
 
 /// The reason why a shell does not start with the given groups.
-/// [`Prepared::start`](super::Prepared::start) returns it inside an [`io::Error`] of the kind
-/// `InvalidInput`.
+/// [`Prepared::start`](super::Prepared::start) returns this error inside an [`io::Error`] of the
+/// kind `InvalidInput`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupError {
     /// Two setups have the same group.
@@ -107,8 +107,8 @@ pub(super) fn check_group(
     if status.applied != state.slot {
         return Err(SetupError::Core { group, core: status.applied, state: state.slot });
     }
-    // Compare the members only if the log has no entries after the last slot of the state. Later
-    // entries may have changed the membership.
+    // Compare the members only if the log has no entries after the last slot of the state, because
+    // such entries may have changed the membership.
     if status.last == state.slot && status.config.nodes != state.config.nodes {
         let (core, state) = (members(&status.config), members(&state.config));
         return Err(SetupError::Membership { group, core, state });

@@ -30,11 +30,11 @@ use super::{
 use crate::{Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room};
 
 /// Maximum queue length of the catch-up thread. At this length, the thread refuses requests for
-/// snapshot pieces, and the requesting nodes must ask again. The thread always accepts all other
-/// jobs.
+/// snapshot pieces, and the requesting nodes must ask again. The limit does not apply to other
+/// kinds of jobs.
 const CATCHUPS_MAX: usize = 1_024;
 
-/// Number of low bits in a read barrier's id. These bits count the barriers of one group. The
+/// The lowest `BARRIER_BITS` bits of a read barrier's id count the barriers of one group. The
 /// higher bits identify the group: they hold the value that [`Shared::created`] had when the group
 /// was added.
 const BARRIER_BITS: u32 = 40;
@@ -43,7 +43,7 @@ const BARRIER_BITS: u32 = 40;
 pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) groups: KnownGroups,
-    /// The number of groups that were created. A group that is added again counts as another group.
+    /// The number of groups that were created. A group that is added again counts as a new group.
     created: AtomicU64,
     reads_max: usize,
     pub(super) checkpoint: CheckpointPolicy,
@@ -193,8 +193,8 @@ impl Shared {
     }
 
     /// Publishes how much free space this node's disks have. `of_log` is the free space for the
-    /// log. While a checkpoint waits for free space, the published value is at best
-    /// [`Room::Reserve`]. Only the log thread calls this.
+    /// log. While a checkpoint waits for free space, this method publishes [`Room::Reserve`] in
+    /// place of `Room::Enough`. Only the log thread calls this.
     pub(super) fn publish_room(&self, of_log: Room) {
         let is_postponed = self.checkpoints_postponed.load(Ordering::Relaxed) > 0;
         let room = of_log.with_checkpoint(is_postponed);

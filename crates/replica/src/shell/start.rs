@@ -40,9 +40,9 @@ impl Prepared {
         Arc::new(Inlet(Arc::clone(&self.shared)))
     }
 
-    /// Starts the threads, and the host as a task on `runtime`. If possible, pass the transport's
-    /// runtime, so that one thread can receive a peer's message and send the answer. The tasks of
-    /// this runtime must not block, because that would delay heartbeats.
+    /// Starts the threads, and runs the host as a task on `runtime`. If possible, pass the
+    /// transport's runtime, so that one thread can receive a peer's message and send the answer.
+    /// The tasks of this runtime must not block, because that would delay heartbeats.
     ///
     /// # Errors
     /// If the operating system cannot start a thread, or if the data of the groups is inconsistent.
@@ -106,7 +106,8 @@ impl Prepared {
     }
 }
 
-/// The threads and the task of a running host. Dropping the shell stops them without waiting.
+/// The threads and the task of a running host. Dropping the shell stops them, but does not wait
+/// until they have ended.
 #[derive(Debug)]
 pub struct Shell {
     shared: Arc<Shared>,
@@ -120,13 +121,13 @@ impl Shell {
         Handle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Stops the threads and waits for them. Acknowledged data is durable, and waiting callers get
-    /// the error `Stopped`.
+    /// Stops the threads and waits for them. No acknowledged data is lost. Callers that still wait
+    /// for an answer get the error `Stopped`.
     pub fn stop(mut self) {
         self.shared.close();
         for thread in self.threads.drain(..) {
             // `join` fails if the thread has panicked. Ignore this, because the thread has already
-            // reported it.
+            // reported the panic.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! Tests that the groups of a shell do not wait for a busy group.
+//! Tests that the groups of a shell are not blocked by one busy group.
 
 use std::{
     sync::Arc,

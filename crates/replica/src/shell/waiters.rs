@@ -39,7 +39,7 @@ impl Outcome for Result<(), ReconfigureError> {
     }
 }
 
-/// Sending fails if the client has given up. The methods ignore such failures.
+/// Sending an answer fails if the client has given up. The methods below ignore such failures.
 impl Waiting {
     /// Reports that the entry was applied.
     fn answer(self, reply: Bytes) {
@@ -85,8 +85,8 @@ impl Waiters {
         ProposalId::new(self.node, self.epoch, self.counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Registers a client that waits for an answer from a group. Returns `None` unless there is
-    /// room for `1 + others` more clients.
+    /// Registers a client that waits for an answer from a group. Returns `None` if `1 + others`
+    /// more clients would exceed the limit on waiting clients.
     pub(crate) fn wait<T: Outcome>(
         self: &Arc<Self>,
         group: GroupId,
@@ -151,7 +151,7 @@ impl Waiters {
         }
     }
 
-    /// Reports a failure to all clients that wait for a group.
+    /// Reports a failure to all clients that wait for an answer from a group.
     pub(crate) fn fail_group(&self, group: GroupId, why: ProposeError) {
         for (_, (_, waiting)) in self.waiting.lock().extract_if(|_, (of, _)| *of == group) {
             waiting.fail(why);

@@ -10,18 +10,18 @@
 //! is late or comes from another sender.
 //!
 //! With each request, a receiver sends the prefix that it has stored. A *source* (a sending node)
-//! continues the transfer only if its own snapshot starts with the same bytes. So the previous
-//! source can continue, even after a restart. Another source can continue if it has an equal
-//! checkpoint. If a source does not remember sending the stored pieces, it first reads them from
-//! its own disk to verify the prefix.
+//! continues the transfer only if its own snapshot starts with the same bytes. So the source that
+//! sent the stored pieces can continue, even after a restart. Another source can continue if it has
+//! an identical checkpoint. If a source does not remember sending the stored pieces, it first reads
+//! them from its own disk to verify the prefix.
 //!
-//! Replicas take their checkpoints at different slots, so another source rarely has an equal
-//! checkpoint. If no source has an equal checkpoint, the transfer starts again. A source can always
-//! continue its own transfer of a checkpoint, because it reads the same bytes each time.
+//! Replicas take their checkpoints at different slots, so another source rarely has an identical
+//! checkpoint. If no source has an identical checkpoint, the transfer starts again. A source can
+//! always continue its own transfer of a checkpoint, because it reads the same bytes each time.
 //!
 //! # Invariants
 //!
-//! 1. The stored pieces are always the start of a single snapshot.
+//! 1. The stored pieces are always the first pieces of one and the same snapshot.
 //! 2. A source keeps sent pieces in memory until the receiver has stored them. The number and total
 //!    size of these pieces are limited. Requests beyond the limit get no answer, and the receiver
 //!    repeats them.
@@ -66,7 +66,7 @@ impl Chain {
         }
     }
 
-    /// The number and the digest of all pieces so far.
+    /// The number of pieces so far, and the hash of all these pieces.
     pub(crate) fn prefix(&self) -> SnapshotPrefix {
         self.prefix
     }

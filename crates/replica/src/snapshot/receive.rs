@@ -17,7 +17,7 @@ pub struct ArrivedPiece {
     /// The generation number of the state that the pieces will form. Each fetch gets a higher
     /// number.
     pub generation: u64,
-    /// Describes all earlier pieces of the snapshot.
+    /// Describes all pieces of the snapshot that come before this piece.
     pub after: SnapshotPrefix,
     /// The piece.
     pub body: Bytes,

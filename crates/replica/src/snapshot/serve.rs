@@ -35,7 +35,7 @@ pub struct PieceRequest {
 pub enum Served {
     /// The requested piece.
     Piece {
-        /// Describes all earlier pieces of the snapshot.
+        /// Describes all pieces of the snapshot that come before this piece.
         after: SnapshotPrefix,
         /// The piece.
         body: Bytes,
@@ -128,8 +128,8 @@ impl SnapshotServer {
 struct Stream {
     to: NodeId,
     fetch: u64,
-    /// The open checkpoint. It is closed after the last piece, because the engine cannot remove old
-    /// data while a checkpoint is open.
+    /// The open checkpoint. The server closes it after the last piece, because the state engine
+    /// cannot remove old data while a checkpoint is open.
     source: Option<Box<dyn SnapshotSource>>,
     /// Describes all pieces before `ahead`.
     chain: Chain,
@@ -141,7 +141,7 @@ struct Stream {
     /// Pieces that were sent and can be requested again.
     kept: VecDeque<Kept>,
     kept_bytes: usize,
-    /// Whether a piece was requested since the last call of [`SnapshotServer::sweep`].
+    /// Whether the receiver has requested a piece since the last call of [`SnapshotServer::sweep`].
     asked: bool,
 }
 

@@ -113,7 +113,7 @@ impl Receiver {
         PieceRequest { fetch: 1, at_least: Slot(1), piece, have: self.have }
     }
 
-    /// Fetches this number of pieces, one after another.
+    /// Fetches the given number of pieces, one after another.
     fn fetch(&mut self, server: &mut SnapshotServer, source: &Pieces, pieces: u64) {
         for piece in self.have.pieces..self.have.pieces + pieces {
             let served = server.serve(TO, self.asks(piece), &mut || source.open()).unwrap();

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::HostInput;
 
-/// Interval at which this node drops the data that it keeps for idle fetches by other nodes.
+/// Interval at which this node looks for idle fetches by other nodes, and drops the data that it
+/// keeps for these fetches.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// The snapshots that a node sends and receives, for all of its groups.
@@ -41,10 +42,10 @@ pub struct SnapshotTransfers {
 /// The result of one call of [`SnapshotTransfers::serve`], which serves one waiting node.
 #[derive(Debug)]
 pub struct SnapshotTurn {
-    /// The node.
+    /// The node that was served.
     pub to: NodeId,
     /// The piece or refusal to send. `None` if the node needs no answer, or if another call of
-    /// [`SnapshotTransfers::serve`] is necessary to answer it.
+    /// [`SnapshotTransfers::serve`] is necessary to answer the node's request.
     pub packet: Option<Packet>,
     /// The error, if the checkpoint cannot be read. In this case, `packet` is a refusal.
     pub error: Option<StateError>,
@@ -98,7 +99,7 @@ impl SnapshotTransfers {
 
     /// Queues another node's request for a piece. If a request for the same piece is still queued,
     /// returns an empty packet to send back. The packet tells the requesting node that this source
-    /// is still alive, so that it does not switch to another source.
+    /// is still alive, so that the requesting node does not switch to another source.
     pub fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> Option<Packet> {
         let PieceRequest { fetch, have, .. } = request;
         self.turns.ask(to, group, request).then(|| Packet::SnapshotPiece {
@@ -110,8 +111,8 @@ impl SnapshotTransfers {
         })
     }
 
-    /// The time of the next call of [`serve`](Self::serve). `None` if there is nothing to do before
-    /// the next request.
+    /// The time at which the caller must next call [`serve`](Self::serve). `None` if there is
+    /// nothing to do before the next request.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let sweep = (!self.servers.is_empty()).then(|| self.swept.after(SWEEP_EVERY));
@@ -124,8 +125,8 @@ impl SnapshotTransfers {
         self.turns.nodes()
     }
 
-    /// Serves the next node, if a node is waiting and the limit allows it. `open` returns the last
-    /// checkpoint of a group.
+    /// Serves the next node, if a node is waiting and the limit for bytes per second allows another
+    /// piece. `open` returns the last checkpoint of a group.
     pub fn serve(
         &mut self,
         now: Time,

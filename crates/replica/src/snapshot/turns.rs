@@ -40,8 +40,8 @@ impl Turns {
         self.0.iter_mut().find(|place| (place.to, place.group) == (to, group))
     }
 
-    /// Adds a request. Returns whether the node was already waiting for the same piece. If so, tell
-    /// the node that its request was received.
+    /// Adds a request. Returns whether the node was already waiting for the same piece. If so, the
+    /// caller must tell the node that its request was received.
     pub(super) fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> bool {
         let Some(QueuedPieces { requests, .. }) = self.place(to, group) else {
             if self.0.len() < WAITING_MAX {
@@ -62,8 +62,8 @@ impl Turns {
         false
     }
 
-    /// Takes the next request of the first node in the queue. If that node has further requests, it
-    /// moves to the end of the queue.
+    /// Takes the next request of the first node in the queue. If that node has further requests,
+    /// the node moves to the end of the queue.
     pub(super) fn next(&mut self) -> Option<(NodeId, GroupId, PieceRequest)> {
         let QueuedPieces { to, group, mut requests } = self.0.pop_front()?;
         let request = requests.pop_front()?;

@@ -1,5 +1,5 @@
 //! Tests membership changes: each refusal has its own error, an accepted change can be lost like
-//! any other proposal, and the host forwards no change.
+//! any other proposal, and the host never forwards a request for a change.
 
 use conclave_consensus::{
     ChangeError, Effect, GroupId, MembershipChange, NodeId, Outcome, ProposalId, ReplicaId, Slot,

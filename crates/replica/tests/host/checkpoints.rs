@@ -1,5 +1,5 @@
 //! Tests that a state machine can request a checkpoint after a compaction. The replica must take
-//! the checkpoint soon, even if no limit of the policy is reached.
+//! the checkpoint soon, even if no limit of the `CheckpointPolicy` is reached.
 
 use std::sync::{
     Arc,

@@ -87,7 +87,8 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Replica 1 of three, on node 10. Replica `n` is on node `10 * n`.
+    /// Creates a host that runs replica 1 of three replicas, on node 10. Replica `n` is on node
+    /// `10 * n`.
     pub(crate) fn new() -> Self {
         Self::of(Membership::of_voters((1..=3).map(|n| (ReplicaId(n), NodeId(n * 10)))))
     }
