@@ -1,4 +1,5 @@
-//! Explores small groups completely on both engines, and checks that deliberate bugs are detected.
+//! Explores every schedule of small groups on both engines, and checks that deliberate bugs are
+//! detected.
 
 use conclave_sim::{
     engine::Engine::{self, Paxos, Raft},
@@ -114,8 +115,8 @@ fn a_boot_that_ignores_logged_membership_changes_is_detected() {
     assert_eq!(seen(Paxos, bounds, Some(Bug::ForgetsChanges)).0, "state machine safety");
 }
 
-/// Tests with mutants, which are deliberate bugs in the cores. Only builds with the feature
-/// `mutants` contain them.
+/// Tests with mutants, which are deliberate bugs in the consensus engines. Only builds with the
+/// feature `mutants` contain these bugs.
 #[cfg(feature = "mutants")]
 mod mutants {
     use conclave_consensus::Mutant;

@@ -6,9 +6,9 @@
 
 use conclave_sim::commit::{Bounds, Run, cases, explore, run_twice};
 
-/// The test takes the cases that have a single transaction. It injects a crash or a duplicated
-/// message at every possible moment. In the smaller cases, it also combines a crash with a
-/// duplicated message or with a timeout.
+/// This test explores only those `cases` that have a single transaction. It injects a crash or a
+/// duplicated message at every possible moment. In the smaller cases, it also combines a crash with
+/// a duplicated message or with a timeout.
 #[test]
 fn transactions_are_atomic_in_every_schedule_within_small_bounds() {
     let none =

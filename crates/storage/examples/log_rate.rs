@@ -21,7 +21,8 @@ use conclave_storage::{Disk, LogStore, RealDisk, Wal, WalOptions};
 const ENTRY_BYTES: usize = 256;
 const FILE_BYTES: u64 = 64 << 20;
 const TURNS: u32 = 50;
-/// Number of batches that the log keeps. Each step cuts the older entries, as a node does.
+/// Number of batches that the log keeps. Each step of the measurement removes the entries of older
+/// batches, as a node does.
 const KEPT_BATCHES: u64 = 4;
 /// Number of entries in a batch during the warm-up.
 const WARM_UP_ENTRIES: u64 = 8192;
@@ -56,7 +57,8 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the median, because short bursts of writes by other programs do not change it.
+/// Returns the median. Unlike the mean, the median does not change when other programs write to the
+/// disk in short bursts.
 fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

@@ -1,5 +1,5 @@
 //! Measures the costs of the state engine: ingestion, point reads, the scan at boot, merging, disk
-//! and memory.
+//! space and memory.
 //!
 //! ```sh
 //! cargo run --release -p conclave-storage --example state_rate -- [DIRECTORY]
@@ -35,7 +35,8 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Ingests a million distinct keys in a few sorted runs, reads them, and opens the store again.
+/// Ingests a million distinct keys in a few *runs* (sorted lists of changes), reads the keys, and
+/// opens the store again.
 fn load(directory: &Path, run: u64, runs: u64) -> Outcome<()> {
     println!("\n{runs} runs of {run} new keys");
     {

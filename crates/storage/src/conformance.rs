@@ -1,5 +1,5 @@
-//! Test suites for implementations of this crate's traits. They are public, so that other
-//! implementations can use them too.
+//! Test suites for implementations of this crate's traits. The suites are public, so that
+//! implementations in other crates can use them too.
 //!
 //! A suite panics at the first violation and reports the expected result.
 

@@ -3,7 +3,7 @@
 //!
 //! Such a shortage is not a failure of the disk, and other parts of the process will release
 //! descriptors. So the log and the state engine wait for a free descriptor instead of stopping the
-//! node. Meanwhile writes wait too.
+//! node. While they wait, writes cannot complete.
 
 use std::{
     fs::File,

@@ -4,7 +4,8 @@
 //! start again.
 //!
 //! The mark is an ordinary `LogOp::CutBelow` with the highest possible slot, so every released
-//! version can read it. The log keeps the mark until a caller [forgets] the group.
+//! version of Conclave can read the mark. The log keeps the mark until a caller [forgets] the
+//! group.
 //!
 //! [forgets]: crate::LogStore::forget
 

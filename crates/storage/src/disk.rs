@@ -23,9 +23,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// `NotFound` if the file does not exist, and other errors of the operating system.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Creates a file of `size_bytes` zeros with allocated blocks. Later writes into this file
-    /// change no metadata, so their syncs write only data. The content is durable after `sync`, and
-    /// the name is durable after `sync_names`.
+    /// Creates a file that contains `size_bytes` zeros, and allocates all its blocks. Later writes
+    /// into this file change no metadata, so their syncs write only data. The content is durable
+    /// after `sync`, and the name is durable after `sync_names`.
     ///
     /// # Errors
     /// `AlreadyExists`, `StorageFull`, and other errors of the operating system.
@@ -82,10 +82,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// `StorageFull`, and other errors of the operating system. A part of the bytes may have been
-    /// written. A copy-on-write file system can be full even for a write into allocated blocks.
+    /// written. On a copy-on-write file system, even a write into allocated blocks can fail with
+    /// `StorageFull`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Changes the length.
+    /// Sets the file's length to `size_bytes`.
     ///
     /// # Errors
     /// Errors of the operating system.
@@ -94,8 +95,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Makes all previous writes durable (`fdatasync`).
     ///
     /// # Errors
-    /// A failure is fatal. The kernel may have dropped the pages and marked them clean, so a
-    /// successful retry proves nothing (Rebello et al., *Can Applications Recover from fsync
-    /// Failures?*, ATC '20).
+    /// A failure is fatal. The kernel may have marked the cached pages as clean without writing
+    /// them, so a successful retry proves nothing (Rebello et al., *Can Applications Recover from
+    /// fsync Failures?*, ATC '20).
     fn sync(&self) -> io::Result<()>;
 }

@@ -24,8 +24,8 @@ const ZEROS_BYTES: usize = 64 << 10;
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 const LOCK_NAME: &str = "LOCK";
 
-/// Locks a directory for this process as long as the value exists. The lock file remains, but the
-/// operating system releases the lock when the process ends for any reason.
+/// Locks a directory for this process as long as the value exists. When the process ends for any
+/// reason, the operating system releases the lock, although the lock file remains.
 #[derive(Debug)]
 pub struct DirectoryLock {
     _file: File,

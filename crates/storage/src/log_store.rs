@@ -15,8 +15,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// All groups that have written to the log, ordered by id.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// The state of a group's log after the last append. Before the first append, this is the state
-    /// that the log found when it was opened.
+    /// The state of a group's log after the last append. If nothing was appended since the log was
+    /// opened, this is the state that was found on opening.
     fn state(&self, group: GroupId) -> LogState;
 
     /// Appends operations in order. Each element of the batch has the operations of one group, and
@@ -63,17 +63,17 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// Used disk space in bytes, for metrics.
     fn size_bytes(&self) -> u64;
 
-    /// Returns a slot if the group's old entries take too much disk space. The group should then
-    /// cut its log below this slot, but it must cut only entries that a durable checkpoint covers.
-    /// `None`, the default, means that the disk has room for all entries.
+    /// If the group's old entries take too much disk space, returns the slot below which the group
+    /// should cut its log. Even then, the group must not cut an entry that no durable checkpoint
+    /// covers. `None`, the default, means that the disk has room for all entries.
     fn wanted_cut(&self, _group: GroupId) -> Option<Slot> {
         None
     }
 
     /// Forgets a [destroyed](crate::destruction) log, so that no trace of the group remains.
-    /// Returns false if the log is not destroyed. If the node restarts soon after this call, the
-    /// log can contain the group again. In that case, repeat the call. The default implementation
-    /// deletes nothing.
+    /// Returns false if the group has a log that is not destroyed. If the node restarts soon after
+    /// this call, the log can contain the group again. In that case, repeat the call. The default
+    /// implementation deletes nothing.
     fn forget(&self, group: GroupId) -> bool {
         !self.groups().contains(&group) || is_destroyed(&self.state(group))
     }
@@ -87,7 +87,7 @@ pub struct Appended {
     pub elements: usize,
     /// Whether the log has space for many more appends. If false, append only two kinds of
     /// operations: those that free space, and those that keep the group running, such as votes. To
-    /// get the current value, append an empty batch.
+    /// get the current value of this flag, call `try_append` with an empty batch.
     pub has_reserve: bool,
 }
 

@@ -52,8 +52,9 @@ pub trait StateMachine: Send + fmt::Debug {
     }
 
     /// The last applied slot. Initially, this is the last slot of the state with which the state
-    /// machine was opened. The host compares this slot with its own record before it applies
-    /// entries. `None`, the default, means that the state machine does not know the slot.
+    /// machine was opened. The host compares this slot with its own record of the last applied slot
+    /// before it applies entries. `None`, the default, means that the state machine does not know
+    /// the slot.
     fn last_applied(&self) -> Option<Slot> {
         None
     }
@@ -62,16 +63,17 @@ pub trait StateMachine: Send + fmt::Debug {
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;
 
-    /// Minimum number of [pending bytes](Self::pending_bytes) that is worth a checkpoint. The host
-    /// uses the higher of this number and its own threshold. So a state machine with much data can
-    /// ask for fewer and larger checkpoints. The default is 0.
+    /// Minimum number of [pending bytes](Self::pending_bytes) for which the host should take a
+    /// checkpoint. The host uses the higher of this number and its own threshold. So a state
+    /// machine with much data can ask for fewer and larger checkpoints. The default is 0.
     fn checkpoint_bytes_min(&self) -> usize {
         0
     }
 
     /// Whether the state machine needs another checkpoint even without new entries. Return true
     /// while there is work that runs only during checkpoints, such as the removal of old data. The
-    /// host then keeps taking checkpoints, with pauses between them, possibly at the same slot.
+    /// host then keeps taking checkpoints, with pauses between them, even if the applied slot stays
+    /// the same.
     ///
     /// The host calls this method often. The default is false.
     fn needs_checkpoint(&self) -> bool {
@@ -93,8 +95,9 @@ pub trait StateMachine: Send + fmt::Debug {
     fn unload(&mut self) {}
 
     /// Returns a job that loads the data for the next command into memory. The host runs the job on
-    /// another thread before it applies the command, so that other groups do not wait. `None`, the
-    /// default, means that the data is already in memory or loads instantly.
+    /// another thread before it applies the command, so that other groups do not have to wait while
+    /// the data loads. `None`, the default, means that the data is already in memory or loads
+    /// instantly.
     fn load(&self) -> Option<Box<dyn Job>> {
         None
     }
@@ -103,8 +106,8 @@ pub trait StateMachine: Send + fmt::Debug {
     /// `None` if there is no checkpoint.
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>>;
 
-    /// Starts to receive a snapshot. The received state gets the number `generation`. The current
-    /// state stays unchanged.
+    /// Starts to receive a snapshot. The received state gets the number `generation`, which
+    /// distinguishes it from the replica's other states. The current state stays unchanged.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -157,7 +160,7 @@ pub trait SnapshotSink: Send + fmt::Debug {
     fn piece(&mut self, bytes: Bytes) -> Result<(), StateError>;
 
     /// Finishes the snapshot and makes it durable. Returns the snapshot's description, which
-    /// includes the number `generation`.
+    /// includes the `generation` that was passed to `StateMachine::receive`.
     ///
     /// # Errors
     /// Missing pieces, and errors of the state engine.

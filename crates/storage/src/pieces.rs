@@ -1,8 +1,9 @@
 //! Transfers a checkpoint to another replica in pieces. The first piece has a header. The last
 //! piece has a trailer, which proves that nothing is missing.
 //!
-//! Every state machine uses this format. Only the record of the checkpoint and the layout of the
-//! pairs depend on the state machine. `kv.proto` in `conclave-api` documents the encoding.
+//! Every state machine uses this format. Only two things depend on the state machine: its own
+//! *record* (the metadata that it stores with a checkpoint), and the layout of the key-value pairs.
+//! `kv.proto` in `conclave-api` documents the encoding.
 
 use std::{fmt, iter::Peekable, sync::Arc};
 
@@ -13,9 +14,9 @@ use prost::Message;
 
 use crate::{Checkpoint, Scan, SnapshotSink, SnapshotSource, StateBuilder, StateError, StateView};
 
-/// Maximum slot and maximum ballot round in a snapshot. The receiving replica continues its
-/// counters from these two numbers. The sink refuses larger numbers, so that the counters never
-/// overflow.
+/// Maximum slot and maximum ballot round in a snapshot. The receiving replica counts its later
+/// slots and rounds upwards from these two numbers. `PieceSink` refuses larger numbers, so that
+/// slots and rounds never overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 /// Maximum number of bytes that a key-value pair needs in a piece, in addition to its key and
 /// value.
@@ -92,7 +93,7 @@ impl PieceSource {
     /// for the receiver. If `record` is an error, the first call of `next` returns this error.
     ///
     /// Returns `None` if there is no checkpoint. Also returns `None` if the checkpoint is at slot
-    /// 0, because no replica needs it.
+    /// 0, because no replica needs such a checkpoint.
     #[must_use]
     pub fn new(
         view: Arc<dyn StateView>,

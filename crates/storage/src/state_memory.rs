@@ -1,10 +1,11 @@
 //! A state engine in memory, for simulators and tests. This engine follows the same contract as the
 //! engine on disk, and is deterministic.
 //!
-//! A [`MemoryEngine`] represents the disk, which survives a crash. The stores that are opened from
-//! it represent the process, which does not survive a crash. To simulate a crash, drop all stores
-//! and open them again. Ingested data and complete snapshots survive the crash, but incomplete
-//! snapshots are lost. Handles from before the crash can no longer change anything.
+//! A [`MemoryEngine`] represents the disk, which survives a crash. The stores that this engine
+//! opens represent the process, which does not survive a crash. To simulate a crash, drop all
+//! stores and open them again. Ingested data and complete snapshots survive the crash, but
+//! incomplete snapshots are lost. A store that was opened before the crash (an old *handle*) can no
+//! longer change anything.
 
 use std::{
     collections::BTreeMap,
@@ -45,8 +46,8 @@ struct Disk {
     crashed: bool,
 }
 
-/// One generation: a complete state of a group. Views and scans share this value with the store. An
-/// ingestion copies a shared value before changing it.
+/// One generation: a complete state of a group. Views and scans share this value with the store. If
+/// the value is shared, an ingestion copies it before changing it.
 #[derive(Clone, Default)]
 struct Generation {
     pairs: BTreeMap<Bytes, Bytes>,
@@ -73,8 +74,9 @@ impl MemoryEngine {
         (disk.crash_in, disk.crashed) = (None, false);
     }
 
-    /// Schedules a crash. The store crashes just before change number `operations`, where 1 is the
-    /// next change. Ingestions, builder steps and switches count as changes.
+    /// Schedules a crash. The crash happens just before change number `operations`, where 1 is the
+    /// next change. Ingestions, the steps of a builder, and switches to another generation count as
+    /// changes.
     pub fn crash_in(&self, operations: u64) {
         self.disk.lock().crash_in = Some(operations.max(1));
     }

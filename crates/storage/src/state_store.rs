@@ -2,10 +2,10 @@
 //!
 //! The engine has no journal, because the consensus log already contains every change. A store
 //! changes only at *checkpoints*. At a checkpoint, the state machine passes its changes to the
-//! store as one sorted run, together with a record (slot, configuration, and the state machine's
-//! own numbers). The engine adds the run to the store atomically and durably. This step is called
-//! *ingestion*. The state machine keeps later changes in memory. After a crash, it restores these
-//! changes from the log.
+//! store as one sorted run, together with a record. The record has the slot, the membership, and
+//! the state machine's own metadata, such as revisions. The engine adds the run to the store
+//! atomically and durably. This step is called *ingestion*. The state machine keeps later changes
+//! in memory. After a crash, it restores these changes from the log.
 //!
 //! A *generation* is one complete state of a group. Generation zero starts empty, and each received
 //! snapshot becomes a new generation.
@@ -35,10 +35,11 @@ pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, StateError>> + Send + '
 
 /// Stores the state of all groups of a process.
 pub trait StateEngine: Send + Sync + fmt::Debug {
-    /// Opens one generation of a group, and deletes all its other generations, even finished ones.
+    /// Opens one generation of a group. Deletes all other generations of the group, even those that
+    /// were completely built.
     ///
     /// `generation` must be the number in the group's last durable
-    /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has none.
+    /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has no `Reset`.
     ///
     /// If generation zero does not exist, the engine creates it empty. The engine cannot tell a new
     /// group from a group that has lost its checkpoint. So if the log no longer starts at the first
@@ -49,13 +50,14 @@ pub trait StateEngine: Send + Sync + fmt::Debug {
     /// [`StateError::InUse`] if the group is already open, and errors of the engine.
     fn store(&self, group: GroupId, generation: u64) -> Result<Arc<dyn StateStore>, StateError>;
 
-    /// Deletes all generations of a group that is not open. Does nothing if the group has none.
-    /// Call this only after the log of the group was destroyed. If a crash interrupts the call,
-    /// some data can remain, so the caller must repeat the call. By default, this does nothing.
+    /// Deletes all generations of a group that is not open. Does nothing if the group has no
+    /// generations. Call this only after the log of the group was destroyed. If a crash interrupts
+    /// the call, some data can remain, so the caller must repeat the call. By default, this does
+    /// nothing.
     ///
     /// # Errors
-    /// [`StateError::InUse`] if the group is open, and errors of the engine. The engine in memory
-    /// closes an open group instead.
+    /// [`StateError::InUse`] if the group is open, and errors of the engine. The in-memory engine
+    /// does not return `InUse`: it closes the open group instead.
     fn remove(&self, _group: GroupId) -> Result<(), StateError> {
         Ok(())
     }
@@ -79,8 +81,9 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     /// Adds a run of changes to the store, together with the checkpoint record. The keys of the run
     /// are strictly ascending. `Some` replaces the value of a key, and `None` removes the key.
     ///
-    /// The change is atomic, and durable when the call returns. The call blocks on the disk, and
-    /// also while too many earlier runs are unmerged. It does not block reads.
+    /// The change is atomic, and durable when the call returns. The call waits for the disk. It
+    /// also waits while too many earlier runs are not merged yet. Reads can continue during the
+    /// call.
     ///
     /// # Errors
     /// After most errors the store is unchanged, and the caller can try again. After
@@ -104,8 +107,8 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError>;
 
     /// Starts a new generation beside the current one, to receive a snapshot. First deletes any
-    /// earlier generation with the same number. Also deletes all finished generations that are
-    /// still waiting for a switch, because no caller will use them.
+    /// earlier generation with the same number. Also deletes all finished generations to which the
+    /// store has not switched, because no caller will use them.
     ///
     /// # Errors
     /// Errors of the engine, and [`StateError::InUse`] in these cases:
@@ -140,7 +143,7 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     }
 
     /// Frees the memory and closes the files of an unused store, if this is possible immediately.
-    /// The next use opens them again. By default, this does nothing.
+    /// The next use of the store opens the files again. By default, this does nothing.
     fn unload(&self) {}
 }
 

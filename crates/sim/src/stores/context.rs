@@ -30,7 +30,7 @@ pub(super) enum Task {
     Write(usize),
     /// The report that the node has destroyed its replica of this group.
     Report(GroupId),
-    /// A change of the catalog by its leader.
+    /// A change that the catalog's leader makes to the catalog.
     Keep,
     /// A step of an operator's request.
     Request(u64),
@@ -109,8 +109,8 @@ pub(super) enum NodeEvent {
     Tend,
     /// This node's replica was removed from the group, and the other replicas no longer need it.
     Released(GroupId),
-    /// The last action for this group has ended. The node checks whether the group needs another
-    /// action.
+    /// The node has finished an action for this group (see `Act`). The node checks whether the
+    /// group needs another action.
     Look(GroupId),
     /// The node carries out an action for a group, such as starting or destroying its replica. The
     /// action comes from the catalog's *steward*, which decides which replicas a node runs.
@@ -126,7 +126,7 @@ pub(super) enum NodeEvent {
     Keep(bool),
     /// The node learns about changes of the cluster's members.
     Learn,
-    /// A proposal has ended.
+    /// A proposal has ended with the given outcome.
     Done(Proposed, Result<Bytes, ProposeError>),
     /// The node no longer waits for the outcome of a proposal.
     GiveUp(ProposalId),
@@ -159,7 +159,8 @@ pub(super) enum NodeEvent {
 
 #[derive(Debug)]
 pub(super) enum Event {
-    /// An event on a node. `life` is the number of the node's process, or 0 for the current one.
+    /// An event on a node. Each start of a node creates a new, numbered process. `life` is the
+    /// number of the process that gets the event, or 0 for the current process.
     At { machine: u64, life: u64, event: NodeEvent },
     /// A node restarts. The event has no effect if `life` is not the number of the node's last
     /// process.
@@ -197,7 +198,7 @@ pub(super) struct Context {
     pub(super) counters: Counters,
     pub(super) members: Members,
     pub(super) facts: Facts,
-    /// Whether the faults are over.
+    /// Whether the simulator has stopped injecting faults.
     pub(super) healed: bool,
     /// The value of the next write.
     pub(super) values: u64,
@@ -214,7 +215,8 @@ impl Context {
         self.queue.push(at, Event::At { machine, life, event });
     }
 
-    /// Sends a message over the links. `make` creates the event for each copy that arrives.
+    /// Sends a message over the simulated network. `make` creates the event for each copy that
+    /// arrives.
     pub(super) fn send(
         &mut self,
         from: u64,

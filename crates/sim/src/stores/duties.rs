@@ -33,8 +33,8 @@ const DUTY_TICK: SimTime = 250 * MS;
 /// Interval at which the catalog's leader compares the catalog with the cluster.
 const KEEP_TICK: SimTime = 500 * MS;
 
-/// Returns a new *seal* if the `last` seal disagrees with the store's catalog entry. A seal is a
-/// command that tells a store whether it is deleted.
+/// Returns a new *seal* if the `last` seal and the store's catalog entry disagree on whether the
+/// store is deleted. A seal is a command that tells a store whether it is deleted.
 fn needed_seal(store: &Store, last: Option<Seal>) -> Option<Seal> {
     let deleted = store.state() == State::Deleted;
     let is_sealed = last.is_some_and(|last| last.deleted);
@@ -174,8 +174,9 @@ impl Node {
         self.propose(context, Proposed { group: CATALOG, payload, until, task })
     }
 
-    /// Updates this node's view of the cluster's members. The node may still lag afterwards: it
-    /// advances to a random version between its current one and the newest.
+    /// Updates this node's view of the cluster's members. The view may still be out of date
+    /// afterwards: it advances to a random version of the member list, between the version that the
+    /// node knows and the newest version.
     pub(super) fn learn(&mut self, context: &mut Context) {
         let newest = context.members.newest();
         self.known = self.rng.between(self.known as u64, newest as u64) as usize;

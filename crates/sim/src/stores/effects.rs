@@ -20,7 +20,7 @@ const PAUSE: SimTime = 20 * MS;
 const RETRY_PAUSE: SimTime = 5 * SECOND;
 
 impl Node {
-    /// Passes a tick to the node's `Host` if one of its deadlines has passed.
+    /// Sends a tick to the node's `Host` if a deadline of the `Host` has passed.
     pub(super) fn tick(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };

@@ -39,13 +39,15 @@ pub(super) struct Facts {
     pub(super) lives: ReplicaLives,
     pub(super) deleted: DeletedStores,
     ids: StoreIds,
-    /// A copy of the catalog that applies each entry as soon as the first node applies it.
+    /// The newest state of the catalog. This copy applies each entry as soon as any node applies
+    /// it.
     newest: Machine,
     pub(super) catalog: Reader,
     pub(super) stores: u64,
     pub(super) moves: u64,
     pub(super) purges: u64,
-    /// For each lease that has ended, the time at which the first node applied the end.
+    /// For each lease that has ended, the earliest time at which a node applied the end of the
+    /// lease.
     pub(super) ended_leases: BTreeMap<i64, SimTime>,
 }
 

@@ -20,7 +20,7 @@ pub(super) enum Fault {
     DiskCrash,
     /// All nodes lose power.
     Blackout,
-    /// Links are cut.
+    /// Network links between nodes are cut.
     Partition,
     /// A node pauses.
     Pause,
@@ -148,8 +148,8 @@ impl World {
     ///
     /// * It has at least three voters. A joint configuration also has at least three old voters.
     /// * All its members still have their disks.
-    /// * The catalog does not plan fewer than three replicas for it. Otherwise, the change to these
-    ///   replicas could already be in the group's log.
+    /// * The catalog does not plan fewer than three replicas for it. Otherwise, a membership change
+    ///   that leaves fewer than three replicas could already be in the group's log.
     ///
     /// At least three nodes must also accept replicas. Otherwise, the catalog soon reduces the
     /// number of replicas, and may keep the replica on the lost disk as the only one.

@@ -1,6 +1,6 @@
 //! Remembers what the catalog's leader knows, and chooses its next change of the catalog. In each
-//! *round*, the leader compares the whole catalog with the cluster. Mirrors `moving` and
-//! `deletions` of `node::stores`.
+//! *round*, the leader compares the whole catalog with the cluster. This module mirrors the modules
+//! `moving` and `deletions` of `node::stores`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +24,7 @@ const RECEIVING_MAX: usize = 8;
 pub(super) struct Keeper {
     /// The time at which this leader first found each node in the catalog.
     found: BTreeMap<u64, SimTime>,
-    /// The time of each node's last answer.
+    /// The time at which each node last answered this leader's question whether it is alive.
     answers: BTreeMap<u64, SimTime>,
     /// When this node learned of each store deletion. The key is the store's group id and the
     /// planned time for removing its data.

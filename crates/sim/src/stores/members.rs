@@ -19,7 +19,7 @@ pub(super) fn machine_of(node: NodeId) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) node: u64,
-    /// The member's replica of the store `default`.
+    /// The id of the member's replica of the store `default`.
     pub(super) replica: u64,
     /// The id of the data directory.
     pub(super) incarnation: u64,

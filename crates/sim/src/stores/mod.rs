@@ -13,14 +13,15 @@
 //! 2. No two stores share a group, and no two data directories share a replica id: see
 //!    [`StoreIds`](crate::check::StoreIds).
 //! 3. No deleted store accepts a write: see [`DeletedStores`](crate::check::DeletedStores).
-//! 4. No acknowledged write is lost, not even when replicas move: each slot of a group has one
-//!    entry, and each acknowledged write is in one slot.
-//! 5. The data of a deleted store stays for the promised time.
+//! 4. No acknowledged write is lost, not even when replicas move: all replicas of a group apply the
+//!    same entry at each slot, and each acknowledged write is in exactly one slot.
+//! 5. The data of a deleted store is kept until the store's retention time has passed.
 //! 6. After the faults, each store has all its replicas and serves requests, and nothing is left of
 //!    removed stores.
-//! 7. Transactions over several stores and requests to single stores are strictly serializable
-//!    together: some order explains all answers, and this order agrees with real time. After the
-//!    faults, no transaction keeps its locks. These checks need [`Run::teams`].
+//! 7. The history of all requests is strictly serializable, including both transactions over
+//!    several stores and requests to single stores: some order of the requests explains all
+//!    answers, and this order agrees with real time. After the faults, no transaction keeps its
+//!    locks. These checks need [`Run::teams`].
 //! 8. Each watch of a store gets every revision once and in order: see
 //!    [`WatchedRevisions`](crate::check::WatchedRevisions). This check also needs [`Run::teams`].
 //!
@@ -129,8 +130,8 @@ pub struct Counters {
     /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
     /// of the deciding store (the *anchor*).
     pub delivered: u64,
-    /// The longest time for which keys stayed locked after the crash of all coordinators. The time
-    /// starts when all stores have a leader again.
+    /// The longest time for which keys stayed locked after the crash of all coordinators. The
+    /// measurement starts when all stores have a leader again.
     pub longest_lock: SimTime,
 }
 
@@ -141,7 +142,7 @@ pub struct Outcome {
     pub trace: u64,
     /// The statistics.
     pub counters: Counters,
-    /// The simulated time.
+    /// The duration of the run in simulated time.
     pub simulated: SimTime,
     /// The violation that was found, if any.
     pub violation: Option<Violation>,
@@ -192,7 +193,7 @@ impl Counters {
     }
 }
 
-/// Runs a seed: first with faults, and then without.
+/// Runs a seed once. The run has a phase with faults, and then a phase without faults.
 #[must_use]
 pub fn run(run: &Run) -> Outcome {
     let mut seen = Outcome::default();

@@ -39,7 +39,7 @@ const GATHER_FOR: Duration = Duration::from_millis(5);
 /// A node: its disks, its clock, and its process if it runs.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// The number of the machine, which also identifies the machine on the links.
+    /// The number of the machine, which is also its address in the simulated network.
     pub(super) machine: u64,
     /// The member whose data directory is on the disk.
     pub(super) member: Member,
@@ -110,7 +110,8 @@ pub(super) struct Running {
     pub(super) serving: bool,
     /// The ballot in which this replica leads, and the time at which it became the leader.
     pub(super) leads: Option<(Ballot, Time)>,
-    /// The version of the last *seal*, a log entry that tells the store whether it is deleted.
+    /// The catalog version in the last *seal* that this replica has applied. A seal is a log entry
+    /// that tells the store whether it is deleted.
     pub(super) seal: u64,
     /// Whether this replica is released: the other replicas no longer need it. See
     /// `replica::shell::apply`.
@@ -439,7 +440,7 @@ impl Node {
         Violation::new(invariant, format!("node {:x}: {what}", self.member.node))
     }
 
-    /// The catalog of this node, if its replica runs.
+    /// This node's copy of the catalog. `None` if the node's replica of the catalog is not running.
     pub(super) fn catalog(&self) -> Option<conclave_catalog::Reader> {
         match &self.life.as_ref()?.groups.get(&CATALOG)?.reader {
             Reader::Catalog(reader) => Some(reader.clone()),
@@ -463,7 +464,7 @@ impl Life {
 }
 
 impl Running {
-    /// Reads the state of the store. `None` if this is the replica of the catalog.
+    /// Returns the reader of the store's state. `None` if this is a replica of the catalog.
     pub(super) fn store(&self) -> Option<&conclave_kv::Reader> {
         match &self.reader {
             Reader::Catalog(_) => None,

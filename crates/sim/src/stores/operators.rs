@@ -176,8 +176,8 @@ impl Node {
             Wish::Create(name) => {
                 let replica_count = self.choose_replicas(context);
                 // By default, a new store needs `REPLICAS_DEFAULT` usable nodes. Two nodes are too
-                // few: a store with two initial replicas can never start if it loses one of them
-                // before its start.
+                // few: if a store with two initial replicas loses one replica before it has
+                // started, the store can never start.
                 let places = catalog.place(name, replicas(replica_count)).unwrap_or_default();
                 let engine = match self.rng.bits() & 1 {
                     0 => conclave_catalog::Engine::Raft,
@@ -216,7 +216,7 @@ impl Node {
         }
     }
 
-    /// Continues a request after the catalog has answered.
+    /// Continues an operator's request after the catalog has answered the proposed change.
     pub(super) fn changed(
         &mut self,
         context: &mut Context,

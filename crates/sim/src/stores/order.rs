@@ -1,5 +1,5 @@
-//! Checks the end of a run. After the faults, the cluster must return to order: every store has all
-//! its replicas and serves requests, and no data of removed stores is left.
+//! Checks the end of a run. After the faults, the cluster must be *in order* again: every store has
+//! all its replicas and serves requests, and no data of removed stores is left.
 
 use conclave_catalog::{CATALOG, FIRST, Place, Replica, State, Store, must_change, plan};
 use conclave_consensus::{GroupId, NodeId};
@@ -40,9 +40,9 @@ impl World {
     ///
     /// 1. All nodes are draining, so no node can replace a lost replica. The operator ends the
     ///    drain of one node.
-    /// 2. A store can never start, because most of its initial replicas lost their disks before the
-    ///    start. For example, a store has one replica, and the disk is lost while the store is
-    ///    being created. The operator deletes the store.
+    /// 2. A store can never start, because a majority of its initial replicas lost their disks
+    ///    before the store started. For example, a store has one replica, and the disk is lost
+    ///    while the store is being created. The operator deletes the store.
     pub(super) fn help(&mut self) -> Result<(), Violation> {
         let nodes = self.context.facts.catalog.nodes();
         let draining = nodes.first().filter(|_| nodes.iter().all(|node| node.draining));
@@ -108,8 +108,8 @@ impl World {
         if let Some(node) = self.nodes.iter().find(|node| !listed(&place(node))) {
             return Some(format!("the catalog does not list node {:x}", node.member.node));
         }
-        // All nodes are running now, so the catalog's leader will soon notice that the lost node
-        // answers again. After that, replicas move back to the node.
+        // All nodes are running now, so the catalog's leader will soon notice that a node which is
+        // marked as lost answers again. After that, replicas move back to this node.
         if let Some(node) = catalog.nodes().iter().find(|node| node.lost) {
             return Some(format!("node {:x} still counts as lost", node.id));
         }

@@ -1,6 +1,6 @@
 //! Starts and destroys the replicas of a node, as the *steward* in `conclave_catalog` decides. This
-//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also ends groups, like
-//! `replica::shell`.
+//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also stops the groups
+//! that a node no longer runs, as `replica::shell` does.
 
 use std::sync::Arc;
 
@@ -141,8 +141,8 @@ impl Node {
         self.end_if_removed(context, group)
     }
 
-    /// Ends a replica after its group has removed it and no longer needs it. The replica's data
-    /// stays until the catalog has recorded the removal.
+    /// Stops a replica after the group has removed this replica and no longer needs it. The
+    /// replica's data stays until the catalog has recorded the removal.
     pub(super) fn end_if_removed(
         &mut self,
         context: &mut Context,
@@ -194,7 +194,8 @@ impl Node {
             groups.extend(catalog.stores().iter().map(|store| GroupId(store.group)));
             groups.extend(life.groups.keys());
         }
-        // Skip busy groups. The node checks them again when their actions are complete.
+        // Skip each group for which an action is in progress. The node checks such a group again
+        // when the action is complete.
         groups.retain(|group| *group >= FIRST && !life.busy.contains(group));
         for group in groups {
             let here = self.here(group);

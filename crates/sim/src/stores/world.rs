@@ -48,14 +48,15 @@ pub(super) struct World {
     load: Rng,
     /// The clients that run transactions. `None` until all stores exist.
     pub(super) clients: Option<Clients>,
-    /// The watches of all keys, while clients run transactions.
+    /// The watches that observe all keys of the stores. They exist only while clients run
+    /// transactions.
     pub(super) watches: Option<Watches>,
     /// The number of teams into which `clients` are divided.
     teams: u32,
     /// Whether this is a calm run, in which operators create stores and do nothing else. A calm run
     /// must pass even with a mutant (a deliberate bug).
     is_calm: bool,
-    /// The current second, and the number of its events so far.
+    /// The current second of simulated time, and the number of events in this second so far.
     second: (SimTime, u64),
 }
 
@@ -239,7 +240,7 @@ impl World {
     }
 
     /// Selects the next request of an operator. Deletions and restorations are more frequent than
-    /// in a real cluster, so that they happen during moves.
+    /// in a real cluster, so that some of them happen while replicas move.
     fn wish(&mut self) -> Wish {
         let catalog = &self.context.facts.catalog;
         let name = *self.load.pick(&NAMES);
@@ -280,7 +281,7 @@ impl World {
         }
     }
 
-    /// Ends all faults and the load, and boots all nodes.
+    /// Ends all faults, stops the requests of clients and operators, and boots all nodes.
     pub(super) fn heal(&mut self) -> Result<(), Violation> {
         let context = &mut self.context;
         context.healed = true;

@@ -27,7 +27,8 @@ use crate::{
 
 const CLUSTER: u64 = 0xc0c1_a5e5;
 /// A store with at least this many keys keeps only one copy of each new key's value. A smaller
-/// store keeps two copies. Most runs grow past this number, so they test both cases.
+/// store keeps two copies. In most runs, the store grows past this number of keys, so these runs
+/// test both cases.
 const STORED_ONCE_FROM_KEYS: u64 = 8;
 
 /// The reason why a process cannot start.
@@ -64,8 +65,8 @@ impl Node {
         context.wire.boots(self.id);
         let drift = context.options.faults.drift_ppm;
         let drift = match (context.options.lease_drift_ppm, self.rng.below(2 * drift + 1)) {
-            // Leases are most at risk when clocks drift by the maximum. So if leaders use leases,
-            // every clock drifts by the maximum, in a random direction.
+            // Leader leases are most at risk when clocks have the maximum drift. So if leaders use
+            // leases, every clock has the maximum drift, in a random direction.
             (Some(_), draw) => {
                 if draw & 1 == 0 {
                     drift as i64
@@ -127,7 +128,7 @@ impl Node {
         let (mut machine, reader) = Machine::open(Arc::clone(&store), kv).map_err(other)?;
         machine.store_once_from(STORED_ONCE_FROM_KEYS);
         let now = self.clock.read(context.now);
-        // An added replica receives the membership from its leader.
+        // A replica that was added to the group later receives the membership from the leader.
         let initial = if self.founder { initial(options) } else { SnapshotMeta::default() };
         let seed = self.rng.bits();
         let boot =

@@ -1,8 +1,8 @@
 //! Simulates an operator who changes the membership. The operator does three things:
 //!
 //! * It sends change requests to the leader.
-//! * It starts a replica as soon as the replica appears in a configuration in any log, even if the
-//!   configuration is not committed.
+//! * It starts a replica as soon as any node's log has a configuration that names the replica, even
+//!   if this configuration is not committed.
 //! * It wipes the node of a removed replica, but only after a configuration without the replica is
 //!   chosen.
 //!
@@ -48,8 +48,8 @@ pub(crate) struct KnownMembers {
     /// All replicas that were ever started.
     adopted: BTreeSet<ReplicaId>,
     /// The replicas that a chosen configuration has removed, each with its node. The simulator
-    /// wipes these nodes only after a core reports the configuration as committed. Until then, a
-    /// Multi-Paxos group may still need the replicas.
+    /// wipes these nodes only after a consensus engine reports the configuration as committed.
+    /// Until then, a Multi-Paxos group may still need the replicas.
     leaving: BTreeMap<ReplicaId, NodeId>,
 }
 
@@ -115,8 +115,8 @@ impl Context {
         }
     }
 
-    /// Sometimes requests a change right after an election. The leader must refuse the change until
-    /// an entry of its term is committed.
+    /// Sometimes requests a membership change right after an election. The leader must refuse the
+    /// change until an entry of its term is committed.
     pub(super) fn change_after_election(&mut self, node: u64) {
         if self.rng_of_changes(self.options.faults.change_ambush_ppm) {
             let at = self.now + self.rng.below(2 * MS);
@@ -149,8 +149,8 @@ impl Node {
     }
 
     /// Passes an operation on this node's log to the membership checkers. If this node leads and
-    /// the operation ends a joint configuration, a fault sometimes follows: the leaving nodes lose
-    /// their links and their power.
+    /// the operation ends a joint configuration, a fault sometimes follows: the nodes that are no
+    /// longer voters are cut off from the network and lose power.
     pub(super) fn note_members(&self, context: &mut Context, op: &LogOp) -> Result<(), Violation> {
         let leads = self.life.as_ref().filter(|life| life.leads).map(|life| life.ballot);
         context.checks.durable.asked(op);
@@ -226,8 +226,8 @@ impl Node {
         self.former_lives = self.lives;
     }
 
-    /// The replica on this node and the configuration that it uses. `None` if this node does not
-    /// lead or is paused.
+    /// The replica on this node and the configuration that this replica uses. `None` if this node
+    /// is paused or does not lead.
     fn leads_with(&self, now: SimTime) -> Option<(ReplicaId, Membership)> {
         let life = self.life.as_ref().filter(|life| life.leads && self.paused_until <= now)?;
         let status = life.host.status(GROUP)?;
@@ -340,8 +340,8 @@ impl World {
         node.replica == Some(replica) && node.broken
     }
 
-    /// Whether the changes are valid, and a majority of the resulting voters has reliable disks. A
-    /// reliable disk never loses or damages data.
+    /// Returns true if the changes are valid and a majority of the resulting voters has reliable
+    /// disks. A reliable disk never loses or damages data.
     fn are_acceptable(
         &self,
         membership: &Membership,

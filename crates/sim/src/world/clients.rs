@@ -18,7 +18,7 @@ use crate::{
 
 /// Probability, per million, that a client tries to end an alarm that blocks its writes.
 const UNBLOCK_PPM: u64 = 300_000;
-/// Number of old keys that a client deletes at a time to make room.
+/// Number of old keys that a client deletes at a time to free space in the store.
 const OLD_KEYS: Key = 100;
 
 /// The index of the request kind "read at an earlier revision". Lower indexes are the kinds in
@@ -46,8 +46,8 @@ struct Floors {
 #[derive(Debug)]
 pub(crate) struct Clients {
     rng: Rng,
-    /// For each key, the last value that a client has seen. A swap uses this value as the expected
-    /// value.
+    /// For each key, the last value that a client has seen. A compare-and-swap uses this value as
+    /// the expected value.
     seen: BTreeMap<Key, Value>,
     revision: i64,
     /// Whether the last put was refused because of an alarm.
@@ -122,7 +122,8 @@ impl Clients {
         self.ask(context, PROBE, node, request.into(), patience)
     }
 
-    /// A request to compact the history up to the highest revision that any client has seen.
+    /// A request to compact the store's history up to the highest revision that any client has
+    /// seen.
     pub(super) fn compaction(&self) -> Action {
         Action::Compact { revision: self.revision }
     }
@@ -211,7 +212,7 @@ impl Clients {
 
     /// Returns a request that may help to end an alarm. The request deletes old keys, compacts the
     /// history, or ends an alarm that a client has raised. It deletes only keys below `first`,
-    /// because clients still use the others.
+    /// because clients still use the keys from `first` upwards.
     fn unblock(&mut self, first: Key, has_alarms: bool) -> Request {
         match self.rng.below(4) {
             0 | 1 if has_alarms => self.change_alarm(true),

@@ -39,7 +39,7 @@ counters! {
     /// Number of injected disk faults: failed syncs, full disks, flipped bits, and lost or
     /// misdirected writes.
     disk_faults,
-    /// Number of times that a node had little room on its disks.
+    /// Number of times that a node had little free space on its disks.
     full,
     /// Number of nodes that found damage in their log.
     damages_found,
@@ -92,7 +92,7 @@ counters! {
     stands,
     /// Number of session reads whose answer was too old for a linearizable read.
     session_reads_behind,
-    /// Number of `Bounded` reads that missed a write which their client had already seen.
+    /// Number of `Bounded` reads whose answer lacked a write that the same client had already seen.
     bounded_reads_behind,
     /// Number of `Stale` reads whose answer was too old for a `Bounded` read.
     stale_reads_behind,
@@ -115,8 +115,8 @@ impl Counters {
         self.answered + self.refused + self.unknown
     }
 
-    /// Measures how busy a run was. Each row has a name, the count, and the minimum count for one
-    /// simulated hour.
+    /// Measures how busy a run was. Each row has the name of a kind of event, the number of these
+    /// events, and the minimum number that is expected in one simulated hour.
     #[must_use]
     pub fn density(&self) -> [(&'static str, u64, u64); 6] {
         [

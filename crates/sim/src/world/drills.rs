@@ -27,9 +27,9 @@ pub(crate) enum Drill {
     /// The leader's disk is full. The other nodes must continue to accept writes. When the disk has
     /// room again, the old leader must accept writes too.
     FullDisk,
-    /// The leader has two followers, A and B. A is cut off from the leader and wants to replace it.
-    /// B receives the leader's messages, but reboots repeatedly. B must not help A to win an
-    /// election.
+    /// The leader has two followers, A and B. A is cut off from the leader and wants to become the
+    /// leader itself. B receives the leader's messages, but reboots repeatedly. B must not help A
+    /// to win an election.
     Reboots,
     /// Leadership is transferred to a follower whose messages are lost. The follower starts an
     /// election in a new term. It must rejoin the group once its messages get through again.
@@ -40,7 +40,7 @@ pub(crate) enum Drill {
     /// 1. The leader is replaced while it has an entry that no other node has.
     /// 2. The old leader follows the new leader and truncates the entry.
     /// 3. The old leader loses power before the truncation is durable.
-    /// 4. It restarts with the entry, and can become leader again.
+    /// 4. The old leader restarts with the entry, and can become leader again.
     Resurrection,
 }
 
@@ -48,7 +48,8 @@ pub(crate) enum Drill {
 /// attempt takes up to two election timeouts: the nodes need one timeout to detect the failure, and
 /// then time for an election.
 const ATTEMPTS: u32 = 4;
-/// Length of a time step. It is shorter than the delay of any packet.
+/// The step by which a drill advances the time while it waits. A step is shorter than the delay of
+/// any packet.
 const STEP: SimTime = 50_000;
 /// Number of times that the follower reboots in [`Drill::Reboots`].
 const REBOOTS: u32 = 6;
@@ -243,7 +244,7 @@ impl World {
     /// Checks that every healthy node completes a write at the first attempt. A node is allowed to
     /// fail for one of these reasons:
     ///
-    /// * The node lacked entries.
+    /// * The node had not applied all entries that other nodes had applied when the write began.
     /// * The node installed a snapshot after the write began. A snapshot does not show the outcome
     ///   of a write, so the node may be unable to answer.
     /// * Too few voters were up to date to form a majority.

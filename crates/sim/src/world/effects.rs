@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl Node {
-    /// Passes a tick to the node's `Host` if one of its deadlines has passed.
+    /// Sends a tick to the node's `Host` if a deadline of the `Host` has passed.
     pub(super) fn tick(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
@@ -162,7 +162,7 @@ impl Node {
         }
     }
 
-    /// Records the leader, and checks a node that becomes the leader.
+    /// Records whether this node leads. If it leads, checks that it is allowed to be the leader.
     fn role(
         &mut self,
         context: &mut Context,
@@ -188,8 +188,8 @@ impl Node {
                     check_leader_votes(node, status.replica, configs, had_vote)?;
                 } else {
                     // In Multi-Paxos, the leader has to be a voter in the configuration of its own
-                    // ballot, but not in later ones. It may propose a configuration in which it is
-                    // not a voter.
+                    // ballot, but not in later configurations. The reason is that a leader may
+                    // propose a configuration in which it is not a voter.
                     let membership = rules.numbered(self.id, ballot.config, Slot(u64::MAX));
                     check_leader_votes(node, status.replica, membership.into_iter(), false)?;
                 }

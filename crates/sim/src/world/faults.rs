@@ -16,7 +16,7 @@ pub(crate) enum Fault {
     DiskCrash,
     /// All nodes lose power.
     Blackout,
-    /// Links are cut.
+    /// Network links between nodes are cut.
     Partition,
     /// A node pauses.
     Pause,
@@ -114,7 +114,8 @@ impl World {
         }
     }
 
-    /// Cuts the power of a node, or of all nodes, during an important write.
+    /// Cuts the power of a node, or of all nodes, during an important write to the disk, such as a
+    /// new ballot, a truncation of the log, or the installation of a snapshot.
     pub(super) fn ambush(&mut self, node: u64, life: u64, all: bool) {
         if self.context.healed || !self.node(node).is_in_life(life) {
             return;

@@ -222,7 +222,7 @@ fn all_seen(kvs: &[KeyValue]) -> Result<Vec<Seen>, String> {
     kvs.iter().map(seen).collect()
 }
 
-/// Converts a key-value pair.
+/// Converts a key-value pair of the store to the form that the simulated clients use.
 ///
 /// # Errors
 /// If the value is damaged.

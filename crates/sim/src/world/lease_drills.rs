@@ -1,15 +1,16 @@
-//! Runs drills for leases. A drill cuts the leader off. The leader answers reads until its lease
-//! ends, and the other nodes elect a new leader as early as the rules allow.
+//! Runs drills for leader leases. A drill is one planned fault: here, it cuts the leader off from
+//! the other nodes. The leader answers reads until its lease ends, and the other nodes elect a new
+//! leader as early as the rules allow.
 //!
 //! The clocks have the maximum drift: the leader's clock is slow, and all other clocks are fast. So
 //! the lease ends as late as possible, and the next leader is elected as early as possible
-//! (Ongaro's thesis, section 6.4.1). This module does not check the answers, because the checkers
-//! of every run detect a stale read.
+//! (Ongaro's thesis, section 6.4.1). This module does not check the answers, because the usual
+//! checkers, which are active in every run, detect a stale read.
 
 use super::World;
 use crate::{check::Violation, clock::SECOND, history::Ending};
 
-/// Number of drill rounds. Each round cuts off the current leader. In every second round, one
+/// Number of drill rounds. Each round cuts off the current leader. In half of the rounds, one
 /// follower is cut off first, and the other followers reboot.
 const ROUNDS: u32 = 6;
 /// The number of reads that the leader receives per election timeout.
@@ -67,7 +68,7 @@ impl World {
     }
 
     /// Sends reads to the old leader while the next leader writes. Stops when the old leader no
-    /// longer leads, or when its lease must have ended.
+    /// longer leads, or when so much time has passed that its lease has certainly ended.
     fn ask_while_others_write(&mut self, leader: u64) -> Result<(), Violation> {
         let patience = self.elections(1);
         let until = self.context.now + self.elections(2);

@@ -93,7 +93,7 @@ pub(crate) struct Context {
     pub(crate) history: History<Request>,
     pub(crate) counters: Counters,
     pub(crate) membership: KnownMembers,
-    /// Whether the faults are over.
+    /// Whether the simulator has stopped injecting faults.
     pub(crate) healed: bool,
 }
 
@@ -109,7 +109,8 @@ impl Context {
     }
 
     /// Sometimes cuts the power of a node or of all nodes around the moment when an important write
-    /// becomes durable. Call this when the node starts the write.
+    /// becomes durable. Examples are a new ballot and a truncation of the log. Call this when the
+    /// node starts the write.
     pub(crate) fn ambush_write(&mut self, node: u64, life: u64) {
         if self.rng.chance(self.options.faults.ambush_ppm) {
             let at = self.now + self.rng.below(3 * self.options.node.sync);
@@ -118,9 +119,9 @@ impl Context {
         }
     }
 
-    /// Sometimes disturbs a snapshot transfer. It either schedules a power cut of the sender, or
-    /// cuts the link for 1 to 7 seconds, so that the receiver's wait for a piece times out. Call
-    /// this when the sender sends any piece except the last.
+    /// Sometimes disturbs a snapshot transfer. This function either schedules a power cut of the
+    /// sender, or cuts the link for 1 to 7 seconds, so that the receiver times out while it waits
+    /// for a piece of the snapshot. Call this when the sender sends any piece except the last.
     pub(crate) fn disturb_transfer(&mut self, from: u64, life: u64, to: u64) {
         if self.healed || !self.rng.chance(self.options.faults.ambush_ppm) {
             return;
@@ -151,7 +152,7 @@ pub(crate) struct World {
     sessions: Sessions,
     /// The random numbers that decide when and where faults happen.
     faults: Rng,
-    /// The current second, and the number of its events so far.
+    /// The current second of simulated time, and the number of events in this second so far.
     second: (SimTime, u64),
 }
 

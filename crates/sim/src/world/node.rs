@@ -79,7 +79,8 @@ pub(crate) struct Node {
     /// log to 1. The simulator adds `former_lives` to that counter, so that each boot has a unique
     /// epoch.
     pub(super) former_lives: u64,
-    /// Number of times that the node's core went to sleep while it was the leader.
+    /// Number of times that the node, as the leader of an idle group, went to sleep and stopped
+    /// sending heartbeats.
     pub(super) naps: Arc<AtomicU64>,
 }
 
@@ -186,7 +187,7 @@ impl Node {
         self.life.is_some()
     }
 
-    /// Whether the node may restart after the process with the number `life` has ended. False if a
+    /// Whether the node may restart. `life` is the number of the process that has ended. False if a
     /// later process has already started, or if the node has no usable replica.
     pub(super) fn is_down(&self, life: u64) -> bool {
         self.life.is_none() && self.lives == life && self.is_sound()
@@ -356,7 +357,7 @@ impl Node {
         )
     }
 
-    /// The content of the node in the key range `from..to` at a revision, where 0 means the newest
+    /// Reads the keys `from..to` from this node's state at a revision, where 0 means the newest
     /// revision.
     pub(super) fn read(&self, from: u32, to: u32, revision: i64) -> Result<Answer, Violation> {
         let broken = |what: String| Violation::new("read", format!("node {}: {what}", self.id));

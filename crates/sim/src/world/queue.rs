@@ -43,7 +43,7 @@ pub(crate) enum NodeEvent {
     Watch(WatchEvent),
     /// An event for the sessions that the node serves.
     Serving(ServingEvent),
-    /// The leader of this ballot compares the size of its store with the quota.
+    /// The node that leads in `ballot` compares the size of its store with the quota.
     Quota { ballot: Ballot },
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct Queue<E = Event> {
     /// stored outside the heap, because they are large and slow to move.
     heap: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
     events: Vec<Option<E>>,
-    /// The unused places in `events`.
+    /// The unused indexes of `events`.
     free: Vec<usize>,
     numbers: u64,
 }

@@ -27,8 +27,8 @@ const PAUSE: SimTime = 5 * SECOND;
 /// Maximum time until all alarms have ended, after an operator has emptied the store. The node
 /// needs several checkpoints to remove the old data, and it pauses between them.
 const ROOM_PATIENCE: SimTime = 30 * SECOND;
-/// Number of consecutive checks that must find no alarm. One check is not enough, because an
-/// unapplied command could still raise an alarm.
+/// Number of consecutive checks that must find no alarm. One check is not enough, because a command
+/// that is not applied yet could still raise an alarm.
 const LOOKS: u32 = 3;
 
 /// The enforcement of the quota during one ballot.
@@ -64,8 +64,8 @@ impl Node {
         context.queue.push(at, Event::At { node: self.id, life: life.number, event });
     }
 
-    /// Carries out the next action of the `QuotaKeeper`, unless its previous proposal is still
-    /// pending.
+    /// Carries out the next action that the `QuotaKeeper` requests, unless the previous proposal
+    /// about the quota is still pending.
     pub(super) fn enforce_quota(
         &mut self,
         context: &mut Context,

@@ -45,9 +45,11 @@ const RETRY_PAUSE: SimTime = 20 * MS;
 /// An event on a member that serves sessions.
 #[derive(Clone, Debug)]
 pub(crate) enum ServingEvent {
-    /// The member updates its sessions: it handles store changes and the results of read barriers.
+    /// The member does its pending work for sessions: it handles changes of the store and the
+    /// results of read barriers.
     Go,
-    /// The timeout for the lease keeper's action `duty` expires.
+    /// The time limit expires for an action of the lease `Keeper`. `duty` is the number of the
+    /// action.
     Overdue { duty: u64 },
     /// The member checks again whether a waiting client is first in its queue.
     Again { op: Op },
@@ -63,8 +65,8 @@ enum Question {
     /// A session wants to renew its lease. `asked` is the time on the member's clock when the
     /// request arrived.
     Renewal { session: u32, lease: i64, sent: SimTime, asked: Time },
-    /// A waiting client seems to be first in its queue. After the barrier, the member repeats the
-    /// check at revision `floor` or later.
+    /// A waiting client seems to be first in its queue. After the barrier, the member checks this
+    /// again. The second check must see the revision `floor` or a later one.
     Turn { op: Op, floor: i64 },
 }
 
@@ -194,7 +196,7 @@ impl Serving {
         self.waiters.keys().copied()
     }
 
-    /// Ends the wait of an operation.
+    /// Removes an operation from the operations that wait in a queue at this member.
     fn leave(&mut self, op: Op) -> Option<Waiting> {
         let waiting = self.waiters.remove(&op)?;
         let mut news = self.observer.news();
@@ -410,8 +412,8 @@ impl Node {
         Ok(())
     }
 
-    /// Wakes the clients whose awaited key has changed, and checks whether each is now first in its
-    /// queue.
+    /// Wakes each client that waits for a key which has changed. Then checks whether this client is
+    /// now first in its queue.
     fn look_at_queues(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };

@@ -8,9 +8,9 @@
 //! 3. When it owns the lock, it writes once or twice.
 //! 4. It unlocks, or lets its lease expire.
 //!
-//! Each write goes at random to one of two registers. The *guarded* register accepts a write only
-//! if its fencing token is valid. The *unguarded* register accepts every write, to show what
-//! happens without fencing.
+//! Each write goes at random to one of two *registers*, which are keys of the store. The *guarded*
+//! register accepts a write only if the writer's fencing token is valid. The *unguarded* register
+//! accepts every write, to show what happens without fencing.
 //!
 //! Every request has an id. The session resends the request to random members until it gets an
 //! answer.
@@ -261,8 +261,8 @@ impl Sessions {
             SessionEvent::Renewed { lease, sent, outcome } => match outcome {
                 Some(Renewal::Renewed { .. }) => context.checks.leases.renewed(lease, sent),
                 Some(Renewal::Later) => {}
-                // The lease has ended. Do nothing here, because the session notices this when its
-                // next operation with the lease fails.
+                // The lease has ended. Do nothing here, because the session notices the end of the
+                // lease when its next operation with this lease fails.
                 Some(Renewal::Unknown) => {}
                 // The member is not the leader, or has not loaded the leases from the store yet.
                 None if (of.lease, of.renewal) == (lease, sent) => {
@@ -378,7 +378,8 @@ impl Sessions {
             State::Owns { token, effects } => {
                 of.state = State::Owns { token, effects: effects - 1 };
                 // Half of the writes go to an unguarded register, which does not check the fencing
-                // token. If sessions never pause, fencing is unnecessary, so all writes go there.
+                // token. If sessions never pause, fencing is unnecessary, so all writes go to the
+                // unguarded register.
                 if self.rng.bits() & 1 == 0 || options.stand_ppm == 0 {
                     self.control.insert(value, token);
                     Action::Put { key: CONTROL_KEYS + lock, value }
@@ -517,7 +518,7 @@ impl World {
     }
 
     /// For each expired lease, the time at which a leader proposed to end it. If several commands
-    /// end the same lease, only the first chosen command counts.
+    /// end the same lease, only the command that was chosen first counts.
     fn lease_ends(&self) -> Vec<LeaseEnd> {
         let history = &self.context.history;
         let expired = history.operations().iter().filter_map(|operation| match &operation.action {

@@ -44,7 +44,7 @@ pub(crate) enum WatcherEvent {
     Heard { connection: u64, frame: Option<(Frame, i64)> },
 }
 
-/// A watch on the current stream.
+/// A watch that a client still uses, on the client's current stream.
 #[derive(Debug)]
 struct Live {
     watched: Watched,
@@ -70,7 +70,7 @@ struct Watcher {
 pub(crate) struct Watchers {
     rng: Rng,
     all: Vec<Watcher>,
-    /// Watches that their clients no longer use.
+    /// The watches that are no longer in use.
     past: Vec<Watched>,
     connections: u64,
     /// The highest revision that any client received.
@@ -160,8 +160,8 @@ impl Watchers {
         }
     }
 
-    /// Returns a random watch that covers either all keys or a few of the keys in use. The watch
-    /// starts now, at an earlier revision, or at a future revision.
+    /// Returns a random watch that covers either all keys or a few of the keys that clients
+    /// currently use. The watch starts now, at an earlier revision, or at a future revision.
     fn draw(&mut self, context: &Context) -> Live {
         let load = &context.options.load;
         let rng = &mut self.rng;
@@ -268,8 +268,8 @@ impl Watchers {
         }
     }
 
-    /// Connects to a member and requests all watches from it. Each watch continues at its next
-    /// revision. Then sends the requests in `more`.
+    /// Connects a client to a member, and creates all watches of the client again on this member.
+    /// Each watch continues at its next revision. Then sends the requests in `more`.
     fn connect(&mut self, context: &mut Context, watcher: u32, node: u64, more: Vec<WatchRequest>) {
         self.connections += 1;
         let of = &mut self.all[watcher as usize];
@@ -388,7 +388,7 @@ fn progress() -> WatchRequest {
     request(RequestUnion::ProgressRequest(WatchProgressRequest {}))
 }
 
-/// Converts an event for the checkers.
+/// Converts a watch event to the form that the checkers use.
 fn change(event: &WireEvent) -> Result<Change, String> {
     let kv = event.kv.as_ref().ok_or("an event without a key")?;
     let key = key_of(&kv.key).ok_or_else(|| format!("an event of {:?}, no key of ours", kv.key))?;

@@ -32,7 +32,7 @@ pub(crate) enum WatchEvent {
     /// The client `watcher` sends requests to the member. If `opens` is true, the connection is
     /// new, and these are its first requests.
     Ask { watcher: u32, connection: u64, opens: bool, requests: Vec<WatchRequest> },
-    /// The client has read the last frame.
+    /// The client has read the most recent frame (a message of a watch) on this connection.
     Read { connection: u64 },
     /// The client closes the connection.
     Close { connection: u64 },
@@ -57,8 +57,8 @@ struct Connection {
     stream: StreamId,
     /// Whether the stream may have frames to send.
     is_woken: bool,
-    /// Whether the last frame is still unread. The client gets the next frame only after it has
-    /// read this frame.
+    /// Whether the client has yet to read the most recent frame. Until the client reads this frame,
+    /// it gets no other frame.
     is_full: bool,
 }
 

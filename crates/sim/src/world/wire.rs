@@ -1,8 +1,8 @@
 //! Passes packets through the transport's real encoder and decoder.
 //!
 //! At each boot, the simulator decides whether the node runs the current release or a simulated
-//! later release. The later release adds unknown fields to the engine's messages. A reader must
-//! skip these fields.
+//! later release. The later release adds unknown fields to the engine's messages. The node that
+//! receives such a message must skip these fields.
 //!
 //! Sometimes the decoder also gets a copy of the bytes with one flipped bit, as from a broken link.
 //! The decoder must reject the copy, or wait for more bytes (at most the maximum frame size). It
@@ -93,9 +93,9 @@ impl Wire {
     }
 }
 
-/// Flips one bit and checks that the decoder does not accept the result. Half of the flips hit the
-/// first header. That header is critical, because the decoder uses its length field before it can
-/// verify the checksum.
+/// Flips one bit and checks that the decoder does not accept the result. Half of the flipped bits
+/// are in the header of the first frame. That header is critical, because the decoder uses the
+/// header's length field before the checksum can be verified.
 fn garble(noise: &mut Rng, bytes: &[u8], sent: &[Packet]) -> Result<(), Violation> {
     let mut garbled = BytesMut::from(bytes);
     let within = if noise.chance(500_000) { HEADER_BYTES.min(bytes.len()) } else { bytes.len() };

@@ -1,6 +1,6 @@
 //! Damages the files of a closed log. Each test case flips one bit, shortens one file, or
-//! overwrites the end of one file with zeros. The cases cover every bit, every shorter length and
-//! every offset.
+//! overwrites the end of one file with zeros. The cases cover every bit, every length to which a
+//! file can be shortened, and every offset at which the zeros can begin.
 //!
 //! The log must never silently return wrong data. It must report an error that names the place of
 //! the damage.
@@ -41,7 +41,8 @@ fn holding(files: &Files) -> SimDisk {
     disk
 }
 
-/// A log of at least three segments that was closed after a sync.
+/// Writes a log of at least three segments, syncs it and closes it. Returns the workload and the
+/// log's files.
 fn written() -> (Workload, Files) {
     let logs = (12..).map(|rounds| {
         let workload = Workload::new(2048, rounds);

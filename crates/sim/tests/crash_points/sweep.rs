@@ -44,7 +44,7 @@ struct Extent {
 /// older writes are always durable.
 const PENDING_OPS_MAX: u64 = 8;
 
-/// The possible fates of the pending writes if the power fails during disk operation `cut_at`.
+/// Lists what can happen to the pending writes if the power fails during disk operation `cut_at`.
 fn outcomes(extent: &Extent, cut_at: u64) -> Vec<(Fate, u64)> {
     let mut fates = vec![(Fate::Lost, 0), (Fate::Kept, 0)];
     let sectors = extent.segment_bytes.div_ceil(SECTOR as u64);
@@ -99,9 +99,9 @@ fn check(
     let (log, _) = reopen(workload, disk, exactly(held), what);
     let mut rest = elements[held..].iter();
     if let Some(next) = rest.next() {
-        // Append only one element, so that an old frame can remain on the disk behind the new one.
-        // The last boot discarded the old frame. That frame must not become valid again, even if it
-        // has exactly the sequence number that the log expects next.
+        // Append only one element, so that an old frame can remain on the disk after the new frame.
+        // The last boot discarded the old frame. The old frame must not become valid again, even if
+        // it has exactly the sequence number that the log expects next.
         log.append(std::slice::from_ref(next)).unwrap();
         log.sync().unwrap();
         drop(log);
@@ -177,8 +177,8 @@ fn cuts_inside_boot(
             disk.power_cut_with(fate);
             disk.cut_in(again);
             if workload.open(&disk).is_ok() {
-                // The boot ended before operation `again`, so there are no more operations to
-                // interrupt.
+                // The boot ended before the disk operation with the number `again`, so there are no
+                // more operations to interrupt.
                 return states;
             }
             disk.power_cut_with(second);

@@ -1,5 +1,5 @@
-//! A fixed sequence of appends and syncs that covers all features of the log, and the expected
-//! content after each element.
+//! Defines a fixed sequence of appends and syncs that covers all features of the log. Also computes
+//! the expected content of the log after each element of a batch.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -40,8 +40,9 @@ pub(crate) struct Reached {
 
 impl Workload {
     /// Creates a workload of `rounds` rounds, each with two batches. The batches write entries and
-    /// `Meta` records. They also cut, truncate and reset the groups' logs. The workload makes the
-    /// log abandon some segments, reuse some, and copy entries out of others.
+    /// `Meta` records. They also cut old entries from the groups' logs, truncate the ends of these
+    /// logs, and reset them. The workload makes the log abandon some segments, reuse some, and copy
+    /// entries out of others.
     pub(crate) fn new(segment_bytes: u64, rounds: u64) -> Self {
         let large = (segment_bytes / 4) as usize;
         let mut batches = vec![(
@@ -101,8 +102,8 @@ impl Workload {
         self.batches.iter().flat_map(|(batch, _)| batch.clone()).collect()
     }
 
-    /// The number of elements before the last batch. The last batch proves that they were synced,
-    /// so the log must report any damage in them.
+    /// The number of elements before the last batch. The presence of the last batch on the disk
+    /// proves that these elements were synced, so the log must report any damage in them.
     pub(crate) fn proven(&self) -> usize {
         self.len() - self.batches.last().map_or(0, |(batch, _)| batch.len())
     }

@@ -93,7 +93,7 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
 }
 
 /// In this seed, all nodes drain until the operator ends one drain. The final checks must wait for
-/// the moves that follow.
+/// the replica moves that follow.
 #[test]
 fn the_final_checks_wait_for_the_last_request_of_an_operator() {
     let run = stores::Run { teams: 8, ..stores::Run::of(1_000_048) };
@@ -101,7 +101,7 @@ fn the_final_checks_wait_for_the_last_request_of_an_operator() {
 }
 
 /// In this seed, the operator drains four of five nodes, so a store shrinks to one replica. The
-/// simulator must not destroy the disk of this replica shortly before the change.
+/// simulator must not destroy the disk of this replica shortly before the store shrinks.
 #[test]
 fn a_store_that_shrinks_to_one_replica_keeps_its_disk() {
     let run = stores::Run { teams: 8, ..stores::Run::of(1_000_822) };
@@ -199,7 +199,7 @@ mod mutants {
     }
 
     /// This bug is visible only if clients write faster than a checkpoint can store the data.
-    /// Clients without sessions rarely do this, so the test uses clients with sessions.
+    /// Clients without sessions rarely write so fast, so the test uses clients with sessions.
     #[test]
     fn entries_that_do_not_wait_for_the_running_checkpoint_are_caught() {
         caught_under(Some(Load::Sessions), Mutant::AppliedWithoutLimit, 99..140);

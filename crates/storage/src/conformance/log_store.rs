@@ -347,8 +347,8 @@ fn a_destroyed_log_stays_destroyed_until_it_is_forgotten(mut boot: LogBoot<'_>) 
     assert!(is_destroyed(&log.state(GROUP)) && log.state(GROUP).meta.is_empty());
     assert!(matches!(log.read(GROUP, range(1, 9), 100), Ok(LogSlice::Compacted)));
 
-    // Fill a segment, because a log on disk forgets a group permanently only when the next segment
-    // begins.
+    // Fill a segment, because in a log on disk, forgetting a group becomes permanent only when the
+    // next segment begins.
     for life in 0..2 {
         assert!(log.forget(GROUP), "forgetting twice is no error");
         for slot in 4..=20 {

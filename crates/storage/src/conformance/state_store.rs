@@ -16,7 +16,7 @@ type Change = (Bytes, Option<Bytes>);
 /// Tests an engine against the contract of [`StateEngine`] and [`StateStore`].
 ///
 /// `boot` must open the engine like a new process, with the durable data of the previous process.
-/// The suite first drops everything that it opened before.
+/// Before each call of `boot`, the suite drops everything that it has opened.
 ///
 /// # Panics
 /// At the first violation.
@@ -209,7 +209,8 @@ fn a_built_generation_is_used_only_after_the_switch(
         assert_view(&built, &new);
         drop(built);
         assert_eq!(store.built(0).expect("the present one").checkpoint(), Some(checkpoint(1, 0)));
-        // Check that the old generation of the state stays in use until the switch.
+        // Check that the old generation of the state stays in use until the store switches to the
+        // new generation.
         ingest(&store, &mut old, 2, vec![put(b"y", b"old")]);
         assert_same(&store, &old);
         assert!(matches!(store.switch(2), Err(StateError::NoGeneration(2))));
@@ -268,8 +269,8 @@ fn an_unfinished_generation_is_deleted(boot: &mut dyn FnMut() -> Arc<dyn StateEn
         );
         drop(builder);
         assert!(matches!(store.switch(1), Err(StateError::NoGeneration(1))));
-        // Building the same generation twice replaces the first build. A generation is one complete
-        // state of the store.
+        // If the same generation is built twice, the second build replaces the first. A generation
+        // is one complete state of the store.
         let (mut second, mut third) = (Model::new(), Model::new());
         build(&store, &mut second, 1, 20, &[b"m"]);
         build(&store, &mut third, 1, 30, &[b"n"]);
@@ -323,8 +324,8 @@ fn opening_keeps_only_the_named_generation(boot: &mut dyn FnMut() -> Arc<dyn Sta
         build(&store, &mut newer, 1, 30, &[b"n"]);
     }
     {
-        // The crash came after the `Reset` was durable, but before the switch. So the log names the
-        // new generation of the state.
+        // The crash came after the `Reset` was durable, but before the store switched to the new
+        // generation of the state. So the log names the new generation.
         let store = open(&boot(), 11, 1);
         assert_eq!(store.checkpoint(), Some(checkpoint(30, 1)));
         assert_same(&store, &newer);

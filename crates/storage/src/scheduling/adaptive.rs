@@ -3,12 +3,13 @@
 //!
 //! With the *normal* policy, a thread that wakes up can interrupt a running thread. So when threads
 //! pass work to each other, every small piece of work causes an interruption. Each piece then needs
-//! its own write, sync or message, although many pieces could share one.
+//! its own write, sync or message, although a single write, sync or message could serve many
+//! pieces.
 //!
 //! Linux also has a *batch* policy. A thread with this policy does not interrupt other threads: it
-//! waits until a core is free. More work arrives during the wait, so the thread can handle several
-//! pieces together. The drawback is that the thread also waits for other programs, which can run
-//! for milliseconds.
+//! waits until a CPU core is free. More work arrives during the wait, so the thread can handle
+//! several pieces together. The drawback is that the thread also waits for other programs, which
+//! can run for milliseconds.
 //!
 //! So a thread uses the batch policy as long as its waits are short. After long waits, it returns
 //! to the normal policy for some time. This time grows with each failed attempt to use the batch
@@ -22,7 +23,7 @@ use std::{
 
 use super::set_interrupts;
 
-/// Number of wake-ups after which a thread checks again how long it waits for a core.
+/// Number of wake-ups after which a thread checks again how long it waits for a CPU core.
 const CHECK_EVERY: u32 = 32;
 /// Maximum average wait for a CPU core under the batch policy, in nanoseconds. Serving threads run
 /// for only a few dozen microseconds at a time, so a longer wait means that other programs use the
@@ -36,16 +37,17 @@ const NORMAL_MAX: u32 = 1 << 16;
 /// attempt.
 const STEP: u32 = 8;
 
-/// Sets the normal policy. A new thread inherits the policy of the thread that starts it. So call
-/// this at the start of a thread that does not serve clients.
+/// Sets the normal scheduling policy for the calling thread. A new thread inherits the policy of
+/// the thread that starts it. So call this at the start of a thread that does not serve clients.
 pub fn reset_policy() {
     set_interrupts(true);
 }
 
 thread_local!(static THREAD: RefCell<Thread> = RefCell::new(Thread::new()));
 
-/// Call this in a serving thread each time it wakes up. This call chooses the thread's policy. The
-/// call has no effect if the kernel does not report how long the thread waited for a core.
+/// Call this in a serving thread each time it wakes up. This call chooses the thread's scheduling
+/// policy. The call has no effect if the kernel does not report how long the thread waited for a
+/// CPU core.
 pub fn on_wakeup() {
     THREAD.with_borrow_mut(Thread::on_wakeup);
 }
@@ -57,8 +59,8 @@ struct Thread {
     seen: Counts,
 }
 
-/// The total time that a thread has waited for a core, in nanoseconds, and how often the thread got
-/// a core.
+/// The total time that a thread has waited for a CPU core, in nanoseconds, and how often the thread
+/// got a core.
 #[derive(Clone, Copy, Default)]
 struct Counts {
     waited: u64,
@@ -90,7 +92,7 @@ impl Thread {
     }
 }
 
-/// Parses `schedstat`. This file has three numbers: the time that the thread ran on a core, the
+/// Parses `schedstat`. This file has three numbers: the time that the thread ran on a CPU core, the
 /// time that it waited for a core, and how often it got a core.
 fn counts(file: &mut File) -> Option<Counts> {
     let mut text = [0; 64];
@@ -125,7 +127,7 @@ impl Policy {
         self.left == 0
     }
 
-    /// Chooses the next policy. `wait_nanos` is the mean wait for a core since the last check.
+    /// Chooses the next policy. `wait_nanos` is the mean wait for a CPU core since the last check.
     fn judge(&mut self, wait_nanos: u64) {
         let too_long = wait_nanos > WAIT_NANOS_MAX;
         if self.is_batch {

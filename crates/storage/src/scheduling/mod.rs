@@ -1,9 +1,9 @@
-//! Sets the priorities of a node's threads, which matter on machines with few cores.
+//! Sets the priorities of a node's threads. Priorities matter on machines with few CPU cores.
 //!
 //! - Background threads write checkpoints and merges. They run at low priority, so that they take
 //!   little CPU time from the threads that answer clients.
-//! - Serving threads choose their policy themselves, so that they seldom interrupt each other. See
-//!   [`on_wakeup`].
+//! - *Serving threads*, which answer clients, choose their scheduling policy themselves, so that
+//!   they seldom interrupt each other. See [`on_wakeup`].
 
 mod adaptive;
 
@@ -17,8 +17,8 @@ use std::{
 /// The nice value of a background thread. On a shared CPU core, a background thread gets half as
 /// much time as a normal thread. On an idle core, it gets all the time.
 ///
-/// An unprivileged thread cannot raise its priority again. So even the smaller share must be enough
-/// for all checkpoints and merges at full load.
+/// An unprivileged thread cannot raise its priority again. So even this reduced share of a CPU core
+/// must be enough for all checkpoints and merges at full load.
 const NICE: i32 = 3;
 /// Maximum time that a background thread works before it yields.
 const TURN_MAX: Duration = Duration::from_micros(500);
@@ -39,8 +39,8 @@ pub fn run_at_low_priority() {
 }
 
 /// Yields the CPU core from time to time. Call this often in a background thread. Serving threads
-/// do not always interrupt a running thread (see [`on_wakeup`]), so without these calls they could
-/// wait for milliseconds.
+/// do not always interrupt a running thread (see [`on_wakeup`]), so without these calls a serving
+/// thread could wait for milliseconds.
 pub fn yield_periodically() {
     yield_and_rest(|| 0);
 }
@@ -48,8 +48,8 @@ pub fn yield_periodically() {
 /// Like [`yield_periodically`], but the thread can also sleep after each *turn*. A turn is the work
 /// between two yields. Returns whether a turn has ended.
 ///
-/// `rests` returns the length of the sleep as a multiple of [`TURN_MAX`]. It is called after every
-/// turn, so it can shorten the sleep when the work becomes urgent.
+/// `rests` returns the length of the sleep as a multiple of [`TURN_MAX`]. This closure is called
+/// after every turn, so it can shorten the sleep when the work becomes urgent.
 pub(crate) fn yield_and_rest(rests: impl FnOnce() -> u32) -> bool {
     thread_local!(static TURN: Cell<(u32, Option<Instant>)> = const { Cell::new((0, None)) });
     let (calls, since) = TURN.get();
@@ -76,9 +76,9 @@ fn set_interrupts(may: bool) {
     #[cfg(target_os = "linux")]
     {
         let policy = if may { libc::SCHED_OTHER } else { libc::SCHED_BATCH };
-        // Pass a plain integer instead of a `sched_param`, because that type has a different layout
-        // in musl. The kernel reads only the first field, the priority. Both policies require the
-        // priority 0.
+        // Pass a plain integer instead of a `sched_param`, because `sched_param` has a different
+        // layout in musl. The kernel reads only the first field, the priority. Both policies
+        // require the priority 0.
         let priority: libc::c_int = 0;
         #[expect(unsafe_code, reason = "no crate in use wraps the call")]
         // SAFETY: 0 means the calling thread, and the kernel reads the priority before the call

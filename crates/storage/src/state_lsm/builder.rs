@@ -1,6 +1,6 @@
 //! Builds a *generation* (a complete state of a group) from a snapshot. To limit its memory use,
-//! the builder adds the received pairs to a new tree in several sorted runs. It adds the checkpoint
-//! record last. Until then, the generation counts as unfinished.
+//! the builder adds the received key-value pairs to a new LSM tree in several sorted runs. It adds
+//! the checkpoint record last. Until this record is added, the generation counts as unfinished.
 
 use std::{fmt, sync::Arc};
 

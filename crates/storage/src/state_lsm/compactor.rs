@@ -1,5 +1,6 @@
-//! The compactor: a thread that merges the sorted runs of all trees. It carries out one merge step
-//! at a time, and the trees take turns. During a merge, ingestions can still add new runs.
+//! The compactor: a thread that merges the sorted runs of all LSM trees. It carries out one merge
+//! step at a time, and the trees take turns. During a merge, new runs can still be added
+//! (*ingested*).
 
 use std::{
     collections::VecDeque,
@@ -114,8 +115,8 @@ impl Drop for Compactor {
 /// Merges until the queue is closed. A failed merge leaves the tree unchanged. What follows depends
 /// on the error:
 ///
-/// * The disk is full: the thread retries after a pause. So the merge can free space even if the
-///   store gets no new writes.
+/// * The disk is full: the thread retries after a pause. Because of these retries, the merge can
+///   still happen and free space, even if the store gets no new writes.
 /// * Any other error: the thread does not retry, but the next ingestion requests a new merge.
 ///
 /// If too many runs have accumulated, an ingestion merges some of them itself. If that merge fails,

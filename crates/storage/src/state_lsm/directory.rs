@@ -1,4 +1,5 @@
-//! The directory of a state engine: its marker file, its lock, and the names of its files.
+//! The directory of a state engine: its lock, the names of its files, and the *marker* file that
+//! identifies it as a state directory.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -156,9 +157,10 @@ fn foreign(path: &Path, why: String) -> StateError {
     StateError::Foreign { path: path.display().to_string(), why }
 }
 
-/// Returns the name of a foreign file in the directory, or `None` if there is none. Call this only
-/// if the directory has no marker. The lock file and an unfinished marker are not foreign: an
-/// interrupted creation of the state directory can leave them behind.
+/// Returns the name of a *foreign* file, which is a file that does not belong to the state engine.
+/// `None` if the directory has no such file. Call this only if the directory has no marker. The
+/// lock file and an unfinished marker are not foreign: an interrupted creation of the state
+/// directory can leave them behind.
 fn other_file(path: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().to_string_lossy().into_owned();

@@ -1,7 +1,7 @@
 //! Controls the speed of merges and ingestions. An *ingestion* adds the changes of a checkpoint to
 //! the tree as a sorted run. A *merge* combines several runs.
 //!
-//! A merge pauses regularly. When many runs wait to be merged, its pauses become shorter. If the
+//! A merge pauses regularly. When many runs wait to be merged, these pauses become shorter. If the
 //! backlog keeps growing, ingestions slow down gradually, so that writers never stop suddenly.
 //! Merges and ingestions also sync their output in pieces (see [`Output`]).
 
@@ -25,7 +25,7 @@ use crate::scheduling;
 const CALM_RUNS: usize = 32;
 /// Maximum pause of a merge, as a multiple of its working time.
 const MERGE_RESTS_MAX: usize = 3;
-/// Number of fresh runs per step of speed control:
+/// Number of additional fresh runs that changes the length of the pauses by one step:
 ///
 /// * Above [`CALM_RUNS`], the pauses of a merge become one step shorter every `RUNS_A_REST` runs.
 /// * Above [`FREE_RUNS`], the pauses of an ingestion become one step longer every `RUNS_A_REST`
@@ -35,8 +35,8 @@ const RUNS_A_REST: usize = 4;
 const FREE_RUNS: usize = 48;
 /// Number of bytes that a merge or an ingestion writes between two syncs.
 const SYNC_BYTES: u64 = 512 << 10;
-/// Number of bytes between two syncs when a merge is too far behind to pause. The merge must catch
-/// up with the ingestions, and frequent syncs would slow it down.
+/// Number of bytes between two syncs when so many runs wait that a merge no longer pauses. The
+/// merge must catch up with the ingestions, and frequent syncs would slow the merge down.
 const SYNC_BYTES_WITHOUT_RESTS: u64 = 8 << 20;
 
 /// Shared state that lets the merges and ingestions of a tree adjust their speed to each other.
@@ -87,8 +87,8 @@ impl Effort {
         scheduling::yield_and_rest(|| self.rests_of_ingestion());
     }
 
-    /// The output of an ingestion. `next_table` is the number that the tree will give to its next
-    /// table.
+    /// Creates the `Output` for a new ingestion. `next_table` is the number that the tree will give
+    /// to its next table.
     pub(super) fn begin_ingestion(&self, next_table: u64) -> Output {
         Output::new(self.tables.clone(), next_table)
     }

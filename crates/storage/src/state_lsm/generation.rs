@@ -1,4 +1,5 @@
-//! A *generation*: one tree of keys and values, including the older versions that views still read.
+//! A *generation*: one LSM tree with the keys and values of a group. The tree also keeps older
+//! versions while *views* (read-only handles for one checkpoint) still read them.
 //!
 //! Two operations change the tree. An *ingestion* adds the changes of a checkpoint as a sorted run.
 //! A *merge* combines several runs.
@@ -41,16 +42,16 @@ const RECORD_KEY: [u8; 1] = [0];
 /// The prefix of all user keys.
 const USER_PREFIX: u8 = 1;
 
-/// Maximum number of runs in level 0. It keeps the level below the tree's hard limit of 255 runs.
-/// At `RUNS_MAX`, an ingestion must merge some runs before it adds another. Ingestions start to
-/// slow down much earlier.
+/// Maximum number of runs in level 0. This number is safely less than the tree's hard limit of 255
+/// runs per level. At `RUNS_MAX`, an ingestion must merge some runs before it adds another.
+/// Ingestions start to slow down much earlier.
 const RUNS_MAX: usize = 160;
 const BLOCK_BYTES: u32 = 4096;
 /// Maximum number of files that a [`Generation`] keeps open.
 const FILES_OPEN_MAX: usize = 128;
 
 /// Maximum number of pauses while a reclamation waits to begin. A reclamation frees the space of
-/// removed pairs, so it waits for the views that can still read them.
+/// removed pairs, so it first waits until the views that can still read these pairs are dropped.
 const VIEW_PAUSES_MAX: usize = 100;
 const VIEW_PAUSE: Duration = Duration::from_millis(10);
 
@@ -76,8 +77,8 @@ pub(super) struct Generation {
     /// replaced and removed pairs.
     reclamation_requested: AtomicBool,
     is_reclaiming: AtomicBool,
-    /// If a full disk has interrupted a reclamation, the free bytes that its next step needs.
-    /// Otherwise zero.
+    /// If a full disk has interrupted a reclamation, the free bytes that the reclamation's next
+    /// step needs. Otherwise zero.
     reclamation_lacks_bytes: AtomicU64,
     // This field must be last, because Rust drops fields in the order of their declaration. First
     // the tree closes its files, then the claim frees the directory.
@@ -92,9 +93,9 @@ struct Instant {
     pinned: BTreeMap<SeqNo, usize>,
 }
 
-/// Reserves the number and the directory of a generation. On drop, the claim deletes the directory
-/// if `delete` is set, and only then frees the number. This order ensures that the deletion never
-/// hits a later generation with the same number.
+/// Reserves the number and the directory of a generation. On drop, the claim first deletes the
+/// directory if `delete` is set. Only after this step does the number become free again. This order
+/// ensures that the deletion never hits a later generation with the same number.
 pub(super) struct Claim {
     group: Arc<OpenGroup>,
     number: u64,
@@ -116,8 +117,8 @@ impl Claim {
     }
 }
 
-/// A scan with its generation. Rust drops `items` first, so the scan ends before the generation's
-/// directory can be deleted.
+/// A scan, together with the generation that it reads. Rust drops `items` first, so the scan ends
+/// before the generation's directory can be deleted.
 struct Scanned<I> {
     items: I,
     _generation: Arc<Generation>,
@@ -205,7 +206,8 @@ impl Generation {
         Ok(value.map(Bytes::from))
     }
 
-    /// Pins the last checkpoint until [`unpin`](Self::unpin) is called.
+    /// Pins the last checkpoint, so that its data stays readable until [`unpin`](Self::unpin) is
+    /// called.
     pub(super) fn pin(&self) -> (SeqNo, Option<Checkpoint>) {
         let mut instant = self.instant.lock();
         let now = instant.now;
@@ -223,8 +225,8 @@ impl Generation {
         }
     }
 
-    /// Scans the tree as it was at the instant `at`, which must be [pinned](Self::pin). Without
-    /// `at`, scans the current tree.
+    /// Scans the tree as it was at the sequence number `at`, which must be [pinned](Self::pin).
+    /// Without `at`, scans the current tree.
     pub(super) fn scan(
         self: &Arc<Self>,
         from: Bound<&[u8]>,
@@ -368,8 +370,8 @@ impl Generation {
         self.effort.set_fresh_runs(self.tree.l0_run_count());
         if merged {
             self.merges.fetch_add(1, Ordering::Relaxed);
-            // Wait for a running ingestion. Without this wait, the data of the ingestion could
-            // become visible before its checkpoint.
+            // If an ingestion is running, wait until it ends. Without this wait, the data of the
+            // ingestion could become visible before its checkpoint.
             let ingesting = self.ingesting.lock();
             self.instant.lock().now = self.visible.get();
             drop(ingesting);
@@ -382,9 +384,9 @@ impl Generation {
         Ok(merged)
     }
 
-    /// Waits up to a second for views that can still read replaced or removed pairs. While such a
-    /// view exists, a merge must keep these pairs, and the next chance to free them may come much
-    /// later. The wait is useful because some readers drop their view as soon as
+    /// Waits up to a second until no view can read replaced or removed pairs any more. While such a
+    /// view exists, a merge must keep these pairs, and the next chance to free their space may come
+    /// much later. The wait is useful because some readers drop their view as soon as
     /// [`is_reclaiming`](Self::is_reclaiming) returns true.
     fn await_views(&self) {
         for _ in 0..VIEW_PAUSES_MAX {
@@ -484,9 +486,9 @@ struct Position {
     merges: u64,
 }
 
-/// Converts an error into one that all later changes can return. Use this when it is unknown
-/// whether the failed change has replaced the tree's manifest. The result is never
-/// [`StateError::Full`], because callers retry after `Full`.
+/// Converts an error into a permanent error, which all later changes of the tree return. Use this
+/// when it is unknown whether the failed change has replaced the tree's manifest. The result is
+/// never [`StateError::Full`], because callers retry after `Full`.
 fn permanent(error: StateError) -> StateError {
     match error {
         StateError::Full => {

@@ -21,8 +21,8 @@ pub(super) fn current(path: &Path) -> io::Result<Option<(u64, u128)>> {
     Ok(Some((u64::from_le_bytes(*manifest), u128::from_le_bytes(checksum))))
 }
 
-/// Removes temporary files that a crash has left behind. Each was meant to replace the file
-/// `current`, which points to the manifest.
+/// Removes temporary files that a crash has left behind. Each such file was meant to replace the
+/// file `current`, which points to the manifest.
 pub(super) fn remove_temporary_files(path: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
@@ -38,8 +38,8 @@ pub(super) fn remove_temporary_files(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Verifies the manifest's checksum. The tree writes this checksum but does not check it, and a
-/// flipped bit could reorder runs.
+/// Verifies the manifest's checksum. The crate `lsm_tree` writes this checksum but does not check
+/// it. Without a check, a flipped bit could reorder runs.
 pub(super) fn check(path: &Path) -> Result<(), StateError> {
     let Some((manifest, checksum)) = current(path).map_err(from_io)? else { return Ok(()) };
     let file = path.join(format!("v{manifest}"));

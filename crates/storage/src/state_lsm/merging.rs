@@ -1,22 +1,24 @@
 //! Decides which runs to merge and when. A run is a sorted sequence of changes. Each *ingestion*
-//! adds a run with the changes of a checkpoint. Every merge rewrites data, so it must be worth the
-//! cost.
+//! adds a run with the changes of a checkpoint. Every merge rewrites data, so the engine merges
+//! only when the benefit is worth this cost.
 //!
 //! # Two strategies
 //!
-//! *Stacked* is for growing data. Merging runs without common keys frees no space. It only limits
-//! the number of runs that a read must search. So this strategy merges rarely:
+//! The *stacked* strategy is for data that grows by new keys. Its runs have few keys in common, and
+//! merging runs without common keys frees no space. Such a merge only limits the number of runs
+//! that a read must search. So this strategy merges rarely:
 //!
 //! * It merges [`STACK_RUNS`] runs into one, and adds the result to a stack of runs of similar
 //!   size. A full stack is merged into one run of the next stack.
 //! * Each pair is written once at ingestion. It is rewritten at most once each time the tree grows
 //!   by a factor of sixteen.
-//! * In a large tree, the ingested runs are large too, and costly to merge. So the engine waits
-//!   until there are [`LARGE_RUNS`] of them.
+//! * In a large tree, the ingested runs are large too, and costly to merge. So the engine merges
+//!   them only when there are [`LARGE_RUNS`] of them.
 //!
-//! *Levelled* is for data that is replaced and removed. Merging such data with older data frees
-//! space, and leaves fewer old versions for scans to skip. The module uses the levelled strategy of
-//! the crate `lsm_tree`. That strategy requires at most one run in each level below level 0.
+//! The *levelled* strategy is for data that is replaced and removed. Merging such data with older
+//! data frees space, and leaves fewer old versions for scans to skip. The module uses the levelled
+//! strategy of the crate `lsm_tree`. That strategy requires at most one run in each level below
+//! level 0.
 //!
 //! To choose the strategy, each merge counts how many of its newer pairs replaced or removed an
 //! older pair.
@@ -57,13 +59,13 @@ const LARGE_BYTES: u64 = 192 * 1024 * 1024;
 const LEVELLED_RUNS: u8 = 8;
 /// Size of a table, in bytes, at which a merge begins the next table.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Minimum combined size of two levels in the levelled strategy. It applies to the first two
-/// non-empty levels below level 0. If they hold less data, the engine first merges them into one
-/// level. The value is the size of the strategy's first level.
+/// Minimum combined size of two levels in the levelled strategy. The minimum applies to the first
+/// two non-empty levels below level 0. If these levels hold less data, the engine merges them into
+/// one level before it uses the strategy. The value is the size of the strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
 /// Threshold for the levelled strategy. Each merge measures the fraction of its newer pairs that
-/// replace or remove an older pair. The tree uses the levelled strategy only if the last fraction
-/// was at least `1 / REPLACED_SHARE`.
+/// replace or remove an older pair. The tree uses the levelled strategy only if this fraction in
+/// the last merge was at least `1 / REPLACED_SHARE`.
 const REPLACED_SHARE: u64 = 8;
 /// The index of the last level.
 const BOTTOM: usize = 6;
@@ -79,7 +81,8 @@ type Levels = [Level; BOTTOM + 1];
 /// A change of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Merges all runs of two levels into one run, in the second level.
+    /// Merges all runs of the two given levels into one run, and puts this run into the second of
+    /// these levels.
     Merge(usize, usize),
     /// Moves the runs of one level on top of another level, without rewriting them.
     Move(usize, usize),
@@ -187,7 +190,7 @@ fn look_at(tree: &AnyTree) -> (Levels, Tables) {
 }
 
 /// Whether a merge found many replaced or removed pairs. `None` if nothing was merged. New tables
-/// in level 0 do not count, because concurrent ingestions add them.
+/// in level 0 do not count, because they come from concurrent ingestions and not from the merge.
 fn replaced_much(before: &Tables, after: &Tables) -> Option<bool> {
     let gone = || before.iter().filter(|(table, _)| !after.contains_key(*table));
     let newest = gone().map(|((level, _), _)| *level).min()?;

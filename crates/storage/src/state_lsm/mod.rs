@@ -4,9 +4,10 @@
 //! # Vocabulary
 //!
 //! A *run* is a sorted sequence of changes. Each checkpoint adds a run, and merges combine runs. A
-//! *table* is an immutable sorted file. The *manifest* names the tables of the tree. An ingestion
-//! or a merge is committed when it replaces the manifest. A *generation* is one tree in one
-//! directory: either the current state of a group, or a state that is being built from a snapshot.
+//! *table* is an immutable sorted file. The *manifest* names the tables of the tree. An *ingestion*
+//! is the operation that adds a run. An ingestion or a merge is committed when it replaces the
+//! manifest. A *generation* is one tree in one directory: either the current state of a group, or a
+//! state that is being built from a snapshot.
 //!
 //! # Layout
 //!
@@ -29,14 +30,15 @@
 //! 3. If a generation other than zero has no checkpoint record, it was never finished.
 //! 4. A tree has at most one ingestion and one merge at a time. An ingestion waits for merges only
 //!    if too many runs are not merged yet. A failed ingestion or merge can leave tables that the
-//!    manifest does not name. The engine deletes these tables immediately, or at the next opening
-//!    if another merge succeeded meanwhile.
+//!    manifest does not name. The engine deletes these tables immediately. But if another merge has
+//!    succeeded meanwhile, the engine deletes them only when it opens the tree again.
 //! 5. A view reads the state at one *instant*, which is a sequence number of the tree. The view
 //!    pins this instant. Merges keep the tables that pinned instants need.
 //!
 //! # Limitations
 //!
-//! * While a manifest is replaced, which takes five small syncs, reads of that tree wait.
+//! * Reads of a tree wait while the tree's manifest is replaced. The replacement takes five small
+//!   syncs.
 //! * The engine checks the manifest when it opens the tree. It checks the checksum of a block only
 //!   when it reads the block.
 
@@ -111,7 +113,8 @@ struct OpenGroup {
     directory: Arc<Directory>,
     /// The numbers of all generations that are in use.
     generations: Mutex<BTreeSet<u64>>,
-    /// Whether the store was dropped. Only views, scans and the compactor can still use the group.
+    /// Whether the store was dropped. After that, only views, scans and the compactor can still use
+    /// the group.
     is_closed: Arc<AtomicBool>,
 }
 
@@ -211,8 +214,8 @@ fn from_io(error: std::io::Error) -> StateError {
     }
 }
 
-/// Converts an error of the crate `lsm_tree`. Unless the error comes from the operating system, it
-/// means that the data is damaged.
+/// Converts an error of the crate `lsm_tree`. Any error that does not come from the operating
+/// system means that the data is damaged.
 fn from_tree(error: lsm_tree::Error) -> StateError {
     match error {
         lsm_tree::Error::Io(error) => from_io(error),

@@ -234,8 +234,8 @@ impl StateStore for LsmState {
 
     fn unload(&self) {
         // Do not wait for the lock. Another thread may hold it while it opens the files and waits
-        // for free file descriptors. Our caller frees descriptors by closing the files of other
-        // groups, so it must not block.
+        // for free file descriptors. The caller of this method frees such descriptors by closing
+        // the files of other groups, so the caller must not block.
         let Some(mut present) = self.present.try_write() else { return };
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {

@@ -31,12 +31,12 @@ pub(super) struct Team {
     bank: Bank,
     lists: Lists,
     rows: Rows,
-    /// Whether a client has read all accounts since the end of the faults.
+    /// Whether a client has read all accounts of the bank workload since the end of the faults.
     pub(super) is_audited: bool,
 }
 
 impl Team {
-    /// The team with this number. It uses these stores.
+    /// Creates the team with the given `number`. Its clients use the given `stores`.
     pub(super) fn new(number: u32, stores: &[GroupId], drift_ppm: u64) -> Self {
         Self {
             bank: Bank::new(number, stores.to_vec()),
@@ -67,7 +67,7 @@ impl Team {
         }
     }
 
-    /// Reads all accounts.
+    /// Returns a request that reads all accounts of the bank workload.
     pub(super) fn audit(&self) -> Wanted {
         self.bank.audit()
     }

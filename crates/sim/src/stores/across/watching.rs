@@ -1,6 +1,6 @@
 //! Watches all keys of each store while clients run transactions. The watches use the same `Hub` as
 //! a real node. A watch moves to another node if its current node crashes or no longer has a
-//! replica.
+//! replica of the watched store.
 
 use conclave_api::{
     etcdserverpb::{WatchCreateRequest, WatchResponse},
@@ -52,7 +52,7 @@ struct Watch {
     connection: Option<Connection>,
 }
 
-/// A stream from a replica.
+/// The stream of changes that a watch receives from one replica.
 #[derive(Debug)]
 struct Connection {
     machine: u64,
@@ -72,7 +72,7 @@ fn replica(node: &Node, store: GroupId) -> Option<((u64, u64), &Reader)> {
 }
 
 impl Watches {
-    /// Watches of these stores.
+    /// Creates the watches for the given `stores`.
     pub(in crate::stores) fn new(rng: Rng, context: &mut Context, stores: &[GroupId]) -> Self {
         let watch = |store: &GroupId| Watch { store: *store, next: FIRST, connection: None };
         let all: Vec<Watch> =
@@ -181,7 +181,7 @@ impl World {
         Ok(())
     }
 
-    /// A watch that lacks changes.
+    /// Describes a watch that has not received all changes yet, if there is such a watch.
     fn unwatched(&self) -> Option<String> {
         let revision = |store: GroupId| {
             let readers = self.nodes.iter().filter_map(|node| replica(node, store));
