@@ -1,4 +1,5 @@
-//! Runs a test scenario with a cluster: the setup, operations on the nodes, and the final checks.
+//! Runs a *trial*, which is a test scenario with a cluster: the setup, operations on the nodes, and
+//! the final checks.
 
 use std::{
     fs,
@@ -30,8 +31,8 @@ pub const ELECTION: Duration = Duration::from_secs(1);
 /// The settings of a trial's cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// Whether the node keeps unsynced writes in its own memory. If true, `kill -9` loses them, as
-    /// a power failure would.
+    /// Whether the node keeps unsynced writes in its own memory. If true, `kill -9` loses these
+    /// writes, as a power failure would.
     pub volatile: bool,
     /// Whether there is a proxy in front of each peer port.
     pub proxied: bool,
@@ -115,7 +116,7 @@ impl Trial {
         flags.push(engine.flag());
         // Make the members compare their data every second, except in two cases:
         //
-        // - The setup names another program. It may be an old version without
+        // - The setup names another program. That program may be an old version without
         //   `--corrupt-check-time`.
         // - A deliberate bug is on. The comparison could stop a member before this test's own
         //   checks find the wrong data.
@@ -208,8 +209,8 @@ impl Trial {
     }
 
     /// The number of elections that ended without a winner since `term`, which is the term of the
-    /// previous leader. Under Raft, this happens if two candidates start at the same moment and
-    /// split the votes. Under Multi-Paxos, the higher ballot always wins.
+    /// previous leader. Under Raft, an election has no winner if two candidates start at the same
+    /// moment and split the votes. Under Multi-Paxos, the higher ballot always wins.
     ///
     /// # Errors
     /// Fails if no node becomes the leader in time.
@@ -277,7 +278,7 @@ impl Trial {
     }
 
     /// Stops the load and checks the clients' results. The history must be linearizable, all
-    /// acknowledged writes must still exist, and all members must have the same hash.
+    /// acknowledged writes must still exist, and all members must have the same hash of their data.
     ///
     /// # Errors
     /// Fails at the first violation.
@@ -310,8 +311,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Returns the hash of each member at this revision. Waits until all members have applied the
-    /// revision.
+    /// Returns the hash of each member's data at this revision. Waits until all members have
+    /// applied the revision.
     ///
     /// # Errors
     /// Fails if a member does not answer.

@@ -1,5 +1,6 @@
 //! Tests a cluster of real processes that fail under load. After each failure, the history must be
-//! linearizable, all acknowledged writes must still exist, and all members must have the same hash.
+//! linearizable, all acknowledged writes must still exist, and all members must have the same hash
+//! of their data.
 //!
 //! `cargo xtask cluster` builds the node and runs the tests one after the other. Two tests
 //! switch on a known bug and require that the checks detect it.
@@ -62,7 +63,7 @@ fn small_steps() -> Vec<String> {
 }
 
 /// Maximum time from the death of a leader to the next write. Each election begins after at most
-/// two election timeouts. One more timeout is for the work of the members.
+/// two election timeouts. The limit includes one more timeout, in which the members do their work.
 fn failover_max(split_votes: u32) -> Duration {
     (3 + 2 * split_votes) * ELECTION
 }
@@ -181,7 +182,8 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let away = (leader + 1) % 3;
     trial.cluster.servers_mut()[away].kill()?;
     // Wait until the other members consider the killed member inactive. Until then, they keep the
-    // log entries that it lacks. Afterwards, they keep only a few entries before each checkpoint.
+    // log entries that the killed member lacks. Afterwards, they keep only a few entries before
+    // each checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {
@@ -406,7 +408,7 @@ async fn until_introduced(node: &Solo) -> Result<()> {
 }
 
 /// Whether the error is `MemberNotEnoughStarted`. A node refuses a membership change with this
-/// error until it knows that the members have started.
+/// error until the node knows that the members have started.
 fn is_not_started(refused: &Status) -> bool {
     EtcdError::from_text(refused.message()) == Some(EtcdError::MemberNotEnoughStarted)
 }
@@ -602,7 +604,8 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     pause(1.0).await;
     trial.cluster.servers()[away].pause()?;
     // Wait until the other members consider the paused member inactive. Until then, they keep the
-    // log entries that it lacks. Afterwards, they keep only a few entries before each checkpoint.
+    // log entries that the paused member lacks. Afterwards, they keep only a few entries before
+    // each checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {

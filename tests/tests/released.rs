@@ -1,8 +1,8 @@
-//! Checks that this version is compatible with the first released version: it opens the same data,
-//! accepts the same flags, and keeps the types of the crates.
+//! Checks that this version is compatible with the first released version: this version opens the
+//! same data, accepts the same flags, and keeps the public types of the crates.
 //!
 //! `tests/released` contains the data directories of two killed nodes of the released version, one
-//! for each consensus engine. The zeros at the end of the log's segments are left out. The file
+//! for each consensus engine. The stored log segments lack their trailing zeros. The file
 //! `reads.txt` contains what a client read from these nodes. The results were the same on both
 //! engines.
 //!
@@ -208,8 +208,8 @@ async fn open(engine: Engine) -> Result<()> {
     solo.restart()?;
     let after = read(&solo).await?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-    // The format must still be 2. The released version can open only this format, so a change would
-    // prevent a downgrade.
+    // The format of the data directory must still be 2. The released version can open only this
+    // format, so a change would prevent a downgrade.
     let identity = fs::read_to_string(solo.data_dir().join("IDENTITY"))?;
     ensure!(identity.contains("\"format\": 2,"), "the way back is closed: {identity}");
     Ok(())

@@ -23,7 +23,8 @@ struct Program {
     source: &'static str,
     /// The lock file that selects the versions of the dependencies.
     lock: &'static str,
-    /// The lines of the manifest. `ROOT` stands for the root folder of the workspace.
+    /// The lines of the manifest that list the dependencies. `ROOT` stands for the root folder of
+    /// the workspace.
     dependencies: &'static [&'static str],
 }
 
@@ -116,7 +117,7 @@ fn dependencies(package: &Path) -> Result<usize> {
 }
 
 /// The processor time of a debug build with cargo's default profile. Unlike the elapsed time, this
-/// time hardly depends on the number of cores.
+/// time hardly depends on the number of CPU cores.
 fn build_seconds(package: &Path) -> Result<f64> {
     let mut build = Command::new("sh");
     build.current_dir(workspace::root()).args(["-c", r#""$@" && times"#, "sh"]);

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use crate::workspace;
 
-/// The names of the browser's program.
+/// The possible names of the browser's program.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 /// Flags for Chromium. Among other things, they turn off its background network requests and its
 /// throttling of hidden pages.
@@ -46,7 +46,7 @@ const REDIRECT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Maximum time to wait for an answer of the browser.
 const ANSWER: Duration = Duration::from_secs(60);
-/// Maximum time until the browser ends by itself.
+/// Maximum time to wait for the browser to end by itself, before it is killed.
 const END: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -190,7 +190,8 @@ impl Wire {
             let Ok(message) = serde_json::from_slice::<Value>(&message) else { continue };
             let mut heard = self.heard();
             if let Some(waiting) = message["id"].as_u64().and_then(|id| heard.waiting.remove(&id)) {
-                // The thread may have stopped waiting.
+                // Ignore an error, because the thread that sent the request may have stopped
+                // waiting.
                 let _ = waiting.send(message);
             } else if let (Some(session), Some(mistake)) =
                 (message["sessionId"].as_str(), mistake(&message))
@@ -245,7 +246,7 @@ impl Page {
         self.wire.ask(&self.session, method, parameters)
     }
 
-    /// Opens an address. Does not wait until the page is complete.
+    /// Opens a URL. Does not wait until the page has loaded.
     ///
     /// # Errors
     /// If the address cannot be reached.
@@ -316,7 +317,8 @@ impl Page {
         bail!("never true: {condition}{last}\nThe page shows:\n{}", &shown[..end])
     }
 
-    /// Clicks an element as soon as it is visible and enabled. `text` is the beginning of its text.
+    /// Clicks an element as soon as it is visible and enabled. `text` is the beginning of the
+    /// element's text.
     ///
     /// # Errors
     /// If there is no such element in time.
@@ -326,7 +328,7 @@ impl Page {
         self.run(&format!("{found}.click()")).map(drop)
     }
 
-    /// Replaces the text of an input, as if the user typed it.
+    /// Replaces the text of an input field, as if the user typed it.
     ///
     /// # Errors
     /// If there is no such input in time.

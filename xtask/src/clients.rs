@@ -50,8 +50,8 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
     command::run_within(test.env("STORE_HOST", format!("{store}.{domain}")), LIMIT)
 }
 
-/// The command that runs the tests of `tests/etcd-client`. Their build needs `protoc`, which one of
-/// their dependencies provides.
+/// The command that runs the tests of `tests/etcd-client`. Building these tests needs `protoc`,
+/// which one of their dependencies provides.
 pub(crate) fn etcd_client_tests() -> Result<Command> {
     let manifest = workspace::root().join("tests").join("etcd-client").join("Cargo.toml");
     let manifest = manifest.to_string_lossy();
@@ -178,8 +178,8 @@ fn etcdctl(endpoints: &[String]) -> Result<()> {
     ctl(&["lease", "timetolive", lease], "", "already expired")?;
     ctl(&["lock", "mutex", "echo", "owned"], "", "owned")?;
     ctl(&["lock", "mutex", "--ttl=5", "echo", "again"], "", "again")?;
-    // `follow` kills the first client after it has won the election. Its lease is still alive, so
-    // the second client still sees the first as the winner.
+    // `follow` kills the first client after that client has won the election. The first client's
+    // lease is still alive, so the second client still sees the first as the winner.
     follow(&["elect", "office", "me"], "\nme\n")?;
     follow(&["elect", "--listen", "office"], "\nme\n")
 }

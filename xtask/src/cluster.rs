@@ -21,17 +21,17 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(10 * 60);
 const READY_LIMIT: Duration = Duration::from_secs(30);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,
 /// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs these tests
-/// separately.
+/// without this scenario.
 const CLIENT: &str = "conclave-client";
 /// The cargo arguments that build the node. `cargo xtask ci` uses the same arguments, so that both
-/// commands share one build. `--test cluster` makes cargo enable the node's features for tests.
+/// commands share one build. `--test cluster` makes cargo enable the node's test-only features.
 pub(crate) const BUILD_NODE: [&str; 6] =
     ["build", "--workspace", "--bin", "conclave", "--test", "cluster"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The name of a scenario, or a part of it. The command runs all scenarios whose names contain
-    /// this text.
+    /// The name of a scenario, or a part of the name. The command runs all scenarios whose names
+    /// contain this text.
     pub(crate) scenario: Option<String>,
     /// Print the scenarios instead of running them.
     #[arg(long)]
@@ -53,8 +53,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         client.name.contains(wanted) && (client.in_gate || args.list || !wanted.is_empty())
     };
     let clients: Vec<&Client> = CLIENTS.iter().filter(is_wanted).collect();
-    // Listing the fault scenarios means compiling them. Skip that if the argument is the full name
-    // of a client.
+    // To list the fault scenarios, cargo must compile them. So do not list them if the argument is
+    // the full name of a client.
     let is_client = clients.iter().any(|client| client.name == wanted);
     let faults = if is_client { Vec::new() } else { fault_scenarios(wanted)? };
     if args.list {

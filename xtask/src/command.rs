@@ -18,7 +18,8 @@ const POLL: Duration = Duration::from_millis(20);
 /// Maximum time to wait until an interrupted command ends by itself.
 const END_WAIT: Duration = Duration::from_secs(5);
 
-/// A cargo command in the workspace's root. Uses the cargo binary that started this program.
+/// A cargo command that runs in the workspace's root folder. Uses the cargo binary that started
+/// this program.
 pub fn cargo<I, S>(args: I) -> Command
 where
     I: IntoIterator<Item = S>,
@@ -81,7 +82,8 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
 }
 
 /// Runs another `cargo xtask` command, which has its own time limits. If this process is
-/// interrupted, it asks the command to end, and waits until the command has stopped its children.
+/// interrupted, it asks the command to end, and waits until the command has stopped its own child
+/// processes.
 ///
 /// # Errors
 /// If the command cannot be started or fails.
@@ -147,8 +149,8 @@ pub fn pause(child: &Child) -> Result<()> {
     use rustix::process::{WaitId, WaitIdOptions, waitid};
     signal(child, Signal::STOP)?;
     let pid = pid_of(child).context("the process has no id")?;
-    // `NOWAIT` leaves the status in place, so that a later wait can still see that the process has
-    // ended.
+    // `NOWAIT` does not consume the exit status, so that a later wait can still see that the
+    // process has ended.
     let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
     waitid(WaitId::Pid(pid), stopped).context("waiting for a process to stop")?;
     Ok(())
@@ -197,8 +199,8 @@ mod interrupt {
         seen
     });
 
-    /// Whether this process has received Ctrl-C, SIGTERM or SIGHUP since the first call. The first
-    /// call installs the handlers.
+    /// Whether this process has received Ctrl-C, SIGTERM or SIGHUP since the first call of this
+    /// function. The first call installs the signal handlers.
     pub fn interrupted() -> bool {
         SEEN.load(Ordering::SeqCst)
     }

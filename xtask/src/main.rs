@@ -72,12 +72,12 @@ enum Task {
     /// Run the fault scenarios on real processes: all scenarios, or only those whose names contain
     /// SCENARIO.
     Cluster(cluster::Args),
-    /// Link the node without shared libraries, as the container image needs it, and start it.
+    /// Link the node without shared libraries, for the container image, and start the node.
     Static,
     /// Run the simulator on a range of seeds.
     Sim(sim::Args),
-    /// Run two-phase commit under faults: many transactions from seeds, or every schedule of a few
-    /// transactions.
+    /// Run two-phase commit under faults: many random transactions from seeds, or a few
+    /// transactions in every possible order of events.
     Transactions(transactions::Args),
     /// Switch on each known bug and show that the simulator detects it. Fails if the simulator
     /// misses a bug.

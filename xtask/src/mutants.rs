@@ -2,8 +2,8 @@
 //! simulator must report each mutant.
 //!
 //! A mutant counts as detected only if one of the simulator's checkers reports it. A failed
-//! assertion in the tested code says nothing about the checkers, so the search continues with the
-//! next seed.
+//! assertion in the tested code does not show that the checkers work. So after such an assertion,
+//! the search continues with the next seed.
 //!
 //! Each engine runs with all mutants that apply to it. The mutants in the storage, the transport
 //! and the state machine run on both engines, because each engine uses these parts differently.
@@ -15,8 +15,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use xtask::{command, engine::Engine, workspace};
 
-/// Default number of seeds to try for each deliberate bug. If no seed reveals the bug, it counts as
-/// undetected.
+/// Default number of seeds to try for each deliberate bug. A bug counts as undetected if no seed
+/// reveals it.
 const SEEDS: u64 = 4_000;
 /// Default number of seeds that run at the same time.
 const THREADS: u32 = 2;
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Number of seeds to try for each mutant.
     #[arg(long, default_value_t = SEEDS)]
     seeds: u64,
-    /// Seeds that run at the same time.
+    /// Number of seeds that run at the same time.
     #[arg(long, default_value_t = THREADS)]
     threads: u32,
 }
@@ -40,9 +40,9 @@ pub(crate) struct Args {
 /// The simulator programs with their arguments. Each must find its own set of deliberate bugs.
 const SIMULATORS: [&[&str]; 3] =
     [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "8"]];
-/// The simulator flag for transactions over several stores. Its value is the number of client
-/// teams. Concurrent transactions often conflict, so deliberate bugs in the transaction code appear
-/// even without injected faults.
+/// The simulator flag for transactions over several stores. Its value is the number of *teams*:
+/// sets of clients that use the same keys. Concurrent transactions often conflict, so deliberate
+/// bugs in the transaction code appear even without injected faults.
 const TRANSACTIONS: &str = "--transactions";
 
 /// The names with which the simulator reports failed assertions of the tested code.
@@ -51,9 +51,9 @@ const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused lo
 /// Deliberate bugs that need an unlikely sequence of events, so the simulator rarely finds them.
 /// The engine's own tests detect them instead. The sequences are:
 ///
-/// - `truncated-reported-dropped`: another value replaces a proposal in its slot, but the proposal
-///   is still chosen later. In Paxos, the next two elections must miss every replica that accepted
-///   the other value.
+/// - `truncated-reported-dropped`: another value overwrites the slot of a proposal, but the
+///   proposal is still chosen later. In Paxos, this happens only if no replica that accepted the
+///   other value takes part in the next two elections.
 /// - `late-heir-breaks-lease`: the target of a leadership transfer pauses before it starts its
 ///   election. During this pause, the old leader restarts and wins another election.
 const SHOWN_BY_THE_SUITE: &[(Engine, &str)] =

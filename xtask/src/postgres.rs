@@ -1,5 +1,6 @@
-//! Starts PostgreSQL servers as processes on this machine, for tests. Each server has a new
-//! database cluster. Clients connect over loopback without a password.
+//! Starts PostgreSQL servers as processes on this machine, for tests. Each server has a new data
+//! directory, which PostgreSQL calls a database cluster. Clients connect over loopback without a
+//! password.
 //!
 //! PostgreSQL refuses to run as root. A test that runs as root starts PostgreSQL as the user
 //! `postgres`, or as `nobody` if there is no such user.
@@ -56,8 +57,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Creates a database cluster and serves it. The superuser and the first database are named
-    /// `postgres`.
+    /// Creates a database cluster and starts a server for it. The superuser and the first database
+    /// are named `postgres`.
     ///
     /// # Errors
     /// If PostgreSQL is not installed, if there is no user that can run it, or if the server does

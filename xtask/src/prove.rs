@@ -14,8 +14,8 @@ const SIMULATED_HOURS: u64 = 500;
 const STORES_HOURS: u64 = 50;
 /// Number of transactions over several stores in a full proof.
 const ACROSS: u64 = 10_000_000;
-/// Number of client teams that run transactions over several stores in the simulator. More teams
-/// give more transactions per injected fault.
+/// Number of client teams that run transactions over several stores in the simulator. A *team* is a
+/// set of clients that use the same keys. More teams give more transactions per injected fault.
 const TEAMS: &str = "8";
 /// Number of lock handovers in a full proof.
 const HANDOVERS: u64 = 1_000_000;
@@ -23,8 +23,9 @@ const HANDOVERS: u64 = 1_000_000;
 /// and runs forty transactions on it.
 const GUARDED_STORES: u64 = 25_000;
 
-/// Bounds for the explorer, which tries every schedule of a few replicas. Each line is a separate
-/// run. Without `--states-max`, the explorer visits every state within the bounds.
+/// Bounds for the explorer, which tries every schedule (order of events) of a few replicas. Each
+/// line is a separate run. Without `--states-max`, the explorer visits every state within the
+/// bounds.
 const BOUNDS: &[&str] = &[
     "--engine paxos --replicas 2 --in-flight 2 --writes 1",
     "--engine paxos --replicas 2 --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --proposals 0",
@@ -64,9 +65,10 @@ pub(crate) enum Proof {
         #[arg(long, default_value_t = STORES_HOURS)]
         hours: u64,
     },
-    /// Hand locks over between owners that pause for longer than their leases last, on each engine.
+    /// Hand locks over from owner to owner, on each engine. Some owners pause until their leases
+    /// have expired.
     Locks {
-        /// Handovers to run.
+        /// Number of lock handovers to run.
         #[arg(long, default_value_t = HANDOVERS)]
         handovers: u64,
         /// Run only on this engine.
@@ -87,8 +89,8 @@ pub(crate) enum Proof {
     /// Cut the power at every disk operation of a small log, with every possible result for the
     /// pending writes.
     CrashPoints,
-    /// Explore every schedule of two and three replicas within small bounds, and some schedules
-    /// within larger bounds.
+    /// Explore every schedule (order of events) of two and three replicas within small bounds, and
+    /// some schedules within larger bounds.
     Explore {
         /// Explore only within these bounds. `-- --help` lists the possible bounds.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -105,9 +107,10 @@ pub(crate) enum Proof {
     /// bounds, and all mutants.
     Transactions,
     /// Run transactions over several stores, together with requests to single stores, while nodes
-    /// crash, lose their disks, and stores move.
+    /// crash or lose their disks, and while stores move.
     TransactionsAcross {
-        /// Transactions to run. A core runs about two thousand transactions per second.
+        /// Number of transactions to run. One CPU core runs about two thousand transactions per
+        /// second.
         #[arg(long, default_value_t = ACROSS)]
         transactions: u64,
     },
@@ -127,15 +130,15 @@ pub(crate) enum Proof {
     /// Upgrade a cluster of the first released version under load, and downgrade it again, on each
     /// engine. The first run builds that version.
     Upgrade,
-    /// Compile the examples of the first released version with the crates of today.
+    /// Compile the examples of the first released version with the current crates.
     ReleasedPrograms,
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
     /// these compilers with rustup.
     RustVersions,
     /// Run all proofs: released programs, old compilers, crash points, exploration, placement,
-    /// users, both runs of transactions, transfers (if PostgreSQL is installed), an upgrade,
-    /// mutants, stores and locks. Then run five hundred simulated hours and ten rounds of all
-    /// scenarios on each engine.
+    /// users, two-phase commit, transactions across stores, transfers (if PostgreSQL is installed),
+    /// an upgrade, mutants, stores and locks. Then run five hundred simulated hours and ten rounds
+    /// of all scenarios on each engine.
     All,
 }
 

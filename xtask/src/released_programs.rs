@@ -54,7 +54,8 @@ fn packages(released: &Path) -> Result<Vec<Value>> {
     }
 }
 
-/// Writes a package with the programs of one released package. Does nothing if there are none.
+/// Writes a package with the programs of one released package. Does nothing if the released package
+/// has no programs.
 fn write_package(package: &Value, programs: &Path) -> Result<()> {
     let name = text(&package["name"]);
     let source = PathBuf::from(text(&package["manifest_path"]));

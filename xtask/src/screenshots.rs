@@ -92,7 +92,7 @@ const HEALTHY: [Picture; 6] = [
 const BROKEN: Picture = Picture {
     name: "problem",
     view: "now",
-    // If the member was the leader, wait until the others have elected a new one.
+    // If the stopped member was the leader, wait until the others have elected a new leader.
     ready: "pick('.problems .badge', '✕ Critical') && pick('td', '★ Leader') && \
             !text('.headline').includes('n3 leads')",
     size: DESKTOP,

@@ -48,8 +48,8 @@ pub struct Ports {
     pub peer: u16,
 }
 
-/// The range in which [`Ports::free`] searches for free ports. It lies below the ephemeral ports,
-/// so an outgoing connection cannot take a port before the server binds it.
+/// The range in which [`Ports::free`] searches for free ports. This range lies below the ephemeral
+/// ports, so an outgoing connection cannot take a port before the server binds it.
 const FREE: Range<u16> = 10_000..32_000;
 
 impl Ports {
@@ -154,8 +154,8 @@ impl Server {
         format!("{}://127.0.0.1:{}", scheme(self.is_secure), self.ports.client)
     }
 
-    /// Whether the server is ready, according to `/readyz`. This program has no TLS client. So for
-    /// a server with TLS, this method searches the server's log instead.
+    /// Whether the server is ready, according to `/readyz`. The crate `xtask` has no TLS client. So
+    /// for a server with TLS, this method searches the server's log instead.
     pub fn is_ready(&self) -> bool {
         if self.is_secure {
             let log = fs::read_to_string(&self.log).unwrap_or_default();
@@ -327,8 +327,8 @@ impl<'a> Launch<'a> {
         Ok(Cluster { servers })
     }
 
-    /// Starts only the last node, which joins the running `cluster` of the other nodes. The cluster
-    /// must already have a member with the [peer URL](Self::peer_url) of this node.
+    /// Starts only the last node, which joins the running `cluster` of the other nodes. The
+    /// cluster's member list must already contain the [peer URL](Self::peer_url) of this node.
     ///
     /// # Errors
     /// If the process cannot be started.

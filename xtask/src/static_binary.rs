@@ -1,5 +1,5 @@
-//! `cargo xtask static`: links the node without shared libraries, and starts it. An empty container
-//! image has no shared libraries.
+//! `cargo xtask static`: links the node without shared libraries, and starts it. Only such a
+//! program can run in an empty container image, which has no shared libraries.
 //!
 //! This command builds the node with the same flags as `cargo xtask ci`, and then only repeats the
 //! linking. A build with other flags would compile all crates again.
@@ -34,7 +34,7 @@ pub(crate) fn run() -> Result<()> {
     let program = link(&library()?)?;
     let segments = Command::new("readelf").arg("--program-headers").arg(&program).output()?;
     ensure!(segments.status.success(), "readelf cannot read the program");
-    // The segment `INTERP` names the program that loads shared libraries.
+    // The ELF segment `INTERP` names the program that loads shared libraries.
     let needs_loader = String::from_utf8_lossy(&segments.stdout).contains("INTERP");
     ensure!(!needs_loader, "the node still needs shared libraries");
     let (dir, ports) = (tempfile::tempdir()?, Ports::free(1)?);

@@ -6,14 +6,14 @@
 //! - [`manifests`]: the manifests have all fields that publishing needs;
 //! - [`packages`]: the package of every published crate contains the licence texts and a README;
 //! - [`readmes`]: the README of every published crate shows how to use the crate, and is also the
-//!   start of its documentation;
+//!   start of the crate's documentation;
 //! - [`licences`]: `deny.toml` allows the licence of every dependency;
 //! - [`rules`]: the numbered rules of the protocols name existing tests;
-//! - [`sources`]: files have no unfinished code, no ignored tests without a reason, no paths that
-//!   exist only on one machine, and no comments that are too wide. The console never shows text as
-//!   markup. Only one crate has unsafe code;
-//! - [`twice`]: xtask and the node use the same features of each common crate, so that cargo
-//!   compiles the crate only once.
+//! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
+//!   no paths that exist only on one machine, and no comments that are too wide. The console never
+//!   interprets text as HTML. Only one crate has unsafe code;
+//! - [`twice`]: xtask and the node use the same features of each shared dependency, so that cargo
+//!   compiles this dependency only once.
 //!
 //! One run shows all findings. Files that are too long and crates that are compiled twice only
 //! cause warnings.

@@ -12,7 +12,7 @@ use xtask::{command, workspace};
 
 use crate::certs;
 
-/// Maximum time until all nodes serve. A node needs some seconds to replay a long log.
+/// Maximum time until all nodes serve clients. A node needs some seconds to replay a long log.
 const READY_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
-    /// The engine that replicates the data. Existing data keeps its engine.
+    /// The engine that replicates the data. An existing cluster keeps its engine.
     #[arg(long, value_enum, default_value_t)]
     engine: Engine,
     /// Directory for data and logs. The directory is kept between runs.
@@ -32,8 +32,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "P")]
     base_port: Option<u16>,
     /// Use TLS for clients and between the nodes. The command creates the certificates if they are
-    /// missing. Existing data keeps its addresses, which begin with `http` or `https`. So for the
-    /// same data, use this flag either always or never.
+    /// missing. An existing cluster keeps its addresses, which begin with `http` or `https`. So
+    /// with the same data directory, use this flag either always or never.
     #[arg(long)]
     tls: bool,
     /// Number of stores besides `default`. The command creates `store-1`, `store-2` and so on if

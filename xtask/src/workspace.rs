@@ -51,7 +51,7 @@ pub fn release_node() -> Result<PathBuf> {
 }
 
 /// Builds the binary `conclave` in the development profile and returns its path. A development
-/// build is much faster than an optimised build.
+/// build compiles much faster than an optimised build.
 ///
 /// # Errors
 /// If the build fails.

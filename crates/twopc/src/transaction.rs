@@ -19,7 +19,8 @@ pub struct Transaction {
     pub parts: Vec<(ParticipantId, Bytes)>,
     /// The part that the [decision log](crate::DecisionLog) itself carries out, as the *last
     /// agent*. The log writes these changes together with the decision. Compared with an ordinary
-    /// participant, this saves one round trip and one record. Not every log supports it.
+    /// participant, this saves one round trip and one record. Not every log can act as the last
+    /// agent.
     pub own: Option<Bytes>,
     /// The data that the [`Rule`] needs to evaluate the votes, such as a tree of comparisons. Empty
     /// if the rule needs none.
@@ -29,8 +30,8 @@ pub struct Transaction {
 }
 
 /// Whether an attempt waits for locks that other transactions hold. Use `None` for the first
-/// attempts. After a few [`Conflict`](Refusal::Conflict) refusals, use `InTurn`, which gets the
-/// locks if it can wait long enough.
+/// attempts. After a few [`Conflict`](Refusal::Conflict) refusals, use `InTurn`. With `InTurn`, the
+/// attempt gets the locks if it can wait long enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Patience {
@@ -39,8 +40,8 @@ pub enum Patience {
     #[default]
     None,
     /// The attempt waits in a queue, first come, first served. The coordinator asks the
-    /// participants one after the other in ascending order. All waiting attempts use the same
-    /// order, so there is no deadlock.
+    /// participants one after the other, in ascending order of their ids. All waiting attempts use
+    /// the same order, so there is no deadlock.
     InTurn,
 }
 
@@ -90,8 +91,8 @@ pub enum Refusal {
     #[error("the participant has too many transactions")]
     Full,
     /// The participant has already finished this transaction, or the transaction is so old that the
-    /// participant no longer knows. In both cases the participant refuses, because it must never
-    /// take part in a transaction twice.
+    /// participant no longer knows whether it took part. In both cases the participant refuses,
+    /// because it must never take part in a transaction twice.
     #[error("the participant no longer takes part in this transaction")]
     Late,
     /// The participant has forgotten the transaction's epoch, because it has seen too many newer

@@ -6,8 +6,9 @@
 //! - Two replicas get the same result.
 //! - A log never returns data that was not written.
 //!
-//! `fuzz/` runs each target with libFuzzer. The test `decoders` runs each target on its seeds and
-//! on mutations of them, so that the normal test run covers the targets too.
+//! `fuzz/` runs each target with libFuzzer. The test `decoders` runs each target on its seeds,
+//! which are valid inputs, and on mutations of these seeds, so that the normal test run covers the
+//! targets too.
 
 mod disk;
 mod etcd;
@@ -147,7 +148,7 @@ impl<'a> Source<'a> {
         self.bytes.is_empty()
     }
 
-    /// The next byte, or 0 at the end.
+    /// The next byte, or 0 at the end of the input.
     fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.bytes.split_first() else { return 0 };
         self.bytes = rest;

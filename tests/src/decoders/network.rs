@@ -306,7 +306,7 @@ pub(super) fn raft_seeds() -> Vec<Vec<u8>> {
         seeds.push(seed);
     }
     seeds.push(all);
-    // The input contains a deadline, the votes of another core, and a proposal.
+    // The input contains a deadline, the votes of another replica, and a proposal.
     let vote = [0x08, 1, 0x10, 1, 0x32, 4, 0x08, 1, 0x10, 1];
     let mut elected = vec![0, 3, 2];
     elected.extend(piece(&vote));

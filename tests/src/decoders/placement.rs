@@ -193,8 +193,8 @@ fn carry_out(table: &mut Table, cluster: &Cluster, plan: &Plan) {
     let zone = |id: &NodeId| takers[id].zone.as_ref().unwrap_or(&takers[id].name);
     let mut sizes: BTreeMap<&String, usize> = BTreeMap::new();
     takers.keys().for_each(|id| *sizes.entry(zone(id)).or_default() += 1);
-    // How many replicas of one slot may share a zone. This is the lowest limit that leaves room for
-    // all replicas, so it is 1 if there are enough zones.
+    // `limit` says how many replicas of one slot may share a zone. It is the lowest number that
+    // leaves room for all replicas, so it is 1 if there are enough zones.
     let holds = |limit: usize| sizes.values().map(|size| limit.min(*size)).sum::<usize>();
     let limit =
         (1..).find(|limit| holds(*limit) >= usize::from(table.replicas())).expect("enough nodes");

@@ -62,8 +62,8 @@ fn users(reader: &Reader) -> String {
 }
 
 /// Splits the bytes into commands, and applies these commands to two replicas. One replica gets the
-/// commands one by one, and the other replica gets all commands in a single call. Replies and state
-/// must be the same, and each reply must be readable.
+/// commands one by one, and the other replica gets all commands in a single call. Both replicas
+/// must have the same replies and the same state, and each reply must be readable.
 pub(super) fn commands(data: &[u8]) {
     let mut source = Source::new(data);
     let mut log = Vec::new();

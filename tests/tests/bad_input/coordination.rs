@@ -2,8 +2,8 @@
 //! never read. The answers must match etcd's, and the node must free all resources of these
 //! clients.
 //!
-//! Set `CONCLAVE_BIN` to the path of etcd to check that it gives the same answers. Unlike Conclave,
-//! etcd does not limit the memory for a client that never reads.
+//! Set `CONCLAVE_BIN` to the path of etcd to check that etcd gives the expected answers too. Unlike
+//! Conclave, etcd does not limit the memory that it uses for a client that never reads.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
 //! Sends invalid data to the ports of a running cluster. A node must close only the connections on
-//! which the data arrives.
+//! which the invalid data arrives.
 
 use std::time::Duration;
 

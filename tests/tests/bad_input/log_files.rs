@@ -3,8 +3,9 @@
 //! The log guarantees the following:
 //! - A file with a segment's name always has its full length and a header. A shorter file is
 //!   damaged, even if only zeros are missing.
-//! - An invalid frame is damage if a later frame proves that the invalid frame was synced.
-//! - Invalid data after the last frame is not damage, because a power failure can leave such data.
+//! - An invalid frame counts as damage if a later frame proves that the invalid frame was synced.
+//! - Invalid data after the last frame does not count as damage, because a power failure can leave
+//!   such data.
 //! - The node never repairs damage by guessing. The node halts, reports the position and changes
 //!   nothing. If the original bytes are restored, no data is lost.
 
@@ -148,8 +149,8 @@ async fn a_missing_log_is_reported() -> Result<()> {
     };
     refused()?;
     ensure!(!log.exists(), "a refused start began a new log");
-    // Even without the state directory, the file `PEERS` shows that this member has run before. The
-    // missing log may then contain promises, such as votes, so the start must fail.
+    // Even without the state directory, the file `PEERS` shows that this member has run before. So
+    // the missing log may have contained promises, such as votes, and the start must fail.
     fs::rename(&state, &state_aside)?;
     fs::write(&peers, "{}")?;
     refused()?;

@@ -13,7 +13,7 @@ use conclave_tests::{
 use prost::Message;
 use tonic::{Response, Status};
 
-/// Maximum size of an encoded request. The gRPC layer accepts half a mebibyte more.
+/// Maximum size of an encoded request. The limit of the gRPC layer is half a mebibyte higher.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 const OPS_MAX: usize = 128;
 

@@ -1,4 +1,4 @@
-//! Tests the consistency that a handle chooses for its reads.
+//! Tests the consistency level that a client chooses for its reads.
 
 use std::time::Duration;
 

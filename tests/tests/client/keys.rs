@@ -65,7 +65,7 @@ async fn a_transaction_runs_one_of_its_branches() -> Result<()> {
     let answer = client.txn(txn.clone()).await?;
     assert!(answer.succeeded);
     // The condition of the inner transaction sees the state from before the outer transaction. But
-    // the inner operation sees the result of the first outer operation.
+    // the inner operation sees the result of the outer transaction's first operation.
     let OpAnswer::Txn(within) = &answer.answers[1] else { panic!("{answer:?}") };
     assert!(!within.succeeded);
     assert_eq!(within.found(0)?.kvs[0].value, "1");

@@ -92,7 +92,8 @@ async fn a_disconnected_holder_knows_of_the_loss_before_the_servers() -> Result<
     // disconnected. The other servers continue.
     let lease = servers.impatient_client_of(0)?.lease(Duration::from_secs(4)).await?;
     leader_side.write(Put::new("a", "1").with_lease(lease.id())).await?;
-    // Connect now. After the loss, little time remains to read the key.
+    // Connect to the other servers now. After the holder reports the loss, little time remains to
+    // read the key before the servers delete it.
     let rest = Client::connect(servers.cluster.endpoints().split_off(1))?;
     ensure!(rest.get("a").await?.is_some(), "the key is missing");
     tokio::time::sleep(Duration::from_secs(3)).await;

@@ -38,7 +38,7 @@ async fn until_clean(stores: &[Client]) -> Result<()> {
 }
 
 /// Clients acquire subsets of four locks from three stores, in different orders. No lock may have
-/// two holders, and every call must get its locks.
+/// two holders at the same time, and every call must get its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_that_share_locks_exclude_each_other_without_a_deadlock() -> Result<()> {
     let servers = Servers::one()?;

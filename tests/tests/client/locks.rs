@@ -1,4 +1,4 @@
-//! Tests locks with the Rust client: exclusion, order, tokens and cleanup.
+//! Tests locks with the Rust client: exclusion, order, fencing tokens and cleanup.
 
 use std::{
     sync::{
@@ -105,7 +105,7 @@ async fn a_holder_that_lost_the_lock_cannot_write() -> Result<()> {
     let late = guard.txn(Txn::new().then(Put::new("a", "3"))).await;
     ensure!(matches!(late, Err(GuardError::Lost(_))), "{late:?}");
     assert_eq!(client.get("a").await?.context("the key exists")?.value, "2");
-    // The holder learns about the loss even if it sends no request.
+    // The holder learns that it has lost the lock, even if it sends no request.
     ensure!(
         timeout(PATIENCE, guard.lost()).await? != Loss::NotRenewed,
         "the server reports the loss"
@@ -328,8 +328,8 @@ async fn the_lock_service_and_the_client_exclude_each_other() -> Result<()> {
     Ok(())
 }
 
-/// The test suspends the server to which the lock's holder is connected. The holder must notice
-/// that it has lost the lock before another client gets it.
+/// The test suspends the server to which the lock's holder is connected. Before another client gets
+/// the lock, the holder must notice that it has lost the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_knows_of_the_loss_before_another_client_gets_the_lock() -> Result<()> {
     let servers = Servers::three()?;

@@ -30,8 +30,8 @@ const SERVED_MIN: usize = 5;
 async fn leases_expire_in_a_full_store() -> Result<()> {
     let servers = Servers::with_flags(1, &quota())?;
     let client = servers.client()?;
-    // A full store grants no leases. So the client gets its lease now, and renews it until the
-    // store is full.
+    // A full store grants no leases. So the client gets its lease before it fills the store, and
+    // renews it until the store is full.
     let lease = client.lease(Duration::from_secs(3)).await?;
     client.write(Put::new("session", "1").with_lease(lease.id())).await?;
     fill(&client).await?;
@@ -52,8 +52,8 @@ fn value(part: usize) -> Vec<u8> {
     vec![part as u8; VALUE_BYTES]
 }
 
-/// The numbers of the table files in the only server's state directory. A defragmentation writes
-/// files with higher numbers, and then removes the older files.
+/// The numbers in the names of the table files, in the state directory of the only server. A
+/// defragmentation writes files with higher numbers, and then removes the older files.
 fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
     let directory = servers.data_dir(0).join("state/group-1/generation-0/tables");
     let files = fs::read_dir(directory)?;

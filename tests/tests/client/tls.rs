@@ -22,7 +22,7 @@ use crate::servers::Servers;
 /// Number of new connections. The test opens them within one second if the machine is fast enough.
 const CONNECTIONS: u32 = 1_000;
 
-/// An authority, with certificates for the servers and for the user `alice`.
+/// A certificate authority, with certificates for the servers and for the user `alice`.
 struct Office(TempDir);
 
 impl Office {

@@ -84,7 +84,8 @@ async fn each_refused_user_gets_one_clear_error() -> Result<()> {
     Ok(())
 }
 
-/// A change of a user through one member must be visible at once on every other member.
+/// When a client changes a user through one member, the change must be visible at once on all other
+/// members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_are_the_same_at_every_member_at_once() -> Result<()> {
     let servers = Servers::three()?;

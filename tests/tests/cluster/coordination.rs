@@ -56,7 +56,7 @@ impl Service {
     }
 
     /// Waits until the client with this lease holds the lock or the leadership. Returns the
-    /// client's key and token.
+    /// client's key and fencing token.
     async fn own(self, channel: Channel, lease: i64) -> Result<(Bytes, i64)> {
         let name = self.name().into();
         match self {
@@ -136,7 +136,7 @@ async fn contend(channels: Vec<Channel>, service: Service, client: i64, stop: Ar
     }
 }
 
-/// Kills the leader, then pauses the second leader, and then disconnects the third leader. The
+/// Kills the leader, then pauses the next leader, and then disconnects the leader after that. The
 /// pause and the disconnection each last longer than the time to live of a session.
 async fn disturb(trial: &mut Trial) -> Result<()> {
     pause(1.5).await;

@@ -192,8 +192,8 @@ async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     pause(4.0).await;
     trial.restart_ended()?;
     pause(2.0).await;
-    // When the paused leader resumes, its own clock says that all leases have expired. It must not
-    // end them, because another leader has taken over.
+    // When the paused leader resumes, its own clock says that all leases have expired. This leader
+    // must not end the leases, because another leader has taken over.
     let leader = trial.leader().await?;
     trial.cluster.servers()[leader].pause()?;
     pause(6.0).await;

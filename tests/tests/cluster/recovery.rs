@@ -18,7 +18,8 @@ use super::{is_not_started, keeps, pause, small_steps, until};
 
 const FORCE: &str = "--force-new-cluster";
 
-/// Starts three members, writes keys and kills all members. The last member has all keys.
+/// Starts three members, writes keys and kills all members. The third member, which will be the
+/// survivor, has all keys.
 async fn lost() -> Result<(Trial, Written, u64)> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let written = Written::keys(&mut connect(&trial.endpoints()[0])?, 1_000).await?;

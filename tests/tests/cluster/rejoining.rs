@@ -20,7 +20,7 @@ fn change_disk(trial: &mut Trial, node: usize, out: &str, into: Option<&str>) ->
     Ok(())
 }
 
-/// Starts a node that must end by itself with this message.
+/// Starts a node that must end by itself with the message `line`.
 pub(super) async fn ends_with(trial: &mut Trial, node: usize, line: &str) -> Result<()> {
     let before = trial.log_text(node).len();
     trial.cluster.servers_mut()[node].restart()?;
@@ -88,7 +88,7 @@ async fn a_replacement_is_completed_after_the_leader_is_killed() -> Result<()> {
     // Wait until the leader no longer treats the lost member as active.
     tokio::time::sleep(2 * ELECTION).await;
     trial.cluster.servers_mut()[node].restart()?;
-    // Wait until the member has sent its request.
+    // Wait until the member has sent its request to rejoin.
     pause(0.05).await;
     trial.cluster.servers_mut()[leader].kill()?;
     trial.restart_ended()?;

@@ -44,7 +44,7 @@ const STEP: usize = 3;
 const PACE: f64 = 0.2;
 /// Maximum time until clients notice a change.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// The last key of each store.
+/// The key that is written last in each store.
 const END: &str = "the end";
 /// The name of the store that is deleted and created again.
 const REBORN: &str = "reborn";
@@ -84,8 +84,8 @@ impl Store {
         Ok(())
     }
 
-    /// Stops the writer. Then checks that each replica and the watcher have exactly the
-    /// acknowledged writes. Returns the number of writes.
+    /// Stops the writer. Then checks that each replica and the watcher have all acknowledged
+    /// writes, and no other writes. Returns the number of writes.
     async fn check(self, replicas: &[Replica]) -> Result<usize> {
         let name = &self.name;
         self.stop.store(true, Ordering::Relaxed);
@@ -211,8 +211,8 @@ async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
     }
 }
 
-/// Runs `conclave store`, and retries if the outcome is unknown. On a retry, an error with the text
-/// `done` counts as success, because it shows that an earlier attempt worked.
+/// Runs `conclave store`, and retries if the outcome is unknown. On a retry, an error that contains
+/// the argument `done` counts as success, because it shows that an earlier attempt worked.
 fn administer(trial: &Trial, arguments: &[&str], done: &str) -> Result<()> {
     let endpoints = trial.endpoints().join(",");
     let limit = Instant::now() + PATIENCE;
@@ -331,8 +331,8 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
     trial.cluster.check_alive()
 }
 
-/// Pauses the member that serves forwarded calls. Like a machine that has lost power, it goes
-/// silent without closing its connections. The calls must move to another member.
+/// Pauses the member that serves forwarded calls. Like a machine that has lost power, the member
+/// stops answering but does not close its connections. The calls must move to another member.
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let mut trial = Trial::start(&Setup { nodes: Some(4), ..Setup::default() }).await?;

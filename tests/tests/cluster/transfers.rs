@@ -36,9 +36,9 @@ const BALANCE: i64 = 1_000;
 const TELLERS: u64 = 8;
 /// Number of transfers that must be acknowledged before the next step of the test.
 const STEP: usize = 30;
-/// Maximum time until a client gets an answer, even if it is an error.
+/// Maximum time until a client gets an answer, even if the answer is an error.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// For each transfer, both stores get a key with this prefix.
+/// For each transfer, both stores get a *receipt*: a key with this prefix.
 const RECEIPTS: &str = "receipt/";
 
 /// Clients that move money until `stop` is true.

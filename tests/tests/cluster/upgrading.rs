@@ -109,7 +109,7 @@ async fn a_rolling_upgrade_and_the_way_back_lose_nothing() -> Result<()> {
 }
 
 /// Creating the first role upgrades the data directories to a newer format. Raising the first alarm
-/// does too.
+/// also causes such an upgrade.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of the released version"]
 async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<()> {
@@ -119,7 +119,8 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     let role = || AuthRoleAddRequest { name: "reader".to_owned() };
     for node in 0..3 {
         // Do not give this flag to the last node. That node later returns to the released version,
-        // which refuses the flag. Only the leader enforces the quota.
+        // which refuses the flag. The quota still takes effect, because only the leader enforces
+        // it.
         if node < 2 {
             mixed.trial.cluster.servers_mut()[node].add_flag("--quota-backend-bytes=16777216");
         }

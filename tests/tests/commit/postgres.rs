@@ -19,7 +19,7 @@ use xtask::postgres::{Postgres as Server, programs};
 const LEFT: ParticipantId = ParticipantId(1);
 const RIGHT: ParticipantId = ParticipantId(2);
 /// A table with a deferred constraint. PostgreSQL checks such a constraint only at `PREPARE` or
-/// `COMMIT`. Tests violate it to make `PREPARE` fail.
+/// `COMMIT`. Tests violate the constraint to make `PREPARE` fail.
 const TABLE: &str = "CREATE TABLE seen (id int PRIMARY KEY, other int REFERENCES seen DEFERRABLE INITIALLY DEFERRED)";
 
 struct Databases {
@@ -204,8 +204,8 @@ async fn a_committed_branch_is_distinguished_from_an_unprepared_one(
     let branch = left.begin().await?;
     branch.batch_execute(&insert(7)).await?;
     let receipt = left.prepare(txn(4), branch.part(), Patience::None).await?.receipt;
-    // The second call imitates a new coordinator, which does not know that the branch is already
-    // committed.
+    // The second call imitates a new coordinator, which does not know that the branch (the
+    // transaction's part in one database) is already committed.
     for _ in 0..2 {
         left.finish(txn(4), commit.clone(), receipt.clone()).await?;
     }
@@ -392,8 +392,8 @@ impl Connect for Unheard {
     }
 }
 
-/// If the wait for the standby is cancelled, the server only sends a warning. It still reports the
-/// transaction as prepared or committed.
+/// If the wait for the standby is cancelled, the server only sends a warning. The server still
+/// reports the transaction as prepared or committed.
 async fn a_canceled_wait_for_a_standby_is_no_confirmation(databases: &Databases) -> Result<()> {
     let standby = Standby(databases);
     let unheard = Postgres::new("test", LEFT, Unheard(config(&databases.server, "postgres")?))?;
@@ -483,7 +483,7 @@ async fn told(client: &Client, ask: &str) -> Result<Option<String>> {
 const BACKEND: &str = "SELECT pg_backend_pid()";
 
 /// Commits a branch, so that the next branch reuses its connection. Dropping the branch would free
-/// the connection too late.
+/// the connection too late for the next branch.
 async fn end(postgres: &Postgres, branch: Branch, sequence: &mut u64) -> Result<()> {
     *sequence += 1;
     let (terms, part) = (Bytes::new(), branch.part());

@@ -1,7 +1,7 @@
 //! Tests the example `transfers` of `conclave-commit` under failures. The example has two
 //! coordinators, two PostgreSQL servers and three Conclave nodes. The test repeatedly kills one of
 //! these processes. The total of all accounts must stay the same. Every transfer must happen on
-//! both sides or on neither. Transactions must not stay prepared for long.
+//! both PostgreSQL servers or on neither. Transactions must not stay prepared for long.
 //!
 //! `CONCLAVE_TRANSFERS_SECONDS` sets the duration, and `CONCLAVE_TRANSFERS_SEED` selects the order
 //! of the kills. `cargo xtask prove transfers` sets both.
@@ -203,7 +203,7 @@ impl Bank {
     }
 
     /// Waits until all currently prepared transactions have ended. Call this after killing a
-    /// process: the remaining processes must finish its transactions.
+    /// process: the remaining processes must finish the transactions of the killed process.
     async fn wait_for_killed(&self) -> Result<()> {
         let began = Instant::now();
         for database in &self.databases {

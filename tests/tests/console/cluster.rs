@@ -24,7 +24,7 @@ fn create_single(site: &Site, name: &str) -> Result<usize> {
     servers.servers().iter().position(|server| node["name"] == server.name()).context("no node")
 }
 
-/// Opens the dialog that adds a node, and fills it in. The node never starts. Returns its
+/// Opens the dialog that adds a node, and fills it in. The node never starts. Returns the node's
 /// address, which is a free port.
 fn describe_node(site: &Site) -> Result<String> {
     let url = format!("http://127.0.0.1:{}", Ports::free(1)?[0].peer);
@@ -130,15 +130,15 @@ fn the_picture_shows_replicas_that_arrive_and_leave() -> Result<()> {
 #[test]
 fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     let Some(site) = Site::own(3)? else { return Ok(()) };
-    // Once this store exists, every node can get replicas. So each of the next stores is placed on
-    // a different node.
+    // Once the store `everywhere` exists, every node can get replicas. So each of the next stores
+    // is placed on a different node.
     site.node.call("stores/create", &json!({"name": "everywhere", "replica_count": 3}))?;
     let mut stores = Vec::new();
     for name in ["a", "b", "c"] {
         stores.push((name, create_single(&site, name)?));
     }
-    // In a transaction over two stores, the newer store records the outcome. The test pauses that
-    // store's node, so choose a store whose node does not serve the page.
+    // In a transaction over two stores, the newer store records the outcome. The test pauses the
+    // node of this deciding store. So choose a deciding store whose node does not serve the page.
     let (waiting, waits_on) = stores[0];
     let is_elsewhere = |(_, node): &&(&str, usize)| ![0, waits_on].contains(node);
     let &(deciding, node) = stores.iter().find(is_elsewhere).context("three nodes are used")?;
@@ -152,12 +152,12 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     log_in(&site, "root", "root's")?;
     site.page.until("pick('.empty', 'None. Transactions')")?;
     // Run a transaction just before the pause, so that the coordinator is not idle. After a minute
-    // without work, a coordinator must contact the deciding store before it can prepare. The pause
-    // would block that contact.
+    // without work, a coordinator must contact the deciding store before it can prepare a
+    // transaction. The pause would block that contact.
     site.node.call("transactions/txn", &txn)?;
     site.nodes.servers().servers()[node].pause()?;
-    // Retry in a loop. The paused node may also lead other groups, so an attempt can fail before it
-    // prepares.
+    // Retry in a loop. The paused node may also lead other groups, so an attempt can fail before
+    // the transaction is prepared.
     site.page.run(&format!(
         "void (async () => {{ while (!window.isSeen) await fetch('/v3/transactions/txn', \
          {{ method: 'POST', body: JSON.stringify({txn}) }}); }})()"
@@ -166,8 +166,8 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
         r#"pick('td[data-title="Decided by"]', '{deciding}') && pick('td', '<locked>')"#
     ))?;
     site.page.until(&format!("pick('.panel p', '▲ No answer from n{}')", node + 1))?;
-    // `eve` can read only the store `default`. She sees the transaction, but not its key, which is
-    // in another store.
+    // `eve` can read only the store `default`. She sees the transaction, but not the transaction's
+    // key, which is in another store.
     site.page.click("#user button", "Log out")?;
     log_in(&site, "eve", "eve's")?;
     site.page.until(r#"text('td[data-title="First key"]') === '–'"#)?;

@@ -126,7 +126,8 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     ensure!(pages()? == 1);
     site.page.run("pick('.row a').focus()")?;
     site.page.press("End")?;
-    // Wait in steps of ten pages. On a busy machine, a single wait for all pages could time out.
+    // Wait in steps of ten pages of keys. On a busy machine, a single wait for all pages could time
+    // out.
     for loaded in (10..=100).step_by(10) {
         site.page.until(&format!("window.pages >= {loaded}"))?;
     }
@@ -278,7 +279,8 @@ fn each_revision_of_a_long_history_is_compared_with_the_one_before_it() -> Resul
     ensure!(copied.starts_with("Revision\tValue\tTime\n61\t2 B\t"), "{copied}");
     ensure!(copied.lines().count() == 52 && copied.ends_with("has not loaded"), "{copied}");
 
-    // A compaction at revision 62 keeps revision 61, because it is still the key's current value.
+    // A compaction at revision 62 keeps revision 61, because revision 61 still holds the key's
+    // current value.
     site.node.put("other", "")?;
     site.node.call("kv/compaction", &json!({"revision": "62"}))?;
     site.node.put("key", "63")?;

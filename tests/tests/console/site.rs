@@ -28,14 +28,15 @@ impl Nodes {
         Self::start_with(nodes, &[], None)
     }
 
-    /// Starts nodes with further flags. With a directory of `certificates`, they use TLS.
+    /// Starts nodes with further flags. With a directory of `certificates`, the nodes use TLS.
     pub(crate) fn start_with(
         nodes: usize,
         flags: &[String],
         certificates: Option<&Path>,
     ) -> Result<Self> {
         let (program, dir, ports) = (program()?, tempfile::tempdir()?, Ports::free(nodes)?);
-        // Raise the limit, because one test writes 100,000 keys in a few transactions.
+        // Allow more operations per transaction, because one test writes 100,000 keys in a few
+        // transactions.
         let flags = [&["--max-txn-ops=20000".to_owned()], flags].concat();
         let launch =
             Launch { flags: &flags, certificates, ..Launch::new(&program, dir.path(), &ports) };

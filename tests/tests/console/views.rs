@@ -54,8 +54,8 @@ fn the_owners_of_leases_locks_and_watches_are_visible() -> Result<()> {
     site.node.call("lock/lock", &json!({"name": name, "lease": leases[0]}))?;
     site.open("held?tab=locks")?;
     site.page.until("pick('h1')")?;
-    // The server does not answer these calls, so do not wait for them. One call waits for a lock,
-    // and the other call opens a watch.
+    // The next two calls do not finish, so do not wait for them. One call waits for a lock, and the
+    // other call opens a watch.
     let waits = json!({"name": name, "lease": leases[1]});
     let watches = json!({"create_request": {"key": base64("held/"), "range_end": base64("held0")}});
     site.page.run(&format!(

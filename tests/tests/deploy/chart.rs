@@ -108,8 +108,9 @@ fn check_pod(object: &Json) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a node accepts the settings of each pod. The node reads the token key when it parses
-/// the settings. So this test replaces the secret with a key from the node's test data.
+/// Checks that a node accepts the settings of each pod. When the node parses the settings, it reads
+/// the key that signs tokens. So this test replaces the Kubernetes secret with a key from the
+/// node's test data.
 fn check_settings(members: &Json) -> Result<()> {
     let name = word(members, "/metadata/name");
     let count = members["spec"]["replicas"].as_u64().context("no replicas")?;

@@ -1,5 +1,5 @@
-//! Checks that members serve all metrics used in alert rules and dashboards, both Conclave's and
-//! etcd's.
+//! Checks that members serve all metrics that the alert rules and dashboards of Conclave and of
+//! etcd use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

@@ -1,5 +1,5 @@
 //! Renders the Helm chart like `helm template`, so that the chart is tested on machines without
-//! Helm. If Helm is installed, a test compares the results.
+//! Helm. If Helm is installed, a test compares the output of this code with Helm's output.
 //!
 //! This code supports only the Helm functions that the chart uses. A misspelled value is an error
 //! here, but not in Helm.

@@ -1,4 +1,4 @@
-//! Restores the files that a node saves in its directory for back-ups.
+//! Restores the back-up files that a node saves in its back-up directory.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Tests a restore that increases the revision. The clients of the lost cluster must notice that
-//! changes are missing.
+//! Tests a restore that increases the revision. Clients that used the lost cluster must notice that
+//! the restored cluster lacks some changes.
 
 use std::fs;
 

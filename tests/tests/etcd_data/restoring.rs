@@ -1,4 +1,5 @@
-//! Tests interrupted restores, and members that were restored with different tokens or addresses.
+//! Tests interrupted restores, and members that were restored with different cluster tokens or
+//! addresses.
 
 use std::{
     fs,
@@ -81,7 +82,7 @@ async fn a_killed_restore_leaves_a_directory_that_says_how_to_continue() -> Resu
 }
 
 /// Waits until `member` logs that it refuses a member of another cluster. Returns the two cluster
-/// ids from that line: the other cluster's id, then its own.
+/// ids from that line: the other cluster's id, then the id of the member's own cluster.
 async fn clusters(member: &Solo) -> Result<[String; 2]> {
     let begun = Instant::now();
     loop {

@@ -15,7 +15,7 @@ use tokio::{
 const PATHS: [&str; 3] =
     ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 /// Number of streams per connection. Each stream sends almost 1 MiB, and the server's flow-control
-/// window has room for all of them.
+/// window has room for the data of all streams.
 const STREAMS: u32 = 4;
 const SENT_BYTES: usize = 900 << 10;
 const CONNECTIONS: usize = 300;
@@ -71,8 +71,8 @@ async fn half_sent(address: SocketAddr, path: &str) -> Result<TcpStream> {
     while next_frame(&mut connection).await? != WINDOW_UPDATE {}
     let mut bytes = frame(SETTINGS, ACKNOWLEDGED, 0, &[]);
     let mut message = vec![0; SENT_BYTES];
-    // The prefix says that the message is not compressed and has 1 MiB. The client sends less, so
-    // the message stays incomplete.
+    // The gRPC prefix says that the message is not compressed and has 1 MiB. The client sends less,
+    // so the message stays incomplete.
     message[1..5].copy_from_slice(&(1_u32 << 20).to_be_bytes());
     for nth in 0..STREAMS {
         let stream = 2 * nth + 1;
@@ -87,7 +87,7 @@ async fn half_sent(address: SocketAddr, path: &str) -> Result<TcpStream> {
 async fn incomplete_requests_use_bounded_memory_and_delay_no_client() -> Result<()> {
     open_files::raise_limit()?;
     let directory = tempfile::tempdir()?;
-    // The node uses at most a quarter of this memory for incomplete requests.
+    // The node uses at most a quarter of this memory limit for incomplete requests.
     let limits = Limits { memory_bytes: Some(1 << 30), ..Limits::default() };
     let mut solo = Solo::start_limited(directory.path(), limits)?;
     let mut kv = solo.client()?;

@@ -1,5 +1,5 @@
 //! Checks that a store above the default quota keeps serving after an upgrade. The released version
-//! had no quota, so its stores can be larger.
+//! had no quota, so its stores can be larger than the default quota.
 
 use std::{
     fs,

@@ -50,8 +50,8 @@ const EMBED_KNOWS: &[&str] = &[
     "conclave-transport",
 ];
 
-/// The simulator's crate. No other published crate may depend on it. That would form a dependency
-/// cycle, because the simulator depends on those crates, and Cargo cannot publish a cycle.
+/// The simulator's crate. No other published crate may depend on it. The simulator depends on those
+/// crates, so such a dependency would form a cycle, and Cargo cannot publish a cycle.
 const SIMULATOR: &str = "conclave-sim";
 
 /// Package `from` must not depend on package `to`, directly or through other packages.

@@ -1,4 +1,4 @@
-//! Checks that tracked files do not contain certain texts.
+//! Checks that tracked files contain no forbidden text, such as macros for unfinished work.
 
 use std::fs;
 use std::path::Path;
@@ -47,8 +47,8 @@ const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
 const CONSOLE: &str = "crates/node/console/";
 /// Strings that the console's files must not contain. These strings turn text into markup or code,
-/// or load files from another server. Markup and code are dangerous because the page shows keys and
-/// values, which can contain anything.
+/// or load files from another server. Turning text into markup or code is dangerous, because the
+/// page shows keys and values, which can contain anything.
 const NOT_TEXT: &[&str] = &[
     "innerHTML",
     "outerHTML",
@@ -121,7 +121,7 @@ fn machine_paths(file: &str, text: &str, findings: &mut Vec<String>) {
     for (number, line) in text.lines().enumerate() {
         for needle in MACHINE_PATHS {
             // Ignore a match in the middle of a longer path or URL, such as `a/home/b` or
-            // `host/work/`. It does not name a folder of this machine.
+            // `host/work/`. Such a match does not name a folder of this machine.
             let names_a_folder = line.match_indices(needle).any(|(at, _)| {
                 line[..at]
                     .chars()

@@ -1,7 +1,7 @@
 //! Warns about crates that `cargo xtask up` compiles twice.
 //!
-//! The command first builds xtask and then the node. If both programs enable the same features of a
-//! crate, cargo compiles this crate only once.
+//! `cargo xtask up` first builds xtask and then the node. If both programs enable the same features
+//! of a crate, cargo compiles this crate only once.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;

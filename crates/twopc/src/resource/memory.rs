@@ -1,7 +1,8 @@
 //! Remembers the finished transactions, so that the participant never takes part in a transaction
 //! twice. An *epoch* is a number that a decision log assigns to a coordinator. For each epoch, the
 //! participant stores the newest finished transactions, and refuses all older transactions. For
-//! each log, it stores the newest epochs, and refuses the transactions of all older epochs.
+//! each decision log, the participant stores the newest epochs, and refuses the transactions of all
+//! older epochs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,8 @@ struct EpochMemory {
 pub(super) struct Memory {
     remembered_max: usize,
     epochs_max: usize,
-    /// For each log, the oldest epoch that the participant still accepts. A log has no entry until
-    /// the participant forgets one of its epochs.
+    /// For each decision log, the oldest epoch that the participant still accepts. A log has no
+    /// entry until the participant forgets one of its epochs.
     epochs_from: BTreeMap<u32, Epoch>,
     epochs: BTreeMap<Epoch, EpochMemory>,
     remembered: usize,

@@ -1,5 +1,5 @@
-//! The participant makes durable promises, carries out the decision, asks the [decision
-//! log](crate::DecisionLog) when it is blocked, and never takes part in a transaction twice.
+//! The participant makes durable promises, carries out the decision, and never takes part in a
+//! transaction twice. If no outcome arrives, it asks the [decision log](crate::DecisionLog).
 //!
 //! [`ResourceManager`] is the state machine of a participant with its own store, locks and
 //! write-ahead log. The *host* is the program that runs this state machine. The host carries out
@@ -42,7 +42,7 @@ pub struct ResourceManagerConfig {
     /// If the transaction is still undecided, this request makes the log abort it. So choose a time
     /// well above the coordinators' [`vote_timeout`](crate::CoordinatorConfig::vote_timeout).
     pub resolve_after: Duration,
-    /// Maximum pause between two questions to the decision log about the same transaction. Default
+    /// Maximum pause between two requests to the decision log about the same transaction. Default
     /// 60 s.
     pub resolve_after_max: Duration,
     /// Maximum number of transactions that are in progress or prepared. At this limit, the
@@ -111,7 +111,7 @@ pub enum Effect {
     Work {
         /// The transaction.
         txn: TxnId,
-        /// The part.
+        /// This participant's part of the transaction.
         part: Bytes,
         /// Whether the transaction is allowed to wait for locks.
         patience: Patience,
@@ -206,8 +206,8 @@ pub enum ResourceRecord {
         /// participant.
         alone: Vec<(u64, Result<OnePhase, Refusal>)>,
     },
-    /// The participant refuses a transaction if its epoch is an older epoch of the same decision
-    /// log.
+    /// The oldest epoch that the participant accepts from one decision log. The participant refuses
+    /// the transactions of all older epochs of that log.
     EpochsFrom(Epoch),
 }
 

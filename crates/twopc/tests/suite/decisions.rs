@@ -179,8 +179,9 @@ fn requests_beyond_the_limits_are_refused() {
     assert!(decisions.open(b"one").is_ok(), "a restarted owner replaces its earlier epoch");
 }
 
-/// A restarted coordinator gets a new epoch, which ends its previous epoch. The log then lists
-/// the previous epoch's unfinished commits for every coordinator, so that any can finish them.
+/// A restarted coordinator gets a new epoch, which ends its previous epoch. The log then lists the
+/// previous epoch's unfinished commits for every coordinator, so that any coordinator can finish
+/// them.
 #[test]
 fn a_restarted_owner_gets_an_epoch_although_the_log_is_full() {
     let mut decisions = Decisions::new(DecisionsConfig {
@@ -221,8 +222,9 @@ fn two_logs_never_assign_the_same_epoch() {
     assert_eq!(last.open(b"one"), Err(LogRefusal::Full));
 }
 
-/// Only the log that is named in a transaction's id knows the outcome. If another log answered a
-/// participant, it would report an abort, although the transaction may be committed.
+/// Only the log that is named in a transaction's id knows the outcome. Any other log must not
+/// answer a participant, because that log would report an abort although the transaction may be
+/// committed.
 #[test]
 fn a_log_does_not_decide_for_another_log() {
     let (mut first, mut second) = (of_log(1), of_log(2));
@@ -232,7 +234,7 @@ fn a_log_does_not_decide_for_another_log() {
 }
 
 /// The log keeps a commit until the participants confirm it. An abort needs no confirmation, so the
-/// log can remove it earlier.
+/// log can remove an abort without waiting for the participants.
 #[test]
 fn a_proposed_abort_has_no_listeners() {
     let mut log = Log::new();

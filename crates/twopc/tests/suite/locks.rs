@@ -1,5 +1,5 @@
 //! Compares the lock table with a simple model, and checks its guarantees: no deadlock, no
-//! starvation, limits.
+//! starvation, and no exceeded limit.
 
 use bytes::Bytes;
 use conclave_twopc::{

@@ -1,4 +1,4 @@
-//! Tests the participant by itself: its promises, its questions to the decision log, and repeated
+//! Tests the participant by itself: its promises, its requests to the decision log, and repeated
 //! requests.
 
 use std::{sync::Arc, time::Duration};
