@@ -26,8 +26,8 @@ pub enum Question {
     /// the epoch's [floor](Proposal::floor): the log refuses to commit older transactions.
     Forget(Vec<TxnId>, TxnId),
     /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. A
-    /// commit is *unfinished* until all participants have completed it. The answer contains only
-    /// transactions whose id is higher than the given `TxnId`.
+    /// commit is *unfinished* until a `Forget` reports that all participants have completed it. The
+    /// answer contains only transactions whose id is higher than the given `TxnId`.
     Unfinished(Epoch, TxnId),
 }
 

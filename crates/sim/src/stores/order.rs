@@ -40,7 +40,7 @@ impl World {
     ///
     /// 1. All nodes are draining, so no node can replace a lost replica. The operator ends the
     ///    drain of one node.
-    /// 2. A store can never start, because a majority of its initial replicas lost their disks
+    /// 2. A store can never start, because at least half of its initial replicas lost their disks
     ///    before the store started. For example, a store has one replica, and the disk is lost
     ///    while the store is being created. The operator deletes the store.
     pub(super) fn help(&mut self) -> Result<(), Violation> {

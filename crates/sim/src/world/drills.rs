@@ -244,7 +244,8 @@ impl World {
     /// Checks that every healthy node completes a write at the first attempt. A node is allowed to
     /// fail for one of these reasons:
     ///
-    /// * The node had not applied all entries that other nodes had applied when the write began.
+    /// * The node has still not applied an entry that another node had applied before the write
+    ///   began.
     /// * The node installed a snapshot after the write began. A snapshot does not show the outcome
     ///   of a write, so the node may be unable to answer.
     /// * Too few voters were up to date to form a majority.

@@ -2,8 +2,8 @@
 //!
 //! - Background threads write checkpoints and merges. They run at low priority, so that they take
 //!   little CPU time from the threads that answer clients.
-//! - *Serving threads*, which answer clients, choose their scheduling policy themselves, so that
-//!   they seldom interrupt each other. See [`on_wakeup`].
+//! - *Serving threads* work on the requests of clients. They choose their scheduling policy
+//!   themselves, so that they seldom interrupt each other. See [`on_wakeup`].
 
 mod adaptive;
 

@@ -110,8 +110,8 @@ impl World {
         self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
     }
 
-    /// For each store without a leader, describes the replicas of this store. Empty if all stores
-    /// have a leader.
+    /// Finds the first store without a leader, and describes its replicas. Empty if all stores have
+    /// a leader.
     fn leaderless(&self) -> String {
         let Some(store) = self.store_without_leader() else { return String::new() };
         let replicas = self.nodes.iter().filter_map(|node| {
