@@ -99,8 +99,8 @@ pub struct SnapshotPrefix {
     pub slot: u64,
     /// The number of pieces.
     pub pieces: u64,
-    /// A digest of the pieces, in order. Before each piece, the digest includes the length of that
-    /// piece. Zero if there are no pieces.
+    /// A digest of the pieces, in order. The hash function gets the length of each piece, and then
+    /// its bytes. Zero if there are no pieces.
     pub digest: u128,
 }
 

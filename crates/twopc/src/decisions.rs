@@ -12,9 +12,10 @@
 //! record in order. [`records`](Decisions::records) returns the shortest list of records that
 //! restores the same state. Use this list to start a new log file.
 //!
-//! The *floor* of an epoch is the sequence number of one of its transactions. The coordinator
-//! promises that it will never again ask the log to decide a transaction below the floor. If such a
-//! request still arrives late, the log does not commit the transaction.
+//! The *floor* of an epoch is a lower bound for the sequence numbers of the transactions that can
+//! still commit. The coordinator promises that it will never again ask the log to decide a
+//! transaction below the floor. If such a request still arrives late, the log does not commit the
+//! transaction.
 //!
 //! The table shows the stored state, and how long it is kept:
 //!

@@ -132,8 +132,8 @@ async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -
 }
 
 /// A store that is almost full can exceed the quota at any time, and the leader can change before
-/// it checks the store's size again. So every member must already have recorded that the default
-/// quota applies.
+/// it checks the store's size again. So every running member must already have recorded that the
+/// default quota applies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_members_record_the_default_quota_when_the_store_is_almost_full() -> Result<()> {
     for is_one_down in [false, true] {

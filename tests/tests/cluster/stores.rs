@@ -212,7 +212,7 @@ async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
 }
 
 /// Runs `conclave store`, and retries if the outcome is unknown. On a retry, an error that contains
-/// the argument `done` counts as success, because it shows that an earlier attempt worked.
+/// the text in `done` counts as success, because it shows that an earlier attempt worked.
 fn administer(trial: &Trial, arguments: &[&str], done: &str) -> Result<()> {
     let endpoints = trial.endpoints().join(",");
     let limit = Instant::now() + PATIENCE;

@@ -119,8 +119,8 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     let role = || AuthRoleAddRequest { name: "reader".to_owned() };
     for node in 0..3 {
         // Do not give this flag to the last node. That node later returns to the released version,
-        // which refuses the flag. The quota still takes effect, because only the leader enforces
-        // it.
+        // which refuses the flag. Only the leader enforces the quota, so the test later makes sure
+        // that another node leads.
         if node < 2 {
             mixed.trial.cluster.servers_mut()[node].add_flag("--quota-backend-bytes=16777216");
         }

@@ -99,7 +99,7 @@ struct Visit {
     entry: Entry,
 }
 
-/// A reason for the end of a connection that must be logged.
+/// Why a connection ended. Includes only the reasons that need a log message.
 #[derive(Debug, thiserror::Error)]
 enum Ended {
     #[error(transparent)]
