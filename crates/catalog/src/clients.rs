@@ -3,8 +3,8 @@
 //! A store can list client names in its settings. Two rules apply:
 //!
 //! 1. A store with such a list serves only clients that have a listed name.
-//! 2. If any store lists a client's name, the client can use only the stores that list this name.
-//!    So a tenant's client cannot use the store `default` or the stores of other tenants.
+//! 2. If any store lists a client's name, the client can use only the stores that list one of its
+//!    names. So a tenant's client cannot use the store `default` or the stores of other tenants.
 //!
 //! The list of a deleted store still applies until the store's data is removed.
 

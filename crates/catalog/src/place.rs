@@ -29,8 +29,8 @@ pub fn check_replicas(count: u32) -> Result<(), Refusal> {
     if matches!(count, 0 | 1 | 3 | 5 | 7) { Ok(()) } else { Err(Refusal::ReplicaCount) }
 }
 
-/// The first element of those keys in [`Loads`] that count leaders. A normal key is `(replicas per
-/// store, node)` and counts replicas. The key `(LED, node)` maps to the number of stores that the
+/// The first element of the keys in [`Loads`] that count leaders. A normal key counts replicas, and
+/// is `(replicas per store, node)`. The key `(LED, node)` maps to the number of stores that the
 /// node should lead.
 const LED: u32 = 0;
 

@@ -82,8 +82,8 @@ impl Reader {
     ///
     /// - A store that [lists names](Store::client_names) serves only clients with one of these
     ///   names.
-    /// - If any store lists a client's name, the client can use only the stores that list this
-    ///   name.
+    /// - If any store lists a client's name, the client can use only the stores that list one of
+    ///   its names.
     /// - If this node does not know the store yet, the result is `true`. The caller must check
     ///   again when the store is known.
     #[must_use]

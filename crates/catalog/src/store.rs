@@ -29,7 +29,7 @@ pub struct Store {
     #[prost(enumeration = "State", tag = "4")]
     pub state: i32,
     /// The replicas with which the store was created. Empty until `replicas` changes for the first
-    /// time. Use [`first_replicas`](Self::first_replicas) to read this field.
+    /// time. Use [`first_replicas`](Self::first_replicas) to get these replicas at any time.
     #[prost(message, repeated, tag = "5")]
     pub founders: Vec<Replica>,
     /// The replicas that the store should have. The first replica in this list should lead the

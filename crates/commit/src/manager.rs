@@ -58,8 +58,8 @@ pub enum CommitError {
     Unknown,
 }
 
-/// Commits transactions atomically across participants of any kind. See the [crate's
-/// documentation](crate).
+/// Commits transactions atomically across participants of any kind. For an introduction, see the
+/// [crate's documentation](crate).
 ///
 /// Dropping the manager stops everything immediately, like a crash. [`shutdown`](Self::shutdown)
 /// lets running transactions finish.

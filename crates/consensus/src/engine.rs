@@ -139,8 +139,8 @@ pub enum Input {
     Propose {
         /// The commands.
         batch: Vec<Proposal>,
-        /// If set, the core proposes the commands only if it is the leader in this ballot.
-        /// Otherwise, the core reports the commands as `Lost`.
+        /// If set, the core proposes the commands only if it is the leader in this ballot. If it is
+        /// not that leader, the core reports the commands as `Lost`.
         only_in: Option<Ballot>,
     },
     /// Asks which slot this replica must have applied before it can serve a linearizable read.
@@ -427,8 +427,8 @@ pub struct Status {
 ///    within a boot.
 /// 5. **Application.** The driver applies the entries of each `Commit` in order and reports this
 ///    with [`Input::Applied`]. The core guarantees that the entries of successive `Commit`s are
-///    contiguous and durable on this replica. The core also limits how many entries it has
-///    delivered in `Commit`s that are not applied yet.
+///    contiguous and durable on this replica. The core also limits how many of these entries are
+///    not applied yet.
 /// 6. **After a failed write or sync** the driver stops stepping the core, because the disk's state
 ///    is unknown.
 pub trait Consensus: Send + fmt::Debug {
@@ -524,14 +524,13 @@ pub trait Consensus: Send + fmt::Debug {
     ///
     /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
     ///
-    /// The log also keeps the entries that live followers need, unless [the disks are almost
-    /// full](Self::yield_leadership). Without these entries, a follower might have to fetch one
-    /// snapshot after another.
+    /// The log also keeps the entries that live followers need. Without these entries, a follower
+    /// might have to fetch one snapshot after another. But the log does not keep them while
+    /// [`yield_leadership`](Self::yield_leadership) has lowered this replica's priority.
     fn cut_log(&mut self, _below: Slot) {}
 }
 
-/// How a host finds out that a proposal is lost if the proposal's ballot is earlier than the
-/// current leader's.
+/// How a host finds out that a proposal from before the current leader's ballot is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossRule {
     /// A proposal of an earlier ballot can be chosen only at this slot or below. So the proposal is

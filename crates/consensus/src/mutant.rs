@@ -360,9 +360,9 @@ impl Mutant {
         )
     }
 
-    /// Whether only Raft can have the bug. What is a bug in Raft is correct behaviour in Paxos: in
-    /// Paxos, a configuration takes effect only after it is chosen, and a new leader can accept a
-    /// membership change immediately.
+    /// Whether only Raft can have the bug. Such a bug is correct behaviour in Paxos. In Paxos, a
+    /// configuration takes effect only after it is chosen, and a new leader can accept a membership
+    /// change immediately.
     #[must_use]
     pub fn is_of_raft(self) -> bool {
         matches!(self, Self::ConfigActiveOnApply | Self::ChangeBeforeOwnTerm)

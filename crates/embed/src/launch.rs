@@ -136,8 +136,8 @@ fn check_peers(
     Ok(())
 }
 
-/// Checks that the given peers belong to the directory's group, and then creates the consensus
-/// engine from the data on disk.
+/// Checks the given peers with `check_peers`, and then creates the consensus engine from the data
+/// on disk.
 fn boot<M: Machine>(
     builder: &Builder,
     own: NodeId,

@@ -11,7 +11,8 @@
 //! steps.
 //!
 //! The keys of a removed node spread evenly over the remaining nodes (*balance*), and no other keys
-//! move (*minimal disruption*). A new node gets the bucket that was removed last.
+//! move (*minimal disruption*). Adding a node undoes the last removal: the new node gets the bucket
+//! that was removed last.
 //!
 //! The bucket of a node depends on the order in which nodes were added and removed, so all programs
 //! must apply the same changes in the same order. Weights are not supported. If you need weights,

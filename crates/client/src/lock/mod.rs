@@ -42,7 +42,7 @@
 //! If the store distributes keys over several groups of replicas, keys that contain the same text
 //! in braces, `{text}`, stay in one group. Use the same `{text}` in the lock's name and in the keys
 //! that it protects. For example, protect `{orders}/…` with the lock `{orders}/lock`. A transaction
-//! of `Guard::txn` then needs only one group.
+//! that the lock guards, such as one of `Guard::txn`, then needs only one group.
 
 mod all;
 mod entry;
