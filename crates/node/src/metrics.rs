@@ -281,8 +281,9 @@ pub struct StoresMetrics {
     /// Number of replicas that this member, as a store's leader, has removed because their data was
     /// wrong.
     pub wrong_replicas: u64,
-    /// Number of writes that this member has delayed (*paced*) because their store was busy. Unlike
-    /// the other numbers, this number includes the store `default`.
+    /// Number of writes that this member has *paced* because their store was busy. A paced write
+    /// waits if its store already has too many writes in flight. Unlike the other numbers, this
+    /// number includes the store `default`.
     pub paced_writes: u64,
     /// Back-ups by this member, or `None` if it makes no back-ups. For every store, all writes
     /// before the time `saved_at` are in a back-up.

@@ -220,8 +220,8 @@ impl Backend for Replicated {
                     | conclave_replica::BarrierError::NoGroup => BarrierError::Stopped,
                 }
             })?;
-            // Refuse reads of a sealed store. A seal is the log entry that closes a deleted store.
-            // So the store is deleted, even if this node's catalog does not show the deletion yet.
+            // Refuse reads of a sealed store. Only a deleted store gets a seal. So a sealed store
+            // is deleted, even if this node's catalog does not show the deletion yet.
             if self.store.group.reader.is_sealed() { Err(BarrierError::Stopped) } else { Ok(()) }
         })
     }

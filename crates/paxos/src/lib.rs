@@ -61,8 +61,8 @@
 //!   ≤ delivered ≤ min(chosen, persisted) always holds.
 //! * *Elect quorum*: replicas whose promises elect a leader. *Commit quorum*: replicas whose
 //!   acceptance chooses an entry. Each elect quorum intersects each commit quorum.
-//! * *Stop*: an entry that holds the next configuration. *Settled*: the current configuration no
-//!   longer needs the replicas of the previous configuration.
+//! * *Stop*: an entry that holds the next configuration. *Settled*: the group no longer needs the
+//!   previous configuration, so the removed replicas can be destroyed.
 //! * *Beat*: a heartbeat message. *Round* of heartbeats: heartbeats with the same number. Each
 //!   answer repeats this number. *Learner*: a member that receives entries but belongs to no
 //!   quorum.
@@ -185,9 +185,8 @@
 //!   yet in the replica's configuration.
 //! * The host can destroy a replica as soon as a `Membership` effect is marked `committed` and the
 //!   configuration in this effect [has removed](conclave_consensus::Membership::has_removed) the
-//!   replica. The leader tries for a limited time only to tell a replica that it was removed. If
-//!   the replica was unreachable for longer, it learns of its removal at its next search for a
-//!   leader.
+//!   replica. The leader tries to inform a removed replica, but only for a limited time. If the
+//!   replica was unreachable for longer, it learns of its removal at its next search for a leader.
 //! * If a `Transfer` fails, the engine reports `Lost` with the id of the transfer. `Dropped` means
 //!   that this replica continues to lead. `Unknown` means that this replica no longer leads, and
 //!   the effect `Role` says who leads. A successful transfer also reports `Role` and `Lost` with

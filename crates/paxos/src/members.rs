@@ -1,4 +1,5 @@
-//! Records which configuration governs which slots of the log: its quorums choose their entries.
+//! Records which configuration governs which slots of the log. A configuration *governs* a slot if
+//! its quorums choose the entry at this slot.
 //!
 //! If the entry at slot *s* holds a configuration, this entry is the *stop* of the previous
 //! configuration. The previous configuration governs the slots up to *s*, and the new configuration

@@ -193,7 +193,7 @@ impl Peer {
         self.next = next;
     }
 
-    /// Removes from `inflight` each message whose entries the follower has all acknowledged.
+    /// Removes from `inflight` each message that the follower has acknowledged completely.
     fn end_flights(&mut self) {
         let (matched, above) = (self.matched, &self.above);
         self.inflight.acknowledge(|first, last| {

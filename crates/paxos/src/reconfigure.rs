@@ -355,7 +355,7 @@ impl Paxos {
             && !self.members.current().is_joint()
     }
 
-    /// Promotes each learner that has caught up to a voter, if the setting `promote_within_entries`
+    /// Turns each learner that has caught up into a voter, if the setting `promote_within_entries`
     /// is set.
     pub(crate) fn promote_ready_learners(&mut self) {
         let Role::Leader(leader) = &self.role else { return };

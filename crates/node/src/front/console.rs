@@ -20,7 +20,7 @@ const ASK: &str = "/conclave.members.Console/Ask";
 /// Error text if the member cannot be reached. [`UNREACHABLE`] would be misleading here, because
 /// its text mentions the replicas of a store.
 const UNCONNECTED: &str = "etcdserver: there is no connection to the member";
-/// Maximum size of a question in bytes. The largest question asks for the data of 1,000 stores.
+/// Maximum size of a question in bytes. The largest question contains the ids of 1,000 stores.
 const QUESTION_BYTES_MAX: usize = 1 << 16;
 
 impl Peers for Orders {

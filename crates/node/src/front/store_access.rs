@@ -43,7 +43,8 @@ impl StoreAccess {
     }
 
     /// Returns the names in the client's certificate. The service `Stores` uses them to refuse a
-    /// change that would remove the client's own access to a store.
+    /// change after which this client could no longer use the store `default` and administer the
+    /// cluster.
     pub(super) fn own_names(&self) -> OwnNames {
         OwnNames(self.names.clone())
     }

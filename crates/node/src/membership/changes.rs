@@ -52,8 +52,8 @@ impl Members {
             Some(_) => EtcdError::Timeout,
             None => EtcdError::TimeoutDueToConnectionLost,
         };
-        // This member sends a request to remove a member again if the leader changes. In the retry,
-        // `MemberNotFound` means that the first attempt succeeded.
+        // If the leader changes during a removal, this member sends the request again. In the
+        // retry, `MemberNotFound` means that the first attempt succeeded.
         let removed = match change {
             Change::Remove(id) => {
                 Some(id).filter(|id| self.list().iter().any(|member| member.id == *id))

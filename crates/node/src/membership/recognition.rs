@@ -155,10 +155,10 @@ pub(crate) async fn wait_until_recognised(
 /// overlap with every quorum. In a cluster of three, both others must answer.
 ///
 /// *Founders*, the members that create the cluster, have a second way to end the wait. A founder
-/// continues if enough members have an empty log to overlap with every quorum (`in_every_quorum`,
-/// normally a majority). The founder itself counts as one of these members. So a new cluster can
-/// start while one founder is absent. Decision 4 in `docs/decisions` describes the drawbacks of
-/// this rule.
+/// continues if the members with an empty log overlap with every quorum. This needs
+/// `in_every_quorum` members, normally a majority. The founder itself counts as one of these
+/// members. So a new cluster can start while one founder is absent. Decision 4 in `docs/decisions`
+/// describes the drawbacks of this rule.
 ///
 /// # Errors
 /// Fails in two cases:

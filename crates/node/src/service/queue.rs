@@ -124,8 +124,8 @@ impl Serving {
         }
     }
 
-    /// Registers a watcher, with which the caller can wait for the `awaited` change in this
-    /// member's store.
+    /// Returns a handle with which the caller can wait for the `awaited` change in this member's
+    /// store.
     pub(super) fn begin_waiting(&self, awaited: Awaited) -> Result<Waiting, Status> {
         self.backend.awaited_keys().begin(awaited).ok_or_else(|| EtcdError::TooManyRequests.into())
     }

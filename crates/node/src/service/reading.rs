@@ -234,7 +234,7 @@ impl Serving {
         }
         // New transactions may lock the ranges again and again, so waiting could last forever. Send
         // the read through the log instead, where commands get their locks in the order of arrival.
-        // The log's reply names a revision at which the ranges have no write locks.
+        // The reply to this command contains a revision at which the ranges have no write locks.
         let count = |(key, range_end): &(Bytes, Bytes)| {
             let (key, range_end) = (key.clone(), range_end.clone());
             let range =

@@ -1,9 +1,10 @@
 //! Runs this node's replica of the catalog.
 //!
-//! The *catalog* is a group that lists all stores and their replicas. The *founders* of the catalog
-//! are the nodes that were cluster members when the catalog was created. The store `default` holds
-//! the list of founders. All founders start their replicas with the same initial membership. Any
-//! other node starts an empty replica, which the catalog's leader then adds to the group.
+//! The *catalog* is a group that lists the stores other than `default`, and their replicas. The
+//! *founders* of the catalog are the nodes that were cluster members when the catalog was created.
+//! The store `default` holds the list of founders. All founders start their replicas with the same
+//! initial membership. Any other node starts an empty replica, which the catalog's leader then adds
+//! to the group.
 //!
 //! Each node knows the id of its catalog replica in advance, because it derives the id from its
 //! replica id in `default`.
