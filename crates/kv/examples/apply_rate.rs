@@ -1,7 +1,8 @@
 //! Measures how fast a store applies commands and answers reads, and how much memory it uses:
-//! `cargo run --release -p conclave-kv --example apply_rate [keys] [memory|lsm] [values] [blocks]
-//! [pending]`. The last three arguments are memory limits in MiB: for cached values, for the
-//! engine's cached blocks, and for pending changes (changes that wait for a checkpoint).
+//! `cargo run --release -p conclave-kv --example apply_rate`. The optional arguments are
+//! `[keys] [memory|lsm] [values] [blocks] [pending]`. The last three arguments are memory limits in
+//! MiB: for cached values, for the engine's cached blocks, and for pending changes (changes that
+//! wait for a checkpoint).
 //!
 //! Each put has a value of 256 bytes. Puts are encoded and applied in batches of 512, like the
 //! entries of a log. A caller waits for the answer to every third put. The engine stores its data

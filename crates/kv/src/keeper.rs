@@ -111,8 +111,8 @@ pub struct Keeper {
     patience: Duration,
     /// The lessor, which knows the deadlines. `None` until this leader has taken over the leases.
     lessor: Option<Lessor>,
-    /// Lease changes that were applied during [`Duty::TakeOver`]. The keeper passes them on as soon
-    /// as the new lessor exists.
+    /// Lease changes that were applied during [`Duty::TakeOver`]. As soon as the new lessor exists,
+    /// the keeper passes these changes to it.
     untold: Vec<LeaseChange>,
     doing: Doing,
     /// Leases that the last applied command tried to end. They may still exist, because the store

@@ -88,13 +88,17 @@ impl Reader {
         RangeStream::new(self.shared.clone(), request, self.shared.view())
     }
 
-    /// The newest readable revision.
+    /// The newest readable revision. See also `top_revision`.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.shared.state.peek().readable
     }
 
     /// The highest applied revision.
+    ///
+    /// Currently it always equals `revision`, because a command raises both numbers in one step.
+    /// Checkpoints and snapshots store the two numbers separately. The numbers could differ only
+    /// if the store loaded different values from there, but Conclave always writes equal values.
     #[must_use]
     pub fn top_revision(&self) -> i64 {
         self.shared.state.peek().top

@@ -41,9 +41,9 @@ const FIRST_REVISION: i64 = 1;
 const UNLOADED_MAX: u64 = 10_000;
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
-/// Minimum room in the value cache, in bytes for each key of the store. With less room, the store
-/// stops caching new values, because eviction would have to examine many keys to find one cached
-/// value.
+/// Minimum capacity of the value cache, in bytes for each key of the store. With a lower capacity,
+/// the store stops caching new values, because eviction would have to examine many keys to find one
+/// cached value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
 /// The compaction revision of a store that was never compacted. The value is below 0, so that a
 /// client can begin with a compaction to revision 0, as in etcd.
@@ -342,8 +342,8 @@ impl State {
     }
 
     /// Examines at most `keys_max` keys of a range and deletes those that exist. Each deletion gets
-    /// the next index within the revision. Returns the number of deleted keys. If the range may
-    /// have more keys, also returns the key at which to continue.
+    /// the next operation index within the revision. Returns the number of deleted keys. If the
+    /// range may have more keys, also returns the key at which to continue.
     pub(crate) fn delete_some(
         &mut self,
         interval: &Interval,

@@ -73,9 +73,9 @@ impl Stores {
     }
 
     /// Seals or unseals the store. A sealed store refuses its clients. The method ignores `seal`
-    /// unless it has a higher version than the current seal. This number is the version of the
-    /// store's entry in the catalog. So if a deleted store was restored, a delayed seal from the
-    /// deletion has no effect.
+    /// unless it has a higher version than the current seal. The version of a seal is the version
+    /// of the store's entry in the catalog. So if a deleted store was restored, a delayed seal from
+    /// the deletion has no effect.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::OldSealWins.is_on() {

@@ -231,7 +231,7 @@ impl Files {
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
         older.retain(|(_, path)| *path != file);
-        // If the clock was set back, some older files have a later date in their name than the new
+        // If the clock was set back, older files can have a later date in their name than the new
         // file. Delete these files first.
         older.sort_by_key(|(_, path)| *path < file);
         let surplus = (older.len() + 1).saturating_sub(self.keep as usize);

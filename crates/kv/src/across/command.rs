@@ -123,6 +123,14 @@ pub fn resolve(txn: TxnId) -> Bytes {
 
 /// Encodes a command that deletes this store's decisions about the transactions `txns`. Use it
 /// after every store has carried out these decisions. The answer is [`Done`](super::Answer::Done).
+///
+/// The command also raises the *floor* of the epoch `floor.epoch` to `floor.sequence`. The floor is
+/// the lowest transaction of the epoch that may still need a decision: undecided transactions below
+/// it can no longer commit. The store deletes a decision only after the floor is above the
+/// transaction, or after the epoch has ended.
+///
+/// Only the epoch's coordinator may raise the floor. Other callers pass the sequence number 0,
+/// which has no effect, because the floor never falls.
 #[must_use]
 pub fn forget(txns: &[TxnId], floor: TxnId) -> Bytes {
     let txns = txns.iter().filter_map(|txn| wire::from_txn(*txn)).collect();

@@ -3,8 +3,8 @@
 //! Keys and leases share one lock table. A shared lock protects what a command reads or compares,
 //! and an exclusive lock protects what it writes. A put that names a lease needs a shared lock for
 //! this lease, so that the lease cannot end before the put. A transaction locks the keys of both
-//! branches and of nested transactions, because the store chooses the branch only after it has
-//! taken the locks.
+//! branches and of nested transactions, because the branch is chosen only after the locks are
+//! taken.
 
 use std::ops::Bound;
 

@@ -1,10 +1,10 @@
 //! Reads ranges of keys at one revision, one page at a time.
 //!
-//! For each page, the reader takes the lock of the store's state, and copies in one step the page's
-//! data that is in memory. Then the reader releases the lock and reads the missing data from the
-//! engine. At the end, the reader checks that the page's revision is still readable. If the
-//! revision is no longer readable, a compaction may have removed a *generation* (a version of a
-//! key) that the page needs.
+//! For each page, the reader takes the lock of the store's state only once. Under this lock, it
+//! copies the page's data that is in memory. Then the reader releases the lock and reads the
+//! missing data from the engine. At the end, the reader checks that the page's revision is still
+//! readable. If the revision is no longer readable, a compaction may have removed a *generation* (a
+//! version of a key) that the page needs.
 
 mod engine;
 

@@ -4,9 +4,10 @@
 //!
 //! A client opens a *stream*. The stream has *watches*, and a queue of [`Frame`]s to send. The hub
 //! delivers new changes in the order of their revisions. Its *cursor* is the last revision that it
-//! has delivered. A watch is *synced* if it has received everything up to the cursor. A watch is
-//! *behind* if it must still receive older changes from the history. A watch is *parked* if it is
-//! behind and the queue of its stream is full.
+//! has delivered, or has skipped because no watch was waiting for new changes. A watch is *synced*
+//! if it has received everything up to the cursor. A watch is *behind* if it must still receive
+//! older changes from the history. A watch is *parked* if it is behind and the queue of its stream
+//! is full.
 //!
 //! ```text
 //!              start in the past                       stream full

@@ -1,9 +1,9 @@
-//! Finishes the transactions of lost coordinators. A coordinator counts as lost if it does not
-//! answer, or no longer runs the transaction. Each node does this work for the stores that it
+//! Finishes the transactions of lost coordinators. Each node does this for the stores that it
 //! leads.
 //!
-//! The *coordinator* of a transaction is the node that runs it for a client. The *anchor* is the
-//! store whose log decides the outcome. Each other store has one *part* of the transaction.
+//! The *coordinator* of a transaction is the node that runs it for a client. The coordinator is
+//! *lost* if it does not answer, or no longer runs the transaction. The *anchor* is the store whose
+//! log decides the outcome. Each other store has one *part* of the transaction.
 //!
 //! There are two rules:
 //!

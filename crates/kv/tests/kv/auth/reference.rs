@@ -170,8 +170,9 @@ fn verdict(is_permitted: bool) -> Result<(), EtcdError> {
 /// Number of transactions that run on one store.
 const TRANSACTIONS: usize = 40;
 
-/// By default, the test runs the same few thousand transactions each time. `cargo xtask prove
-/// users` sets `PROPTEST_CASES`. The test then runs a million random transactions.
+/// By default, the test runs the same few thousand transactions each time. The command
+/// `cargo xtask prove users` sets `PROPTEST_CASES`. The test then runs a million random
+/// transactions.
 fn config() -> ProptestConfig {
     let is_proof = std::env::var_os("PROPTEST_CASES").is_some();
     let rng_seed = if is_proof { RngSeed::Random } else { RngSeed::Fixed(1) };

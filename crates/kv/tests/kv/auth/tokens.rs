@@ -1,5 +1,5 @@
 //! Checks that tokens reach the observers of every member, and that a user's tokens become invalid
-//! when the user's account is changed.
+//! when the user gets a new password or is deleted, or when authentication is disabled.
 
 use std::sync::{Arc, Mutex};
 
