@@ -526,7 +526,7 @@ pub trait Consensus: Send + fmt::Debug {
     ///
     /// The log also keeps the entries that live followers need. Without these entries, a follower
     /// might have to fetch one snapshot after another. But the log does not keep them while
-    /// [`yield_leadership`](Self::yield_leadership) has lowered this replica's priority.
+    /// [the disks are almost full](Self::yield_leadership).
     fn cut_log(&mut self, _below: Slot) {}
 }
 

@@ -115,9 +115,9 @@ pub(crate) struct Leader {
 pub struct Paxos {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. This copy is needed because the priority in
-    /// `settings` is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
-    priority: u8,
+    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. The value is
+    /// the configured priority, because the priority in `settings` is then 0.
+    yielded_priority: Option<u8>,
     pub(crate) random: Random,
     pub(crate) now: Time,
 
@@ -239,7 +239,7 @@ impl Paxos {
         let mut paxos = Self {
             id: boot.replica,
             settings,
-            priority: settings.priority,
+            yielded_priority: None,
             random,
             now: boot.now,
             meta,
@@ -561,13 +561,14 @@ impl Consensus for Paxos {
     }
 
     fn yield_leadership(&mut self, yields: bool) {
-        self.settings.priority = if yields { 0 } else { self.priority };
+        let priority = self.yielded_priority.unwrap_or(self.settings.priority);
+        self.yielded_priority = yields.then_some(priority);
+        self.settings.priority = if yields { 0 } else { priority };
     }
 
     fn cut_log(&mut self, below: Slot) {
         let mut below = below.min(self.state.slot);
-        let yields = self.settings.priority < self.priority;
-        if !yields {
+        if self.yielded_priority.is_none() {
             below = self.needed_slots().fold(below, Slot::min);
         }
         self.cut_below(below);

@@ -106,9 +106,9 @@ pub(crate) struct Leader {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// The configured priority of this replica. This copy is needed because the priority in
-    /// `settings` is 0 while the replica [yields](Consensus::yield_leadership) the leadership.
-    priority: u8,
+    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. The value is
+    /// the configured priority, because the priority in `settings` is then 0.
+    yielded_priority: Option<u8>,
     pub(crate) random: Random,
     pub(crate) now: Time,
 
@@ -209,7 +209,7 @@ impl Raft {
         let mut raft = Self {
             id: boot.replica,
             settings,
-            priority: settings.priority,
+            yielded_priority: None,
             random,
             now: boot.now,
             meta,
@@ -452,15 +452,16 @@ impl Consensus for Raft {
     }
 
     fn yield_leadership(&mut self, yields: bool) {
-        self.settings.priority = if yields { 0 } else { self.priority };
+        let priority = self.yielded_priority.unwrap_or(self.settings.priority);
+        self.yielded_priority = yields.then_some(priority);
+        self.settings.priority = if yields { 0 } else { priority };
     }
 
     fn cut_log(&mut self, below: Slot) {
         // An `Append` contains the ballot of the entry just before its first entry. So keep one
         // entry more than the followers need.
         let mut below = below.min(self.state.slot);
-        let yields = self.settings.priority < self.priority;
-        if !yields {
+        if self.yielded_priority.is_none() {
             below = self.needed_slots().map(Slot::before).fold(below, Slot::min);
         }
         self.cut_below(below);

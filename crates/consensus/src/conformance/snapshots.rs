@@ -264,14 +264,16 @@ pub fn a_cut_keeps_the_entries_that_a_live_follower_needs(engine: Engine) {
 }
 
 pub fn a_cut_on_an_almost_full_disk_ignores_the_followers(engine: Engine) {
-    let settings = Settings { priority: 1, ..Settings::default() };
-    let mut cluster = Cluster::with(engine, 3, 0, 1, settings);
-    cluster.elect_this(replica(1));
-    cluster.stalled.insert(replica(3)); // The replica answers only heartbeats.
-    assert!(write_and_cut(&mut cluster) <= Slot(2), "replica 3 needs the entries");
-    cluster.core(replica(1)).yield_leadership(true);
-    let checkpoint = cluster.nodes[&replica(1)].disk.state.slot;
-    assert_eq!(cut_log(&mut cluster, u64::MAX), checkpoint);
+    for priority in [1, 0] {
+        let settings = Settings { priority, ..Settings::default() };
+        let mut cluster = Cluster::with(engine, 3, 0, 1, settings);
+        cluster.elect_this(replica(1));
+        cluster.stalled.insert(replica(3)); // The replica answers only heartbeats.
+        assert!(write_and_cut(&mut cluster) <= Slot(2), "replica 3 needs the entries");
+        cluster.core(replica(1)).yield_leadership(true);
+        let checkpoint = cluster.nodes[&replica(1)].disk.state.slot;
+        assert_eq!(cut_log(&mut cluster, u64::MAX), checkpoint, "priority {priority}");
+    }
 }
 
 pub fn a_checkpoint_beyond_the_delivered_slots_is_refused(engine: Engine) {
