@@ -2,14 +2,15 @@
 /// The id of a transaction across stores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionId {
-    /// The epoch of the coordinator. The upper 32 bits name the log that assigned it.
+    /// The epoch of the coordinator. The upper 32 bits identify the decision log that assigned the
+    /// epoch.
     #[prost(fixed64, tag = "1")]
     pub epoch: u64,
     /// The number of the transaction in that epoch.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
-/// A step of a transaction across stores, or of the coordinator's epoch.
+/// A step of a transaction across stores, or a step that opens or ends an epoch of a coordinator.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionStep {
     #[prost(oneof = "transaction_step::Step", tags = "1, 2, 3, 4, 5, 6, 7")]
@@ -30,14 +31,16 @@ pub mod transaction_step {
         /// The epoch to end.
         #[prost(fixed64, tag = "5")]
         EndEpoch(u64),
-        /// Returns the decision about a transaction. Without a decision, it is aborted from now on.
+        /// Returns the decision about a transaction. If there is no decision yet, this step aborts the
+        /// transaction.
         #[prost(message, tag = "6")]
         Resolve(super::TransactionId),
         #[prost(message, tag = "7")]
         Forget(super::ForgetTransactions),
     }
 }
-/// Takes the locks of a part, evaluates its comparisons, and promises to carry out either outcome.
+/// Takes the locks of a part, evaluates its comparisons, and promises to carry out the transaction's
+/// outcome, whatever it is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreparePart {
     #[prost(message, optional, tag = "1")]
@@ -45,7 +48,8 @@ pub struct PreparePart {
     /// An encoded etcdserverpb.TxnRequest.
     #[prost(bytes = "bytes", tag = "2")]
     pub part: ::prost::bytes::Bytes,
-    /// Whether the part waits for its locks. Otherwise it is refused if they are not free.
+    /// What happens if the locks are not free: if true, the part waits for them; if false, the store
+    /// refuses the part.
     #[prost(bool, tag = "3")]
     pub in_turn: bool,
     /// The member that coordinates the transaction. 0 if it is unknown.
@@ -65,16 +69,17 @@ pub struct FinishPart {
 pub struct TransactionOutcome {
     #[prost(bool, tag = "1")]
     pub commits: bool,
-    /// The path that the stores carry out. Empty after an abort.
+    /// The branch that the stores run: `success` or `failure`. Empty after an abort.
     #[prost(bytes = "bytes", tag = "2")]
     pub path: ::prost::bytes::Bytes,
 }
-/// Records the decision about a transaction, unless it already has one.
+/// Records the decision about a transaction, unless the transaction is already decided.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DecideTransaction {
     #[prost(message, optional, tag = "1")]
     pub txn: ::core::option::Option<TransactionId>,
-    /// The coordinator will never ask for a decision about an older transaction of the epoch.
+    /// The coordinator will never ask for a decision about a transaction of this epoch that is older
+    /// than `floor`.
     #[prost(message, optional, tag = "2")]
     pub floor: ::core::option::Option<TransactionId>,
     /// The participants that must carry out a commit.
@@ -98,12 +103,12 @@ pub mod decide_transaction {
 pub struct TransactionListener {
     #[prost(uint64, tag = "1")]
     pub participant: u64,
-    /// The receipt of its vote.
+    /// Data from the participant's vote. The participant gets this data back with the outcome.
     #[prost(bytes = "bytes", tag = "2")]
     pub receipt: ::prost::bytes::Bytes,
 }
-/// The group's own part in a transaction that it decides. The decision and the changes of this part
-/// are one log entry.
+/// The part of the anchor, which is the store that decides the transaction. One log entry both
+/// records the decision and carries out this part.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastAgent {
     /// An encoded etcdserverpb.TxnRequest.
@@ -115,16 +120,16 @@ pub struct LastAgent {
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub votes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// Assigns an epoch to a coordinator, and ends its earlier epochs.
+/// Assigns an epoch to a coordinator, and ends the earlier epochs of this coordinator.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenEpoch {
-    /// The number of this group's log.
+    /// The number that identifies this group's decision log.
     #[prost(uint32, tag = "1")]
     pub log: u32,
     #[prost(bytes = "bytes", tag = "2")]
     pub owner: ::prost::bytes::Bytes,
 }
-/// Removes transactions that every participant has carried out.
+/// Removes the decisions about transactions that every participant has carried out.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForgetTransactions {
     #[prost(message, repeated, tag = "1")]
@@ -149,12 +154,12 @@ pub mod transaction_answer {
         /// The encoded etcdserverpb.TxnResponse. Empty if there is none.
         #[prost(bytes, tag = "3")]
         Finished(::prost::bytes::Bytes),
-        /// The participant is not prepared for the commit that it must carry out.
+        /// The participant was told to commit a transaction that it has not prepared.
         #[prost(bool, tag = "4")]
         NotPrepared(bool),
         #[prost(message, tag = "5")]
         Decided(super::TransactionDecision),
-        /// Why the log made no decision.
+        /// Why the decision log made no decision.
         #[prost(message, tag = "6")]
         Undecided(super::DecisionRefusal),
         #[prost(fixed64, tag = "7")]
@@ -163,7 +168,7 @@ pub mod transaction_answer {
         Done(bool),
     }
 }
-/// A participant's yes.
+/// The vote of a participant that has prepared its part.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionVote {
     /// An encoded BranchVote.
@@ -174,11 +179,11 @@ pub struct TransactionVote {
     #[prost(bytes = "bytes", tag = "3")]
     pub receipt: ::prost::bytes::Bytes,
 }
-/// The value of a store's vote. An empty value means that all comparisons hold and that both branches
-/// can run.
+/// The value of a store's vote. An empty value means that all comparisons hold and that both
+/// branches can run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BranchVote {
-    /// Whether a comparison does not hold.
+    /// Whether at least one comparison does not hold.
     #[prost(bool, tag = "1")]
     pub differs: bool,
     /// The encoded error with which the success branch would fail.
@@ -188,7 +193,7 @@ pub struct BranchVote {
     #[prost(bytes = "bytes", tag = "3")]
     pub failure_error: ::prost::bytes::Bytes,
 }
-/// A participant's no.
+/// The answer of a participant that refuses its part.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionRefusal {
     #[prost(enumeration = "transaction_refusal::Reason", tag = "1")]
@@ -245,12 +250,12 @@ pub mod transaction_refusal {
         }
     }
 }
-/// Why a log made no decision.
+/// Why a decision log made no decision.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DecisionRefusal {
     #[prost(enumeration = "decision_refusal::Reason", tag = "1")]
     pub reason: i32,
-    /// Why the log refused its own part, if the reason is OWN_PART.
+    /// Why the anchor refused its own part, if the reason is OWN_PART.
     #[prost(message, optional, tag = "2")]
     pub own_part: ::core::option::Option<TransactionRefusal>,
 }
@@ -304,12 +309,13 @@ pub mod decision_refusal {
 pub struct TransactionDecision {
     #[prost(message, optional, tag = "1")]
     pub outcome: ::core::option::Option<TransactionOutcome>,
-    /// After a commit, the encoded etcdserverpb.TxnResponse of the log's own part. After an abort, the
-    /// value of its vote.
+    /// After a commit, the encoded etcdserverpb.TxnResponse of the anchor's own part. After an abort,
+    /// the value of the anchor's vote.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub own: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// A record of the stored state. The records are numbered, and restore the state in this order.
+/// A record of the state that a group stores about transactions. The records are numbered. A replica
+/// restores the state by reading them in the order of their numbers.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionRecord {
     #[prost(oneof = "transaction_record::Record", tags = "1, 2, 3, 4, 5, 6, 7")]
@@ -328,12 +334,13 @@ pub mod transaction_record {
         EndedEpoch(u64),
         #[prost(message, tag = "4")]
         Decided(super::DecidedTransaction),
-        /// The participant refuses transactions of the same log with a lower epoch.
+        /// The participant refuses a transaction if its epoch is lower than this epoch and comes from
+        /// the same decision log.
         #[prost(fixed64, tag = "5")]
         EpochsFrom(u64),
         #[prost(message, tag = "6")]
         Finished(super::FinishedTransactions),
-        /// The owners are in the order in which they asked for their locks.
+        /// These records are in the order in which the lock owners asked for their locks.
         #[prost(message, tag = "7")]
         LockOwner(super::LockOwner),
     }
@@ -345,7 +352,7 @@ pub struct CoordinatorEpoch {
     pub epoch: u64,
     #[prost(bytes = "bytes", tag = "2")]
     pub owner: ::prost::bytes::Bytes,
-    /// No transaction with a lower number can commit any more.
+    /// No transaction of this epoch with a number below `floor` can commit any more.
     #[prost(uint64, tag = "3")]
     pub floor: u64,
 }
@@ -362,16 +369,16 @@ pub struct DecidedTransaction {
     #[prost(uint64, tag = "4")]
     pub floor: u64,
 }
-/// The newest finished transactions of an epoch in which this group was a participant.
+/// The newest transactions of one epoch that this group has finished as a participant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishedTransactions {
     #[prost(fixed64, tag = "1")]
     pub epoch: u64,
-    /// Transactions with a lower number are refused.
+    /// The group refuses transactions of this epoch with a number below `low`.
     #[prost(uint64, tag = "2")]
     pub low: u64,
-    /// The numbers of the finished transactions, ascending. Each number after the first is stored as the
-    /// difference from the previous number.
+    /// The numbers of the finished transactions, ascending. Each number after the first is stored as
+    /// the difference from the previous number.
     #[prost(uint64, repeated, tag = "3")]
     pub sequences: ::prost::alloc::vec::Vec<u64>,
 }
@@ -397,7 +404,7 @@ pub struct LockOwner {
 /// A client that waits for the answer to a command.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaitingClient {
-    /// The node of the client.
+    /// The node that proposed the command for the client.
     #[prost(fixed64, tag = "1")]
     pub node: u64,
     #[prost(fixed64, tag = "2")]
@@ -409,12 +416,12 @@ pub struct Caller {
     /// The user's name.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// The auth revision at which the user was identified. The command is refused if users, roles or
-    /// permissions have changed since.
+    /// The auth revision at which the user was identified. Each change of users, roles or permissions
+    /// increases the auth revision. The command is refused if such a change has happened since then.
     #[prost(uint64, tag = "2")]
     pub auth_revision: u64,
 }
-/// A change of users, roles or permissions. Uses no revision of the key space.
+/// A change of users, roles or permissions. Does not increase the store's revision.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeAuth {
     /// The change.
@@ -482,22 +489,22 @@ pub struct ChangePassword {
     #[prost(bytes = "bytes", tag = "2")]
     pub password_hash: ::prost::bytes::Bytes,
 }
-/// Announces a token to all members. Each member keeps it in memory until it expires. Tokens are in
-/// no checkpoint or snapshot.
+/// Announces a token to all members. Each member keeps the token in memory until the token expires.
+/// Checkpoints and snapshots do not contain tokens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssueToken {
     /// The user that the token identifies.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// The SHA-256 of the token's secret. The secret itself is in no log.
+    /// The SHA-256 of the token's secret. The secret itself is never written to a log.
     #[prost(bytes = "bytes", tag = "2")]
     pub digest: ::prost::bytes::Bytes,
     /// The auth revision at which the password was checked. The command is refused if the user's
-    /// password has changed since.
+    /// password has changed since then.
     #[prost(uint64, tag = "3")]
     pub auth_revision: u64,
-    /// The time of issue, in seconds since 1970. Members do not accept a token that they receive after
-    /// its time to live.
+    /// The time at which the token was issued, in seconds since 1970. A member does not accept a token
+    /// whose time to live has already passed when the member receives it.
     #[prost(uint64, tag = "4")]
     pub issued_unix_seconds: u64,
 }
@@ -507,14 +514,14 @@ pub struct AuthRecord {
     /// Whether clients must authenticate.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
-    /// The number of changes of users, roles and permissions, plus one.
+    /// The auth revision: the number of changes of users, roles and permissions, plus one.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// Tokens of earlier auth revisions are invalid.
+    /// Tokens that were issued before this auth revision are invalid.
     #[prost(uint64, tag = "3")]
     pub tokens_from: u64,
 }
-/// A stored user. The name is in the key.
+/// A stored user. The user's name is in the key of this record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct UserRecord {
@@ -530,7 +537,7 @@ pub struct UserRecord {
     #[prost(uint64, tag = "4")]
     pub password_revision: u64,
 }
-/// A stored role. The name is in the key.
+/// A stored role. The role's name is in the key of this record.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RoleRecord {
     /// The permissions, ordered by key and range end.
@@ -541,22 +548,23 @@ pub struct RoleRecord {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Command {
     /// The revision of the command's changes. 0 means the next revision of the group. Any other number
-    /// comes from a sequencer. If that number is not above every revision of the group, the command is
-    /// refused without effect.
+    /// is a revision that the proposer has chosen. If the group already has this revision or a higher
+    /// one, the command is refused and has no effect.
     #[prost(int64, tag = "1")]
     pub at_revision: i64,
-    /// The client's id of the request, if it has one. A command with an id is applied only once, even
-    /// if it is proposed several times.
+    /// The id that the client gave to the request, if any. A command with an id is applied only once,
+    /// even if it is proposed several times.
     #[prost(message, optional, tag = "8")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// The user that sent the request. Commands of the members themselves have none.
+    /// The user that sent the request. A command that a member creates itself has no caller.
     #[prost(message, optional, tag = "21")]
     pub caller: ::core::option::Option<Caller>,
     /// The operation.
     #[prost(oneof = "command::Operation", tags = "2, 3, 4, 5, 6, 7, 9, 10, 11, 12")]
     pub operation: ::core::option::Option<command::Operation>,
-    /// An operation that the first released version does not know. A command has either this or
-    /// `operation`. Programs may match on all variants of `operation`, so it gets no new ones.
+    /// An operation that the first released version does not know. A command has either this field or
+    /// `operation`. A new variant of `operation` would break programs that match on all its variants,
+    /// so new operations go here.
     #[prost(oneof = "command::FeatureOperation", tags = "13, 20, 22, 23, 24, 25, 26")]
     pub feature_operation: ::core::option::Option<command::FeatureOperation>,
 }
@@ -577,7 +585,7 @@ pub mod command {
         RegisterNode(super::RegisterNode),
         #[prost(message, tag = "7")]
         UnregisterNode(super::UnregisterNode),
-        /// The proposer chooses the id and the time to live. Creates no revision.
+        /// The proposer chooses the id and the time to live of the lease. Creates no revision.
         #[prost(message, tag = "9")]
         LeaseGrant(super::super::super::super::etcdserverpb::LeaseGrantRequest),
         #[prost(message, tag = "10")]
@@ -587,8 +595,9 @@ pub mod command {
         #[prost(message, tag = "12")]
         CheckpointLeases(super::CheckpointLeases),
     }
-    /// An operation that the first released version does not know. A command has either this or
-    /// `operation`. Programs may match on all variants of `operation`, so it gets no new ones.
+    /// An operation that the first released version does not know. A command has either this field or
+    /// `operation`. A new variant of `operation` would break programs that match on all its variants,
+    /// so new operations go here.
     #[non_exhaustive]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum FeatureOperation {
@@ -598,8 +607,8 @@ pub mod command {
         ChangeAuth(super::ChangeAuth),
         #[prost(message, tag = "22")]
         ChangeAlarm(super::ChangeAlarm),
-        /// A point of the log at which all replicas compare their states. Changes nothing, so versions
-        /// that do not know it can skip it.
+        /// A point of the log at which all replicas compare their states. This command changes nothing,
+        /// so older versions of Conclave can skip it.
         #[prost(message, tag = "23")]
         Mark(super::Mark),
         #[prost(message, tag = "24")]
@@ -613,14 +622,15 @@ pub mod command {
 /// The id of a client's request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
-    /// The client: 16 bytes that it chose at random.
+    /// The id of the client: 16 bytes that the client chose at random.
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     /// The number of the request. Each client numbers its requests in ascending order.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
-/// A grant of a lease. The same lease id can be granted again after the lease has ended.
+/// Identifies one grant of a lease. The lease id alone is not enough, because the same id can be
+/// granted again after the lease has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Granted {
     /// The id of the lease.
@@ -637,8 +647,8 @@ pub struct ExpireLeases {
     #[prost(message, repeated, tag = "1")]
     pub leases: ::prost::alloc::vec::Vec<Granted>,
 }
-/// Records the remaining time of leases for the next leader. Creates no revision. Skips leases that
-/// have already ended or were granted again.
+/// Records the remaining time of leases, so that the next leader knows this time. Creates no
+/// revision. Skips leases that have already ended or were granted again.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointLeases {
     #[prost(message, repeated, tag = "1")]
@@ -649,7 +659,7 @@ pub struct CheckpointLeases {
 pub struct LeaseRemaining {
     #[prost(message, optional, tag = "1")]
     pub lease: ::core::option::Option<Granted>,
-    /// The remaining seconds; 0 means the full time.
+    /// The remaining seconds; 0 means the lease's full time to live.
     #[prost(int64, tag = "2")]
     pub remaining_seconds: i64,
 }
@@ -673,11 +683,12 @@ pub struct UnregisterNode {
     #[prost(fixed64, tag = "1")]
     pub id: u64,
 }
-/// Allows commands that older versions do not know. Creates no revision. The leader proposes it only
-/// after every member has promised that no older version will run on its data.
+/// Allows commands that older versions of Conclave do not know. Creates no revision. The leader
+/// proposes this command only after every member has promised that no older version will run on its
+/// data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaiseFeatureLevel {
-    /// The new level. A lower level than the current one has no effect.
+    /// The new feature level. A level below the current one has no effect.
     #[prost(uint32, tag = "1")]
     pub level: u32,
 }
@@ -695,7 +706,7 @@ pub struct FoundCatalog {
 /// A founder of the catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CatalogFounder {
-    /// The id that the node's replica has in this group.
+    /// The id of the node's replica in the group that applies this command (the store `default`).
     #[prost(uint64, tag = "1")]
     pub replica: u64,
     /// The node's id.
@@ -705,26 +716,29 @@ pub struct CatalogFounder {
     #[prost(bool, tag = "3")]
     pub learner: bool,
 }
-/// Begins or ends to refuse the commands of clients, because the store was deleted or restored.
-/// Creates no revision.
+/// Seals a deleted store, or unseals a restored store. A sealed store refuses the commands of
+/// clients. Creates no revision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Seal {
-    /// The version of the store's entry in the catalog. The command has an effect only if the version is
-    /// higher than in all earlier commands. So a late command of a node with an old catalog does nothing.
+    /// The version of the store's entry in the catalog. The command has an effect only if this version
+    /// is higher than in all earlier `Seal` commands. So a delayed command from a node with an
+    /// outdated catalog does nothing.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// Whether the store is deleted.
     #[prost(bool, tag = "2")]
     pub deleted: bool,
 }
-/// Raises or ends an alarm. Creates no revision. Has no effect if the alarm is already in this state.
+/// Raises or ends an alarm. Creates no revision. Has no effect if the alarm is already in the
+/// requested state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeAlarm {
     /// The alarm.
     #[prost(message, optional, tag = "1")]
     pub alarm: ::core::option::Option<Alarm>,
-    /// Whether the alarm ends. If `alarm.by_quota` is set, it ends only if the quota has raised it. If
-    /// `alarm.by_comparison` is set, an alarm that a client has raised stays.
+    /// True ends the alarm, and false raises it. If `alarm.by_quota` is set, the command ends only an
+    /// alarm that the quota check has raised. If `alarm.by_comparison` is set, the command does not
+    /// end an alarm that a client has raised.
     #[prost(bool, tag = "2")]
     pub ends: bool,
 }
@@ -741,12 +755,12 @@ pub struct Alarm {
     /// alarm as soon as the store has room again.
     #[prost(bool, tag = "3")]
     pub by_quota: bool,
-    /// Whether the alarm was raised because the member's data differs from that of others. Such an
-    /// alarm refuses no commands.
+    /// Whether the alarm was raised because the member's data differs from the data of other members.
+    /// Such an alarm does not make the store refuse commands.
     #[prost(bool, tag = "4")]
     pub by_comparison: bool,
-    /// Whether the member must stop, because the others agree that its data is wrong. Needs
-    /// `by_comparison`.
+    /// Whether the member must stop, because the other members agree that its data is wrong. Set only
+    /// together with `by_comparison`.
     #[prost(bool, tag = "5")]
     pub fences: bool,
 }
@@ -765,23 +779,23 @@ pub struct RegisteredNode {
 /// The data of a checkpoint that is not stored as keys.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointRecord {
-    /// The layout of the engine's keys and records.
+    /// The number of the format in which the state engine stores keys and records.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The highest applied revision.
     #[prost(int64, tag = "2")]
     pub top_revision: i64,
-    /// The newest readable revision. No further change can happen at or below it.
+    /// The newest readable revision. No further change can happen at or below this revision.
     #[prost(int64, tag = "3")]
     pub readable_revision: i64,
     /// The oldest readable revision.
     #[prost(int64, tag = "4")]
     pub compact_revision: i64,
-    /// The engine's key at which the next checkpoint continues to remove compacted versions of keys;
-    /// empty if the removal is complete.
+    /// Checkpoints remove the compacted versions of keys step by step. This is the key in the state
+    /// engine at which the next checkpoint continues. Empty if the removal is complete.
     #[prost(bytes = "bytes", tag = "5")]
     pub compact_cursor: ::prost::bytes::Bytes,
-    /// The compaction revision that the current or last removal uses.
+    /// The revision up to which the current or last removal deletes compacted versions of keys.
     #[prost(int64, tag = "6")]
     pub compact_target: i64,
     /// The revision of the last deletion in the checkpoint.
@@ -790,22 +804,22 @@ pub struct CheckpointRecord {
     /// The registered nodes, by ascending id. At most 64.
     #[prost(message, repeated, tag = "8")]
     pub nodes: ::prost::alloc::vec::Vec<RegisteredNode>,
-    /// The engine's history is complete from this revision on.
+    /// The history of changes in the state engine is complete from this revision on.
     #[prost(int64, tag = "20")]
     pub history_revision: i64,
-    /// The group's feature level; 0 means the first.
+    /// The group's feature level; 0 means the first level.
     #[prost(uint32, tag = "21")]
     pub feature_level: u32,
     /// The active alarms, ordered by kind and member. At most 128.
     #[prost(message, repeated, tag = "22")]
     pub alarms: ::prost::alloc::vec::Vec<Alarm>,
-    /// Whether the quota has ever raised an alarm.
+    /// Whether the quota check has ever raised an alarm in this store.
     #[prost(bool, tag = "23")]
     pub quota_in_force: bool,
     /// The founders of the catalog, if it was founded.
     #[prost(message, repeated, tag = "24")]
     pub catalog_founders: ::prost::alloc::vec::Vec<CatalogFounder>,
-    /// The last seal that had an effect.
+    /// The last `Seal` command that had an effect.
     #[prost(message, optional, tag = "25")]
     pub seal: ::core::option::Option<Seal>,
 }
@@ -815,7 +829,7 @@ pub struct SnapshotPiece {
     /// Describes the snapshot.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<SnapshotHeader>,
-    /// Pairs of the engine. Keys are ascending over all pieces.
+    /// Key-value pairs from the state engine. The keys are in ascending order across all pieces.
     #[prost(message, repeated, tag = "2")]
     pub pairs: ::prost::alloc::vec::Vec<SnapshotPair>,
     /// Proves that no pair is missing.
@@ -825,7 +839,7 @@ pub struct SnapshotPiece {
 /// Describes a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotHeader {
-    /// The layout of the pairs.
+    /// The number of the format of the key-value pairs.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The last log position in the snapshot.
@@ -845,7 +859,7 @@ pub struct SnapshotHeader {
     #[prost(bytes = "bytes", tag = "7")]
     pub record: ::prost::bytes::Bytes,
 }
-/// A pair of the engine.
+/// A key-value pair from the state engine.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotPair {
     #[prost(bytes = "bytes", tag = "1")]
@@ -859,8 +873,8 @@ pub struct SnapshotTrailer {
     /// The number of pairs.
     #[prost(uint64, tag = "1")]
     pub pairs: u64,
-    /// CRC-32 over all pairs: length of the key (4 bytes, little-endian), key, length of the value,
-    /// value.
+    /// The CRC-32 of all pairs. For each pair, it covers the length of the key (4 bytes,
+    /// little-endian), the key, the length of the value, and the value.
     #[prost(uint32, tag = "2")]
     pub crc: u32,
 }

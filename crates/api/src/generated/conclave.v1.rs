@@ -5,10 +5,10 @@ pub struct CallerRequest {}
 /// The caller, as the store knows it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerResponse {
-    /// Whether the store accepts only callers with a name.
+    /// Whether the store accepts only authenticated callers.
     #[prost(bool, tag = "1")]
     pub needs_login: bool,
-    /// The user. Empty if the caller has no name.
+    /// The user's name. Empty if the caller is not authenticated.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
     /// Whether the caller can do everything in the store.
@@ -114,8 +114,8 @@ pub struct MemberState {
     pub keys: u64,
     #[prost(uint64, tag = "13")]
     pub revision: u64,
-    /// The durations of the log's syncs in the last minute, in microseconds: half of them, and 99 of
-    /// 100, were not slower. 0 if there was no sync.
+    /// The median and the 99th percentile of the durations of the log's syncs to disk in the last
+    /// minute, in microseconds. 0 if there was no sync.
     #[prost(uint32, tag = "14")]
     pub sync_p50_us: u32,
     #[prost(uint32, tag = "15")]
@@ -126,8 +126,8 @@ pub struct MemberState {
     /// The number of open watches in all stores.
     #[prost(uint32, tag = "17")]
     pub watches: u32,
-    /// When the first of the member's certificates expires, in milliseconds since 1970. 0 if it uses
-    /// none.
+    /// The earliest expiry time of the member's certificates, in milliseconds since 1970. 0 if the
+    /// member uses no certificate.
     #[prost(uint64, tag = "18")]
     pub certificate_expires_ms: u64,
     /// The scheduled back-ups. Missing if the member makes none.
@@ -139,14 +139,14 @@ pub struct MemberState {
     /// The stores with a replica on the member, except `default`.
     #[prost(message, optional, tag = "21")]
     pub stores: ::core::option::Option<StoresNow>,
-    /// The number of parts of transactions that wait for their outcome in the stores that the member
-    /// leads, and the age of the oldest one in milliseconds.
+    /// The number of prepared transaction parts in the stores that the member leads, and the age of
+    /// the oldest such part in milliseconds. A prepared part waits for the outcome of its transaction.
     #[prost(uint32, tag = "22")]
     pub prepared_parts: u32,
     #[prost(uint64, tag = "23")]
     pub oldest_prepared_ms: u64,
 }
-/// The numbers of stores with a replica on a member.
+/// Counts the stores that have a replica on a member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoresNow {
     #[prost(uint32, tag = "1")]
@@ -156,7 +156,7 @@ pub struct StoresNow {
     pub led: u32,
     #[prost(uint32, tag = "3")]
     pub without_leader: u32,
-    /// The stores that the member leads and that lack replicas.
+    /// The stores that the member leads and that have too few replicas.
     #[prost(uint32, tag = "4")]
     pub incomplete: u32,
     #[prost(uint32, tag = "5")]
@@ -168,27 +168,29 @@ pub struct StoresNow {
 /// The scheduled back-ups of a member since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Backups {
-    /// When the last successful back-up began, in milliseconds since 1970. 0 if there is none.
+    /// When the last successful back-up began, in milliseconds since 1970. 0 if there is none. The
+    /// member keeps one time for `default` and one for its other stores, and reports the older time.
     #[prost(uint64, tag = "1")]
     pub saved_ms: u64,
     /// The number of failed back-ups.
     #[prost(uint64, tag = "2")]
     pub failed: u64,
-    /// Whether the last successful back-up is older than two intervals.
+    /// Whether the last successful back-up is older than twice the interval between scheduled
+    /// back-ups.
     #[prost(bool, tag = "3")]
     pub overdue: bool,
 }
-/// Requests the last seconds of a member.
+/// Requests a member's recent activity, second by second.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SeriesRequest {
     /// The member. 0 for the member that answers.
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
-    /// Return only later points. Send the `time_ms` of the last point that you have.
+    /// Return only the points after this time. Send the `time_ms` of the last point that you have.
     #[prost(uint64, tag = "2")]
     pub after_ms: u64,
 }
-/// The last seconds of a member.
+/// A member's recent activity, second by second.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SeriesResponse {
     #[prost(uint64, tag = "1")]
@@ -212,17 +214,17 @@ pub struct Point {
     /// The number of requests that failed. They also count as reads or writes.
     #[prost(uint32, tag = "4")]
     pub errors: u32,
-    /// The durations of the reads, in microseconds: half of them, and 99 of 100, were not slower.
+    /// The median and the 99th percentile of the durations of the reads, in microseconds.
     #[prost(uint32, tag = "5")]
     pub read_p50_us: u32,
     #[prost(uint32, tag = "6")]
     pub read_p99_us: u32,
-    /// The durations of the writes.
+    /// The median and the 99th percentile of the durations of the writes, in microseconds.
     #[prost(uint32, tag = "7")]
     pub write_p50_us: u32,
     #[prost(uint32, tag = "8")]
     pub write_p99_us: u32,
-    /// The durations of the log's syncs.
+    /// The 99th percentile of the durations of the log's syncs to disk, in microseconds.
     #[prost(uint32, tag = "9")]
     pub sync_p99_us: u32,
     /// The longest pause in which a thread of the member could not run, in milliseconds. Pauses below
@@ -233,17 +235,18 @@ pub struct Point {
     #[prost(uint32, tag = "11")]
     pub events: u32,
 }
-/// Requests what is busy.
+/// Requests the busiest key prefixes, clients and stores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BusyRequest {
-    /// The member whose requests count. 0 for all members.
+    /// Count only the requests that this member served. 0 for all members.
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
 }
-/// What is busy. The numbers are estimates from a sample of the requests of the last minute.
+/// The busiest key prefixes, clients and stores. The numbers are estimates from a sample of the last
+/// minute's requests.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BusyResponse {
-    /// The busiest prefixes of the store that the caller can read.
+    /// The busiest key prefixes of the store. The list has only prefixes that the caller can read.
     #[prost(message, repeated, tag = "1")]
     pub prefixes: ::prost::alloc::vec::Vec<BusyPrefix>,
     /// The busiest clients of the store. Only a user who can read all keys sees them.
@@ -252,7 +255,8 @@ pub struct BusyResponse {
     /// The busiest stores. Only a user who can read all keys of `default` sees them.
     #[prost(message, repeated, tag = "3")]
     pub stores: ::prost::alloc::vec::Vec<BusyStore>,
-    /// The names of the members that did not answer. Their requests do not count.
+    /// The names of the members that did not answer. The numbers do not include the requests that
+    /// these members served.
     #[prost(string, repeated, tag = "4")]
     pub silent_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -324,24 +328,29 @@ pub struct Lease {
     /// The remaining time in seconds. Missing if the leader does not answer.
     #[prost(int64, optional, tag = "3")]
     pub ttl: ::core::option::Option<i64>,
-    /// The number of keys that the end of the lease deletes, and the first of them.
+    /// The number of keys that are deleted when the lease ends, and the first `keys_limit` of these
+    /// keys.
     #[prost(uint64, tag = "4")]
     pub key_count: u64,
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Missing if no member that answers has served a grant or a renewal of the lease since its start.
+    /// The client that last granted or renewed the lease. Each member knows only the grants and
+    /// renewals that it has served since it started. Missing if none of the answering members knows
+    /// one.
     #[prost(message, optional, tag = "6")]
     pub client: ::core::option::Option<LeaseClient>,
 }
-/// What the members have seen of the client of a lease. A lease has no owner: each client that knows
-/// its id can renew it. So this is the client of the last grant or renewal.
+/// What the members know about the client of a lease. A lease has no owner: each client that knows
+/// the lease's id can renew the lease. So this message describes the client that last granted or
+/// renewed the lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseClient {
     /// The client's IP address and port. Empty if the client uses a Unix socket, if another member
-    /// forwards its calls, or if the caller cannot read all keys of the store.
+    /// forwards the client's calls, or if the caller lacks the permission to read the whole store.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
-    /// The client's user. Empty if it has none, or if the caller cannot read all keys of the store.
+    /// The client's user name. Empty if the client is not authenticated, or if the caller lacks the
+    /// permission to read the whole store.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
     /// When a member first saw a grant or renewal of the lease, in milliseconds since 1970.
@@ -369,8 +378,9 @@ pub struct LocksRequest {
     #[prost(string, tag = "4")]
     pub page: ::prost::alloc::string::String,
 }
-/// Locks and elections, ordered by name. In a store with many thousands of leases, a new name can
-/// be missing for some seconds, at most for a minute. Owners and waiting clients are always current.
+/// Locks and elections, ordered by name. In a store with many thousands of leases, a new lock or
+/// election can be missing from the list for some seconds, at most for a minute. Owners and waiting
+/// clients are always current.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LocksResponse {
     #[prost(message, repeated, tag = "1")]
@@ -378,26 +388,27 @@ pub struct LocksResponse {
     #[prost(string, tag = "2")]
     pub next_page: ::prost::alloc::string::String,
 }
-/// A lock or an election. Both are queues, and look the same.
+/// A lock or an election. Both are queues of clients, and look the same in the store.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lock {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
     pub owner: ::core::option::Option<Holder>,
-    /// The number of clients that wait, and the first of them in their order.
+    /// The number of clients that wait, and the first `waiting_limit` of these clients, in the order
+    /// of the queue.
     #[prost(uint32, tag = "3")]
     pub waiting_count: u32,
     #[prost(message, repeated, tag = "4")]
     pub waiting: ::prost::alloc::vec::Vec<Holder>,
-    /// The revision at which the owner became the first of the queue.
+    /// The revision at which the owner became the first client in the queue.
     #[prost(int64, tag = "5")]
     pub held_since_revision: i64,
     /// The time of this revision, in milliseconds since 1970. 0 if the member does not know it.
     #[prost(uint64, tag = "6")]
     pub held_since_ms: u64,
-    /// Whether the owner can have held the lock for longer. A compaction has removed the revisions
-    /// that would tell.
+    /// Whether the owner may have got the lock before `held_since_revision`. In that case, the exact
+    /// revision is unknown, because a compaction has removed the older history.
     #[prost(bool, tag = "7")]
     pub held_longer: bool,
 }
@@ -407,7 +418,7 @@ pub struct Holder {
     /// The client's key in the queue. To take the client out of the queue, delete this key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The client's lease. If this lease ends, the client loses its place.
+    /// The client's lease. If this lease ends, the client loses its place in the queue.
     #[prost(int64, tag = "2")]
     pub lease: i64,
     /// The revision at which the client joined the queue. For an owner, this is the fencing token.
@@ -416,7 +427,7 @@ pub struct Holder {
     /// When the client joined the queue, in milliseconds since 1970. 0 if the member does not know it.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
-    /// What a candidate of an election has proclaimed: the first 256 bytes.
+    /// The first 256 bytes of the value that a candidate of an election has proclaimed.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
     /// The client of the lease. See Lease. An answer has this field for at most 5000 clients.
@@ -466,7 +477,7 @@ pub struct OpenWatch {
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "6")]
     pub range_end: ::prost::bytes::Bytes,
-    /// The number of revisions that the watch must still examine.
+    /// The number of revisions by which the watch is behind the store.
     #[prost(uint64, tag = "7")]
     pub lag: u64,
     /// When the client's connection was opened, in milliseconds since 1970.
@@ -509,7 +520,8 @@ pub struct PlacedStore {
     /// The nodes that have a replica.
     #[prost(uint64, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<u64>,
-    /// The nodes that must still get a replica, or must still give it up.
+    /// The nodes that must still get a replica (`arriving`), and the nodes that must still give up
+    /// their replica (`leaving`).
     #[prost(uint64, repeated, tag = "5")]
     pub arriving: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "6")]
@@ -524,8 +536,9 @@ pub struct KeysRequest {
     /// Return only keys that begin with these bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// If this is not empty, all keys with the same next bytes up to this separator become one folder.
-    /// For example, `/` shows `/registry/pods/` as one row.
+    /// If this is not empty, keys are grouped into folders. Keys are in the same folder if they are
+    /// equal up to the first separator after `prefix`. For example, with the prefix `/registry/` and
+    /// the separator `/`, all keys below `/registry/pods/` are one row.
     #[prost(bytes = "bytes", tag = "2")]
     pub separator: ::prost::bytes::Bytes,
     /// The revision to read. 0 means the newest.
@@ -534,7 +547,7 @@ pub struct KeysRequest {
     /// The maximum number of rows: from 1 to 1000. 0 means 100.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
-    /// The maximum number of bytes of each value, from 0 to 1024.
+    /// The maximum number of bytes to return of each value, from 0 to 1024.
     #[prost(uint32, tag = "5")]
     pub value_limit: u32,
     #[prost(string, tag = "6")]
@@ -547,15 +560,16 @@ pub struct KeysResponse {
     pub rows: ::prost::alloc::vec::Vec<KeyRow>,
     #[prost(string, tag = "2")]
     pub next_page: ::prost::alloc::string::String,
-    /// The revision that was read. All pages show this revision. But if the request names no revision,
-    /// and a compaction removes this one, the next page continues at the newest revision.
+    /// The revision that was read. All pages show this revision. There is one exception: if the
+    /// request names no revision, and a compaction removes the revision that was read, the next page
+    /// continues at the newest revision.
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
 /// A key or a folder.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRow {
-    /// The key. For a folder, the common beginning of its keys, with the separator.
+    /// The key. For a folder, the common prefix of its keys, including the separator.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The number of keys in the folder. 0 if the row is a key.
@@ -576,7 +590,7 @@ pub struct KeyRow {
     /// The first bytes of the value. See KeysRequest.
     #[prost(bytes = "bytes", tag = "8")]
     pub value: ::prost::bytes::Bytes,
-    /// When the key was changed, in milliseconds since 1970. 0 if the member does not know it.
+    /// When the key was last changed, in milliseconds since 1970. 0 if the member does not know it.
     #[prost(uint64, tag = "9")]
     pub changed_ms: u64,
 }
@@ -588,7 +602,7 @@ pub struct HistoryRequest {
     /// The maximum number of changes: from 1 to 1000. 0 means 100.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// The maximum number of bytes of each value, from 0 to 1024.
+    /// The maximum number of bytes to return of each value, from 0 to 1024.
     #[prost(uint32, tag = "3")]
     pub value_limit: u32,
     #[prost(string, tag = "4")]
@@ -604,7 +618,7 @@ pub struct HistoryResponse {
     pub changes: ::prost::alloc::vec::Vec<Change>,
     #[prost(string, tag = "2")]
     pub next_page: ::prost::alloc::string::String,
-    /// The revision of the last compaction. Older changes are lost. 0 if there was none.
+    /// The revision of the last compaction. Older changes are lost. 0 if there was no compaction.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
 }
@@ -642,10 +656,12 @@ pub mod console_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Answers the questions of people who operate a cluster: is everything well, what is busy, who
-    /// holds a lock. All methods only read. Every member serves them, from the data that it has applied.
+    /// holds a lock. All methods only read. Every member serves these methods, from the log entries that
+    /// it has applied so far.
     ///
-    /// Lists have pages. An answer with `next_page` has more rows: send the same request again, with
-    /// this text in `page`. A page can have fewer rows than the limit, and even no row.
+    /// Lists are split into pages. If `next_page` in an answer is not empty, more rows can follow. To
+    /// get them, send the same request again, with the text of `next_page` in `page`. A page can have
+    /// fewer rows than the limit, and can even be empty.
     #[derive(Debug, Clone)]
     pub struct ConsoleClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -715,8 +731,8 @@ pub mod console_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns who the caller is. Everybody can call this. So a page can find out whether it must ask
-        /// for a password.
+        /// Returns who the caller is. Everybody can call this method, so that the console's web page can
+        /// find out whether it must ask for a password.
         pub async fn caller(
             &mut self,
             request: impl tonic::IntoRequest<super::CallerRequest>,
@@ -739,7 +755,7 @@ pub mod console_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns the problems of the cluster, with remedies, and the state of each member. Only the
-        /// store `default` serves this method, Series and Placement.
+        /// store `default` serves the methods `Now`, `Series` and `Placement`.
         pub async fn now(
             &mut self,
             request: impl tonic::IntoRequest<super::NowRequest>,
@@ -758,7 +774,8 @@ pub mod console_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Console", "Now"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns how many requests a member has served in each of the last seconds, and how fast.
+        /// Returns a time series of a member: for each recent second, how many requests the member served,
+        /// and how long they took.
         pub async fn series(
             &mut self,
             request: impl tonic::IntoRequest<super::SeriesRequest>,
@@ -780,7 +797,7 @@ pub mod console_client {
                 .insert(GrpcMethod::new("conclave.v1.Console", "Series"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the prefixes, clients and stores with the most requests.
+        /// Returns the key prefixes, clients and stores with the most requests.
         pub async fn busy(
             &mut self,
             request: impl tonic::IntoRequest<super::BusyRequest>,
@@ -799,7 +816,7 @@ pub mod console_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Console", "Busy"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the leases of a store, and the keys that the end of each lease would delete.
+        /// Lists the leases of a store, and the keys that are deleted when each lease ends.
         pub async fn leases(
             &mut self,
             request: impl tonic::IntoRequest<super::LeasesRequest>,
@@ -867,8 +884,8 @@ pub mod console_client {
                 .insert(GrpcMethod::new("conclave.v1.Console", "Watches"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the stores of the cluster, with the nodes that have their replicas, and the moves under
-        /// way.
+        /// Lists the stores of the cluster, with the nodes that have their replicas. Also shows which
+        /// replicas are moving between nodes.
         pub async fn placement(
             &mut self,
             request: impl tonic::IntoRequest<super::PlacementRequest>,
@@ -954,8 +971,8 @@ pub mod console_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ConsoleServer.
     #[async_trait]
     pub trait Console: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns who the caller is. Everybody can call this. So a page can find out whether it must ask
-        /// for a password.
+        /// Returns who the caller is. Everybody can call this method, so that the console's web page can
+        /// find out whether it must ask for a password.
         async fn caller(
             &self,
             request: tonic::Request<super::CallerRequest>,
@@ -963,28 +980,29 @@ pub mod console_server {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
         /// Returns the problems of the cluster, with remedies, and the state of each member. Only the
-        /// store `default` serves this method, Series and Placement.
+        /// store `default` serves the methods `Now`, `Series` and `Placement`.
         async fn now(
             &self,
             request: tonic::Request<super::NowRequest>,
         ) -> std::result::Result<tonic::Response<super::NowResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Returns how many requests a member has served in each of the last seconds, and how fast.
+        /// Returns a time series of a member: for each recent second, how many requests the member served,
+        /// and how long they took.
         async fn series(
             &self,
             request: tonic::Request<super::SeriesRequest>,
         ) -> std::result::Result<tonic::Response<super::SeriesResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Returns the prefixes, clients and stores with the most requests.
+        /// Returns the key prefixes, clients and stores with the most requests.
         async fn busy(
             &self,
             request: tonic::Request<super::BusyRequest>,
         ) -> std::result::Result<tonic::Response<super::BusyResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lists the leases of a store, and the keys that the end of each lease would delete.
+        /// Lists the leases of a store, and the keys that are deleted when each lease ends.
         async fn leases(
             &self,
             request: tonic::Request<super::LeasesRequest>,
@@ -1008,8 +1026,8 @@ pub mod console_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lists the stores of the cluster, with the nodes that have their replicas, and the moves under
-        /// way.
+        /// Lists the stores of the cluster, with the nodes that have their replicas. Also shows which
+        /// replicas are moving between nodes.
         async fn placement(
             &self,
             request: tonic::Request<super::PlacementRequest>,
@@ -1038,10 +1056,12 @@ pub mod console_server {
         }
     }
     /// Answers the questions of people who operate a cluster: is everything well, what is busy, who
-    /// holds a lock. All methods only read. Every member serves them, from the data that it has applied.
+    /// holds a lock. All methods only read. Every member serves these methods, from the log entries that
+    /// it has applied so far.
     ///
-    /// Lists have pages. An answer with `next_page` has more rows: send the same request again, with
-    /// this text in `page`. A page can have fewer rows than the limit, and even no row.
+    /// Lists are split into pages. If `next_page` in an answer is not empty, more rows can follow. To
+    /// get them, send the same request again, with the text of `next_page` in `page`. A page can have
+    /// fewer rows than the limit, and can even be empty.
     #[derive(Debug)]
     pub struct ConsoleServer<T> {
         inner: Arc<T>,
@@ -1598,11 +1618,11 @@ pub struct Node {
     /// The name of the member.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The zone, for example a data centre. Empty if the node has none. The replicas of a store are in
-    /// different zones if there are enough zones.
+    /// The zone, for example a data centre. Empty if the node has no zone. The replicas of a store are
+    /// in different zones if there are enough zones.
     #[prost(string, tag = "3")]
     pub zone: ::prost::alloc::string::String,
-    /// The share of the replicas that the node gets. The usual weight is 1000.
+    /// A node with a higher weight gets a larger share of the replicas. The usual weight is 1000.
     #[prost(uint32, tag = "4")]
     pub weight: u32,
     /// Whether the node gives all its replicas to other nodes.
@@ -1611,10 +1631,10 @@ pub struct Node {
     /// The number of replicas that the node has.
     #[prost(uint32, tag = "6")]
     pub replicas: u32,
-    /// The number of further replicas that the node must still get.
+    /// The number of replicas that must still move to this node.
     #[prost(uint32, tag = "7")]
     pub arriving: u32,
-    /// The number of its replicas that the node must still give up.
+    /// The number of replicas that must still move away from this node.
     #[prost(uint32, tag = "8")]
     pub leaving: u32,
     /// The number of stores that the node leads. Missing if the node does not answer.
@@ -1635,7 +1655,7 @@ pub struct ListNodesResponse {
     /// Whether the moves of replicas are stopped.
     #[prost(bool, tag = "2")]
     pub moves_stopped: bool,
-    /// The number of stores that end up with fewer replicas than they should have, because too many
+    /// The number of stores that will have fewer replicas than they should have, because too many
     /// nodes are draining.
     #[prost(uint32, tag = "3")]
     pub reduced_stores: u32,
@@ -1655,20 +1675,21 @@ pub struct SetNodeRequest {
     /// See Node.
     #[prost(bool, optional, tag = "4")]
     pub draining: ::core::option::Option<bool>,
-    /// Only for Preview: whether the node is not a member yet. The answer then lists it with the id 0,
-    /// and with `node` as its name. The numbers are estimates, because the plan also depends on the id.
+    /// Only for Preview: whether the node is not a member yet. The answer then lists the new node with
+    /// the id 0, and with `node` as its name. The numbers in the answer are estimates, because the
+    /// placement of replicas also depends on the id that the node will get.
     #[prost(bool, tag = "5")]
     pub is_new: bool,
 }
 /// Stops or resumes the moves of replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetMovesRequest {
-    /// True stops the moves. Moves that have begun are completed, and the replicas on a member that
-    /// leaves the cluster still move.
+    /// True stops the moves. There are two exceptions: moves that have begun are completed, and
+    /// replicas still move away from a member that leaves the cluster.
     #[prost(bool, tag = "1")]
     pub stopped: bool,
 }
-/// The moves are stopped or resumed.
+/// Confirms that the moves are stopped or resumed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetMovesResponse {
     /// See SetMovesRequest.
@@ -1688,8 +1709,8 @@ pub mod nodes_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Administers the nodes of a cluster, which have the replicas of its stores. Each member of the
-    /// cluster is a node.
+    /// Administers the nodes of a cluster. The nodes hold the replicas of the cluster's stores. Each
+    /// member of the cluster is a node.
     #[derive(Debug, Clone)]
     pub struct NodesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1800,7 +1821,8 @@ pub mod nodes_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Nodes", "Set"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists all nodes as if a node had been changed or added. Nothing changes.
+        /// Lists all nodes as they would be after a node is changed or added. The call itself changes
+        /// nothing.
         pub async fn preview(
             &mut self,
             request: impl tonic::IntoRequest<super::SetNodeRequest>,
@@ -1824,7 +1846,7 @@ pub mod nodes_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Nodes", "Preview"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stops or resumes the moves of replicas in the whole cluster.
+        /// Stops or resumes the moves of replicas between nodes, in the whole cluster.
         pub async fn set_moves(
             &mut self,
             request: impl tonic::IntoRequest<super::SetMovesRequest>,
@@ -1883,7 +1905,8 @@ pub mod nodes_server {
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lists all nodes as if a node had been changed or added. Nothing changes.
+        /// Lists all nodes as they would be after a node is changed or added. The call itself changes
+        /// nothing.
         async fn preview(
             &self,
             request: tonic::Request<super::SetNodeRequest>,
@@ -1893,7 +1916,7 @@ pub mod nodes_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Stops or resumes the moves of replicas in the whole cluster.
+        /// Stops or resumes the moves of replicas between nodes, in the whole cluster.
         async fn set_moves(
             &self,
             request: tonic::Request<super::SetMovesRequest>,
@@ -1904,8 +1927,8 @@ pub mod nodes_server {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
-    /// Administers the nodes of a cluster, which have the replicas of its stores. Each member of the
-    /// cluster is a node.
+    /// Administers the nodes of a cluster. The nodes hold the replicas of the cluster's stores. Each
+    /// member of the cluster is a node.
     #[derive(Debug)]
     pub struct NodesServer<T> {
         inner: Arc<T>,
@@ -2206,7 +2229,8 @@ pub struct Store {
     /// The consensus engine: `raft` or `paxos`.
     #[prost(string, tag = "3")]
     pub engine: ::prost::alloc::string::String,
-    /// `active`, `deleted`, or `incomplete` while the store's snapshot is not complete.
+    /// `active`, `deleted`, or `incomplete`. A store is `incomplete` while it still waits for the
+    /// snapshot from which it is created.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
     /// Maximum size of the store in bytes. -1 means that there is no limit.
@@ -2219,7 +2243,7 @@ pub struct Store {
     #[prost(uint64, tag = "7")]
     pub purge_at: u64,
     /// The names of the client certificates that can use the store. If this is empty, the store serves
-    /// every client whose certificate is not for other stores.
+    /// all clients except those whose certificate has a name that another store lists.
     #[prost(string, repeated, tag = "8")]
     pub client_cert_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The number of replicas that the store gets if there are enough nodes.
@@ -2245,7 +2269,8 @@ pub struct CreateRequest {
     /// `raft` or `paxos`. By default, the engine of the store `default`.
     #[prost(string, tag = "2")]
     pub engine: ::prost::alloc::string::String,
-    /// Maximum size of the store in bytes. 0 means the quota that the flags of the members set.
+    /// Maximum size of the store in bytes. 0 means that the store uses the quota from the members'
+    /// command-line flags.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
     /// See Store. Each name is a common name or a DNS name.
@@ -2258,11 +2283,12 @@ pub struct CreateRequest {
 /// A part of the snapshot for a new store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotPiece {
-    /// The new store. Only the first message has it.
+    /// The settings of the new store. Only the first message has this field.
     #[prost(message, optional, tag = "1")]
     pub store: ::core::option::Option<CreateRequest>,
-    /// The number by which the revision increases. If it is not 0, all earlier revisions count as
-    /// compacted. Only the first message has it.
+    /// The new store starts at the snapshot's revision plus this number. If the number is not 0, all
+    /// revisions before this starting revision count as compacted. Only the first message has this
+    /// field.
     #[prost(uint64, tag = "2")]
     pub bump_revision: u64,
     /// The next bytes of the snapshot's file. The file ends with its SHA-256.
@@ -2284,7 +2310,7 @@ pub struct ListResponse {
 /// Requests one store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowRequest {
-    /// The name. For a deleted store, also the id.
+    /// The name of the store. For a deleted store, the id works too.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
@@ -2297,7 +2323,8 @@ pub struct SetRequest {
     /// See CreateRequest. A missing field changes nothing.
     #[prost(uint64, optional, tag = "2")]
     pub quota_bytes: ::core::option::Option<u64>,
-    /// The new names. An empty list changes nothing. A list with one empty name removes all names.
+    /// The new names of the client certificates that can use the store. An empty list changes nothing.
+    /// A list with one empty name removes all names.
     #[prost(string, repeated, tag = "3")]
     pub client_cert_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// See CreateRequest. A missing field changes nothing.
@@ -2317,18 +2344,18 @@ pub struct UndeleteRequest {
     /// The name or the id. If several deleted stores have this name, only the id works.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The name after the restoration. By default, the store keeps its name.
+    /// The name that the restored store gets. By default, the store keeps its name.
     #[prost(string, tag = "2")]
     pub new_name: ::prost::alloc::string::String,
 }
 /// Sets the domain of the stores.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetDomainRequest {
-    /// The domain. Empty for none.
+    /// The domain. An empty string removes the domain.
     #[prost(string, tag = "1")]
     pub domain: ::prost::alloc::string::String,
 }
-/// The domain is set.
+/// Confirms that the domain is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetDomainResponse {
     /// The new domain.
@@ -2562,8 +2589,8 @@ pub mod stores_client {
                 .insert(GrpcMethod::new("conclave.v1.Stores", "Undelete"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets the domain of the stores. If the domain is `stores.example`, a client can also choose the
-        /// store `t1` by its address: `https://t1.stores.example:2379`.
+        /// Sets the DNS domain under which each store has a host name. If the domain is `stores.example`,
+        /// a client can also choose the store `t1` by connecting to `https://t1.stores.example:2379`.
         pub async fn set_domain(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDomainRequest>,
@@ -2654,8 +2681,8 @@ pub mod stores_server {
         ) -> std::result::Result<tonic::Response<super::Store>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Sets the domain of the stores. If the domain is `stores.example`, a client can also choose the
-        /// store `t1` by its address: `https://t1.stores.example:2379`.
+        /// Sets the DNS domain under which each store has a host name. If the domain is `stores.example`,
+        /// a client can also choose the store `t1` by connecting to `https://t1.stores.example:2379`.
         async fn set_domain(
             &self,
             request: tonic::Request<super::SetDomainRequest>,
@@ -3135,7 +3162,7 @@ pub mod stores_server {
 /// A transaction across stores.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnRequest {
-    /// The parts: from 1 to 32, each for another store.
+    /// The parts: from 1 to 32, each for a different store.
     #[prost(message, repeated, tag = "1")]
     pub parts: ::prost::alloc::vec::Vec<Part>,
 }
@@ -3143,8 +3170,8 @@ pub struct TxnRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct Part {
-    /// The name of the store. Empty for the store that the request itself chooses, which is usually
-    /// `default`.
+    /// The name of the store. If it is empty, the part uses the store that the request's metadata or
+    /// host name chooses. That store is usually `default`.
     #[prost(string, tag = "1")]
     pub store: ::prost::alloc::string::String,
     /// See etcdserverpb.TxnRequest.
@@ -3157,14 +3184,14 @@ pub struct Part {
     #[prost(message, repeated, tag = "4")]
     pub failure: ::prost::alloc::vec::Vec<super::super::etcdserverpb::RequestOp>,
     /// The token of a user of this store. If it is empty, the token or the client certificate of the
-    /// request names the user.
+    /// request identifies the user.
     #[prost(string, tag = "5")]
     pub token: ::prost::alloc::string::String,
 }
 /// The answers of all stores.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnResponse {
-    /// Whether all compares of all parts held.
+    /// Whether all comparisons of all parts held.
     #[prost(bool, tag = "1")]
     pub succeeded: bool,
     /// One answer for each part, in the order of the request.
@@ -3193,7 +3220,8 @@ pub struct ListTransactionsResponse {
     /// The parts, the oldest first.
     #[prost(message, repeated, tag = "1")]
     pub parts: ::prost::alloc::vec::Vec<PreparedPart>,
-    /// The names of the members that did not answer. The parts of stores that they lead are missing.
+    /// The names of the members that did not answer. `parts` lacks the parts of the stores that these
+    /// members lead.
     #[prost(string, repeated, tag = "2")]
     pub silent_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3209,11 +3237,11 @@ pub struct PreparedPart {
     /// The name of the store that decides the outcome.
     #[prost(string, tag = "3")]
     pub decided_by: ::prost::alloc::string::String,
-    /// The time for which the member that leads the store has known the part, in milliseconds. After a
-    /// restart, the member counts from 0.
+    /// How long the store's leader has known the part, in milliseconds. If that member restarts, it
+    /// counts from 0 again.
     #[prost(uint64, tag = "4")]
     pub prepared_ms: u64,
-    /// The number of locks.
+    /// The number of locks that the part holds.
     #[prost(uint64, tag = "5")]
     pub locks: u64,
     /// The first locked key. Empty if the caller lacks the role `root`.
@@ -3233,8 +3261,8 @@ pub mod transactions_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Transactions across stores of a cluster. Every member serves them, even if it has no replica
-    /// of these stores.
+    /// Runs transactions across the stores of a cluster. Every member accepts such a transaction, even
+    /// if the member has no replica of the transaction's stores.
     #[derive(Debug, Clone)]
     pub struct TransactionsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3304,9 +3332,9 @@ pub mod transactions_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Runs one transaction across stores. All compares of all parts are judged together: if all
-        /// of them hold, every store runs its `success` operations, otherwise every store runs its `failure`
-        /// operations. Either all stores change, or none does.
+        /// Runs one transaction across stores. The comparisons of all parts are evaluated together: if all
+        /// of them hold, every store runs its `success` operations, otherwise every store runs its
+        /// `failure` operations. Either all stores change, or none does.
         pub async fn txn(
             &mut self,
             request: impl tonic::IntoRequest<super::TxnRequest>,
@@ -3328,8 +3356,8 @@ pub mod transactions_client {
                 .insert(GrpcMethod::new("conclave.v1.Transactions", "Txn"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the parts of transactions that stores have prepared and whose outcome they do not know yet.
-        /// Other requests for the keys of these parts wait.
+        /// Lists the parts of transactions that stores have prepared, and that still wait for their
+        /// outcome. These parts hold locks, so other requests for the same keys wait.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTransactionsRequest>,
@@ -3371,17 +3399,17 @@ pub mod transactions_server {
     /// Generated trait containing gRPC methods that should be implemented for use with TransactionsServer.
     #[async_trait]
     pub trait Transactions: std::marker::Send + std::marker::Sync + 'static {
-        /// Runs one transaction across stores. All compares of all parts are judged together: if all
-        /// of them hold, every store runs its `success` operations, otherwise every store runs its `failure`
-        /// operations. Either all stores change, or none does.
+        /// Runs one transaction across stores. The comparisons of all parts are evaluated together: if all
+        /// of them hold, every store runs its `success` operations, otherwise every store runs its
+        /// `failure` operations. Either all stores change, or none does.
         async fn txn(
             &self,
             request: tonic::Request<super::TxnRequest>,
         ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lists the parts of transactions that stores have prepared and whose outcome they do not know yet.
-        /// Other requests for the keys of these parts wait.
+        /// Lists the parts of transactions that stores have prepared, and that still wait for their
+        /// outcome. These parts hold locks, so other requests for the same keys wait.
         async fn list(
             &self,
             request: tonic::Request<super::ListTransactionsRequest>,
@@ -3392,8 +3420,8 @@ pub mod transactions_server {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
-    /// Transactions across stores of a cluster. Every member serves them, even if it has no replica
-    /// of these stores.
+    /// Runs transactions across the stores of a cluster. Every member accepts such a transaction, even
+    /// if the member has no replica of the transaction's stores.
     #[derive(Debug)]
     pub struct TransactionsServer<T> {
         inner: Arc<T>,
