@@ -182,11 +182,13 @@ impl Enforcement {
     fn must_prepare(&self, size_bytes: u64, quota_bytes: u64) -> bool {
         // A store above the quota needs no preparation. Either the leader raises the alarm soon, or
         // the store is exempt from the quota.
-        size_bytes <= quota_bytes && is_almost_full(size_bytes, quota_bytes) && !self.has_alarms()
+        size_bytes <= quota_bytes
+            && is_almost_full(size_bytes, quota_bytes)
+            && !self.allows_alarms()
     }
 
     /// Whether the feature level of the store allows alarms.
-    fn has_alarms(&self) -> bool {
+    fn allows_alarms(&self) -> bool {
         self.group.reader.feature_level() >= Feature::Alarms.level()
     }
 
@@ -202,7 +204,7 @@ impl Enforcement {
     /// the quota early in that case.
     fn must_record(&self, usage: &Usage, quota_bytes: u64) -> bool {
         let is_due = usage.size_bytes > quota_bytes
-            || (is_almost_full(usage.size_bytes, quota_bytes) && self.has_alarms());
+            || (is_almost_full(usage.size_bytes, quota_bytes) && self.allows_alarms());
         is_due && !usage.quota_in_force
     }
 
