@@ -96,9 +96,9 @@ async fn fill(part: &str, mebibytes: u64, values_max: u64) -> Result<()> {
         return Ok(());
     };
     solo.restart()?;
-    let mut kv = solo.bulk_client()?;
+    let (mut bulk, mut kv) = (solo.bulk_client()?, solo.client()?);
     put(&mut kv, "before").await?;
-    let (written, why) = Written::until_refused(&mut kv, values_max, VALUE_BYTES).await;
+    let (written, why) = Written::until_refused(&mut bulk, values_max, VALUE_BYTES).await;
     ensure!(why.as_ref().is_none_or(is_refusal), "{why:?}");
     ensure!(written.count() >= 5, "only {} values before the disk was full", written.count());
     println!("the {part} has {} values of 1 MiB", written.count());
@@ -186,8 +186,8 @@ async fn a_node_without_a_quota_waits_for_space() -> Result<()> {
         return Ok(());
     };
     solo.restart()?;
-    let mut kv = solo.bulk_client()?;
-    let (written, why) = Written::until_refused(&mut kv, 400, VALUE_BYTES).await;
+    let (mut bulk, mut kv) = (solo.bulk_client()?, solo.client()?);
+    let (written, why) = Written::until_refused(&mut bulk, 400, VALUE_BYTES).await;
     ensure!(written.count() >= 5 && why.as_ref().is_some_and(is_refusal), "{written:?} {why:?}");
     written.check(&mut kv).await?;
     disk.enlarge(1024)?;
