@@ -3,7 +3,7 @@
 //! The command line, the environment, the configuration file and `--help` all use the table
 //! [`FLAGS`], so that they always agree. The table contains every flag of etcd 3.4 to 3.7. If a
 //! flag needs a feature that conclave lacks, the node does not start, and its error message names
-//! the feature. But if a flag only has no effect in conclave, the node accepts it.
+//! the feature. But the node accepts flags that simply have no effect in conclave.
 
 pub(super) use super::flag::variable;
 pub use super::flag::{Flag, Group, Kind, Served};
@@ -31,9 +31,12 @@ pub fn find(name: &str) -> Option<&'static Flag> {
 #[must_use]
 pub fn nearest(name: &str) -> Option<&'static str> {
     let names = FLAGS.iter().map(|flag| flag.name).chain(["help", "version"]);
+    let distance_max = |known: &str| 1 + known.len() / 5;
     names
+        // The distance is at least the difference of the lengths, which is much cheaper to compute.
+        .filter(|known| name.len().abs_diff(known.len()) <= distance_max(known))
         .map(|known| (distance(name, known), known))
-        .filter(|&(distance, known)| distance <= 1 + known.len() / 5)
+        .filter(|&(distance, known)| distance <= distance_max(known))
         .min_by_key(|&(distance, _)| distance)
         .map(|(_, known)| known)
 }
