@@ -1,8 +1,9 @@
 //! Searches the combined states of all replicas, breadth-first.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use conclave_consensus::{Ballot, Membership, ReplicaId};
+use rustc_hash::FxHashSet;
 
 use super::{
     Bounds, Bug, Counterexample, Move, REPLICAS_MAX, Report,
@@ -50,7 +51,7 @@ struct Search {
     founders: Membership,
     bug: Option<Bug>,
     table: Table,
-    known: HashSet<u128>,
+    known: FxHashSet<u128>,
     /// How each state was first reached: the index of the previous state, and the step from there.
     origins: Vec<(u32, Step)>,
     steps: u64,
@@ -74,7 +75,7 @@ pub fn explore(engine: Engine, bounds: Bounds, bug: Option<Bug>) -> Report {
         founders: founders((bounds.replicas - usize::from(bounds.spare)) as u64),
         bug,
         table: Table::default(),
-        known: HashSet::new(),
+        known: FxHashSet::default(),
         origins: Vec::new(),
         steps: 0,
         opened: 0,

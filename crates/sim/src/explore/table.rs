@@ -2,11 +2,13 @@
 //! index. The table also caches the effect of each action on each replica state.
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    hash::{DefaultHasher, Hash, Hasher},
+    collections::BTreeMap,
+    hash::{Hash, Hasher},
 };
 
 use conclave_consensus::{Message, ProposalId};
+use rustc_hash::FxHashMap;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{
     Bug,
@@ -25,24 +27,34 @@ pub(super) enum Effect {
 #[derive(Debug, Default)]
 pub(super) struct Table {
     replicas: Vec<(Replica, View)>,
-    replica_numbers: HashMap<u128, u32>,
+    replica_numbers: FxHashMap<u128, u32>,
     messages: Vec<Message>,
-    message_numbers: HashMap<String, u32>,
+    message_numbers: FxHashMap<String, u32>,
     facts: Vec<Facts>,
     facts_numbers: BTreeMap<Facts, u32>,
-    effects: HashMap<(u32, Action, Option<Bug>), u32>,
+    effects: FxHashMap<(u32, Action, Option<Bug>), u32>,
     effect_list: Vec<Effect>,
 }
 
 /// A 128-bit hash. In practice, two different states never have the same hash.
 pub(super) fn fingerprint(of: &(impl Hash + ?Sized)) -> u128 {
-    let half = |salt: u8| {
-        let mut hasher = DefaultHasher::new();
-        salt.hash(&mut hasher);
-        of.hash(&mut hasher);
-        u128::from(hasher.finish())
-    };
-    half(1) << 64 | half(2)
+    let mut bytes = HashedBytes(Vec::with_capacity(256));
+    of.hash(&mut bytes);
+    xxh3_128(&bytes.0)
+}
+
+/// Collects the bytes that a value passes to its hasher. One call of the hash function for all
+/// bytes is much faster than one call for each field.
+struct HashedBytes(Vec<u8>);
+
+impl Hasher for HashedBytes {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        xxh3_64(&self.0)
+    }
 }
 
 /// Converts the length of a list to the index of its next element. This never fails in practice,
