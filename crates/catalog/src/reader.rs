@@ -14,7 +14,7 @@ pub trait CatalogObserver: Send + Sync + fmt::Debug {
     /// startup.
     ///
     /// `stores` has the group ids of all changed stores. It can be empty if only the nodes or the
-    /// domain changed.
+    /// DNS domain of the stores changed.
     fn changed(&self, stores: &[GroupId]);
 
     /// Called after a snapshot has replaced the whole catalog.

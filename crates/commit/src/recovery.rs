@@ -44,7 +44,7 @@ pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
         // over these commits only in two cases:
         //
         // - The coordinator has given up on a participant.
-        // - The log has missed a request to forget transactions.
+        // - A request to remove finished transactions from the log has failed.
         let left = status.left + dispatcher.unforgotten.value();
         let own_too = left > left_before;
         let mut after = TxnId::default();

@@ -74,8 +74,8 @@ impl Log {
         self.first
     }
 
-    /// The lowest slot that can be in memory. If no entry is in memory, this is the slot after the
-    /// last entry.
+    /// The slot at which the log in memory begins. This slot can be a gap. If no entry is in
+    /// memory, this is the slot after the last entry.
     pub(crate) fn cached_from(&self) -> Slot {
         self.base.next()
     }

@@ -1,9 +1,9 @@
 //! Accepts proposals, and reports exactly one outcome for each of them.
 //!
-//! A proposal either comes back in a `Commit` or is `Lost`. If the entry of a proposal is truncated
-//! from this replica's log, the proposal is *in doubt*: another replica can still hold the entry,
-//! so the entry can still be chosen. The engine reports the outcome of such a proposal in one of
-//! these cases:
+//! A proposal either comes back in `Effect::Commit`, or the engine reports `Effect::Lost` with the
+//! outcome `Dropped` or `Unknown`. If the entry of a proposal is truncated from this replica's log,
+//! the proposal is *in doubt*: another replica can still hold the entry, so the entry can still be
+//! chosen. The engine reports the outcome of such a proposal in one of these cases:
 //!
 //! * The entry of the proposal was chosen at its slot: the proposal comes back in `Commit`.
 //! * Another entry was chosen at its slot: `Dropped`.

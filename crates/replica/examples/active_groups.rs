@@ -6,11 +6,11 @@
 //!
 //! Three nodes run in one process. Each node has its own threads. The nodes communicate over TCP on
 //! the loopback interface. Each node syncs its log to a temporary directory. The state machine is
-//! etcd's data model, in memory. Idle groups sleep, and the nodes exchange heartbeats in place of
-//! these groups.
+//! etcd's data model, in memory. Idle groups sleep and send no heartbeats. The nodes exchange
+//! heartbeats instead.
 //!
-//! Three limits are divided equally among the active groups. They limit the data written since the
-//! last checkpoint, the log size in memory, and the log size on disk.
+//! The node limits the data written since the last checkpoint, the log size in memory, and the log
+//! size on disk. Each active group gets an equal share of these limits.
 //!
 //! With `idle`, the groups get no requests. With `CLIENTS`, that many clients put values of 256
 //! bytes. Each client sends its next put after the answer to its previous put. The clients are

@@ -55,9 +55,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
         None
     }
 
-    /// The space of the file system that contains this disk's own files. In contrast,
-    /// [`space`](Self::space) also considers the second directory of a
-    /// [`RealDisk`](crate::RealDisk), if there is one.
+    /// The space of the file system that contains this disk's own files. The result of
+    /// [`space`](Self::space) can differ. A [`RealDisk`](crate::RealDisk) can also watch the file
+    /// system of another directory, and `space` then reports the fuller file system.
     fn own_space(&self) -> Option<DiskSpace> {
         self.space()
     }

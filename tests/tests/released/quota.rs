@@ -20,7 +20,8 @@ use xtask::{
 
 use super::{PEER, unpack};
 
-/// The default quota of the node in this test. The stored data has more than 10 KiB.
+/// The default quota of the node in this test. The data of the released version has more than 10
+/// KiB, so it exceeds this quota.
 const QUOTA_BYTES: usize = 1 << 10;
 const WARNING: &str = "the store is larger than the default quota, so it has no quota";
 const PATIENCE: Duration = Duration::from_secs(30);

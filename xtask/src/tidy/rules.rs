@@ -22,9 +22,8 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Whether `folder` contains the test `name`. The name is `file::test`, or `file` for all tests of
-/// a file. `test` names either a function in `file`, or a story that `file` lists. A story is a
-/// test in a text file.
+/// Whether `folder` contains the test `name`. The name `a` means all tests in `a.rs`. The name
+/// `a::b` means the function `b` in `a.rs`, or a test in a text file that `a.rs` lists as `b`.
 fn has_test(folder: &Path, name: &str) -> bool {
     let (file, test) = name.split_once("::").unwrap_or((name, ""));
     let suite = std::fs::read_to_string(folder.join(file).with_extension("rs"));

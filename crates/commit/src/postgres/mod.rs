@@ -135,7 +135,8 @@ pub enum PostgresError {
         "the database cannot prepare transactions: set max_prepared_transactions above zero and restart it"
     )]
     Disabled,
-    /// The domain is not valid. The domain becomes part of the names of prepared transactions.
+    /// The argument `domain` is not valid. This name identifies the decision log, and becomes part
+    /// of the names of prepared transactions.
     #[error(
         "`{0}` is not a valid domain: use up to 64 letters, digits, dots, hyphens and underscores"
     )]

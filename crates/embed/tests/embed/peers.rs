@@ -13,7 +13,7 @@ async fn the_list_can_name_members_that_are_newer_than_the_last_save() {
     let peers = [first.clone(), second.clone()];
     let starting =
         tokio::spawn(group.builder_at("second", &second, &peers).start(Words::default()));
-    // The new node may not listen yet.
+    // Retry, because the new node might not be listening yet.
     while let Err(why) = within(nodes[0].add(&second)).await {
         assert!(!matches!(why, MemberError::OtherGroup(_)), "{why}");
     }

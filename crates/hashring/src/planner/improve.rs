@@ -70,8 +70,8 @@ pub(super) fn improve(problem: &mut Problem) {
     }
 }
 
-/// The cost of a move: its effect on the number of places that the plan changes. Add 1 if `to` did
-/// not have the slot before the plan. Subtract 1 if `from` did not have the slot before the plan.
+/// How a move changes the number of replicas that the plan must copy. Add 1 if `to` did not have
+/// the slot before the plan. Subtract 1 if `from` did not have the slot before the plan.
 fn cost(problem: &Problem, cell: usize, from: usize, to: usize) -> i8 {
     let row = &problem.before[problem.places(cell / problem.replicas)];
     i8::from(!row.contains(&(to as u16))) - i8::from(!row.contains(&(from as u16)))

@@ -1,10 +1,11 @@
-//! Finds the nodes and zones that must get a place in the next row, because later rows have too
-//! little room for them.
+//! Finds the nodes and zones that the planner must choose now, because it cannot give them enough
+//! replicas later.
 //!
-//! A row has one *place* for each replica of a slot. A node can take at most one place of a row,
-//! and each zone has a limit on the places that it can take in one row. A node or zone is
-//! *pressing* if it needs every place that it can still get in the remaining rows. If it missed one
-//! of these places, the planner would have to correct that later with extra moves.
+//! The planner fills a table row by row. A row belongs to one slot, and has one *place* for each
+//! replica of this slot. A node can take at most one place of a row, and each zone has a limit on
+//! the places that it can take in one row. A node or zone is *pressing* if it needs every place
+//! that it can still get in the remaining rows. If it missed one of these places, the planner would
+//! have to correct that later with extra moves.
 //!
 //! If the rows that the planner must fill are completely empty, it is enough to give places to the
 //! pressing nodes and zones first. All other nodes and zones then fit into the remaining rows,

@@ -299,8 +299,9 @@ impl Hub {
         self.push(stream.0, Frame { watch_id: ALL_WATCHES, revision: now.revision, body });
     }
 
-    /// Adds a watch and returns its id. If the watch starts at a compacted revision, also returns
-    /// the watch's number in the hub. The caller must then end the watch.
+    /// Adds a watch and returns the id that the client sees. If the watch starts at a compacted
+    /// revision, also returns the hub's own number for the watch. In that case, the caller must end
+    /// the watch.
     fn admit(
         &mut self,
         stream: StreamId,

@@ -202,8 +202,8 @@ impl Members {
         self.registry.0.subscribe()
     }
 
-    /// The id of a member's data directory. `None` if the member has never connected to this
-    /// member.
+    /// The id of the data directory of `member`. `None` if `member` has never connected to the
+    /// local node.
     pub(crate) fn incarnation(&self, member: u64) -> Option<u64> {
         if member == self.own().0 {
             return Some(self.admission.bootstrap.incarnation);

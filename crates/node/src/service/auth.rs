@@ -73,8 +73,9 @@ impl AuthService {
         Ok(self.0.header())
     }
 
-    /// Raises the feature level, if necessary, so that the commands for users are allowed. Returns
-    /// `false` if `change` would have no effect.
+    /// Raises the feature level, if necessary, so that the store accepts commands that change
+    /// users, roles or tokens. Returns `false` if the level is still too low and `change` would
+    /// have no effect.
     ///
     /// Once the level is raised, no member can return to the first released version. So the
     /// function first checks `change`, and keeps the old level if `change` would fail or do

@@ -136,9 +136,9 @@ impl ReadGate {
         self.state.lock().freshness.age(now)
     }
 
-    /// Adds a reader that needs every write that was acknowledged at least `age` before `now`.
-    /// Returns `None` if the applied state already contains these writes. If `age` is zero, the
-    /// reader always needs a barrier that has not started yet.
+    /// Adds a reader that accepts a state that is up to `age` out of date. Returns `None` if the
+    /// applied state is already fresh enough. If `age` is zero, the reader always needs a barrier
+    /// that has not started yet.
     pub(crate) fn enter(
         self: &Arc<Self>,
         age: Duration,

@@ -328,7 +328,7 @@ impl State {
                     return Ok(());
                 }
                 record::encode_meta(buffer, meta);
-                // Copy the record, because a slice would keep its whole source buffer in memory.
+                // Copy `meta`, because a clone could keep a much larger buffer in memory.
                 self.groups.entry(group).or_default().meta = bytes::Bytes::copy_from_slice(meta);
             }
             LogOp::Put(entries) => {

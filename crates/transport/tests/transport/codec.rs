@@ -296,7 +296,7 @@ fn payload_lengths_must_fit_exactly() {
     for (len, error) in
         [(3, "a payload is incomplete"), (1, "there are bytes after the last payload")]
     {
-        // The head announces a payload of `len` bytes, but the frame has only the two bytes `xy`.
+        // The head announces a payload of `len` bytes, but the frame has the two bytes `xy`.
         let body = [&[0x12, 2, 0x18, len][..], b"xy"].concat();
         assert_eq!(decoded(&frame(3, 4, &body)), Err(FrameError::Malformed(error)));
     }

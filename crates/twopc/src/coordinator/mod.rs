@@ -124,8 +124,9 @@ pub enum Input {
         why: Option<LogRefusal>,
     },
     /// The caller cancels the transaction. The coordinator aborts the transaction if an abort is
-    /// still possible. If the decision log takes part in the transaction, the log might still be
-    /// waiting for locks. In that case, the coordinator asks the log to record an abort.
+    /// still possible. If the coordinator waits for the decision of a log that takes part in the
+    /// transaction, it asks this log to record an abort, because the log might still be waiting for
+    /// locks.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
     /// coordinator sends their outcome to the participants. Once `in_flight_max` transactions are
@@ -365,7 +366,8 @@ enum Phase {
     /// confirmed the outcome yet.
     Finishing {
         outcome: Outcome,
-        /// Whether the log keeps the commit until every participant has carried it out.
+        /// Whether the decision log holds a commit record for this transaction. The record stays
+        /// until every participant has carried out the commit.
         recorded: bool,
     },
 }

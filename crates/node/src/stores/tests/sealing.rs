@@ -12,8 +12,8 @@ async fn a_member_without_a_replica_seals_a_deleted_store() {
     let (with, without): (Vec<usize>, Vec<usize>) =
         (0..4).partition(|at| entry.replica_at(cluster.stores(*at).place).is_some());
     cluster.open(with[0], "a").await;
-    // Invent a newer version of the store's entry. The catalog does not have this version, so the
-    // store's leader does not write the seal on its own.
+    // Mark the store as deleted, but only in a copy of its catalog entry. The real catalog does not
+    // change, so the store's leader does not write the seal on its own.
     let mut deleted = Store { version: entry.version + 1, ..Store::clone(&entry) };
     deleted.set_state(State::Deleted);
     cluster.stores(without[0]).seal(&deleted).await.unwrap();
