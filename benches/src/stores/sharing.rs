@@ -13,7 +13,7 @@ use super::{Sizes, create, median, name, row};
 use crate::arrivals;
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
-use crate::subject::{Running, Subject};
+use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
 
 /// Maximum number of stores over which the puts are spread.
@@ -28,7 +28,7 @@ async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Me
     let plan = Plan {
         workload: Workload::Put,
         clients: sizes.clients,
-        keys: (sizes.keys / stores.len() as u64).max(1),
+        keys: keys_per_store(stores.len(), sizes),
         leases: Arc::default(),
         stores: stores.into(),
         warm_up: sizes.warm_up,
@@ -37,24 +37,47 @@ async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Me
     let measured = load::run(&plan, &running.connect(each).await?, &running.pids()).await?;
     let error = measured.error.as_deref().unwrap_or_default();
     ensure!(measured.errors == 0, "{} puts failed: {error}", measured.errors);
+    let threads = measured.threads.iter().filter(|(_, cpu_us, _)| *cpu_us >= 0.05);
+    let threads: Vec<_> = threads.map(|(name, cpu_us, _)| format!("{name} {cpu_us:.1}")).collect();
     eprintln!(
-        "  {} stores: {:.0} puts/s, CPU {:.1} us",
+        "  {} stores: {:.0} puts/s, CPU {:.1} us ({})",
         stores.len(),
         measured.operations_per_second,
-        measured.server_cpu_us
+        measured.server_cpu_us,
+        threads.join(", ")
     );
     Ok(measured)
 }
 
+/// Measures the CPU time of a put in a new cluster. The cluster has all `stores`, and the clients
+/// write to the first `used` of them.
+///
+/// Two measurements must not share a cluster. Checkpoints and merges follow seconds after the
+/// writes that cause them, so the second measurement would pay for the first.
+async fn cpu_us(subject: &Subject, stores: &[String], used: usize, sizes: &Sizes) -> Result<f64> {
+    let running = subject.start()?;
+    let connections = running.connect(1).await?;
+    create(&connections, 0..stores.len()).await?;
+    for store in &stores[..used] {
+        let ways: Result<Vec<_>> = connections.iter().map(|way| way.in_store(store)).collect();
+        fill(&ways?, keys_per_store(used, sizes), &Arc::default()).await?;
+    }
+    let measured = write(&running, &stores[..used], sizes).await?;
+    running.stop().await?;
+    Ok(measured.server_cpu_us)
+}
+
+fn keys_per_store(stores: usize, sizes: &Sizes) -> u64 {
+    (sizes.keys / stores as u64).max(1)
+}
+
 /// Compares the CPU time of puts in many stores with the CPU time of puts in one store.
 pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
-    let running = subject.start()?;
     let stores: Vec<String> = (0..sizes.stores.min(SPREAD_MAX)).map(name).collect();
-    create(&running.connect(1).await?, 0..stores.len()).await?;
     let (mut one, mut many) = (Vec::new(), Vec::new());
     for _ in 0..sizes.rounds {
-        one.push(write(&running, &stores[..1], sizes).await?.server_cpu_us);
-        many.push(write(&running, &stores, sizes).await?.server_cpu_us);
+        one.push(cpu_us(subject, &stores, 1, sizes).await?);
+        many.push(cpu_us(subject, &stores, stores.len(), sizes).await?);
     }
     let (one, many) = (median(one), median(many));
     let what = format!(
@@ -64,7 +87,7 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
     );
     let result = format!("{one:.1} µs and {many:.1} µs ({:+.0} %)", (many / one - 1.0) * 1e2);
     row(&what, result, "at most 15 % more");
-    running.stop().await
+    Ok(())
 }
 
 /// Measures the latency of puts in a quiet store: first alone, and then while another store is
