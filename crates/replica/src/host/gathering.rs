@@ -5,6 +5,9 @@
 //! command. Without gathering, most batches on a node with many busy groups would be small. The
 //! overhead per batch would exceed the cost of the commands.
 //!
+//! The host waits for each group separately. A common pause for all groups would save a little more
+//! CPU time under full load, but it would halve the rate of puts under moderate load.
+//!
 //! # Rules
 //!
 //! 1. The host gathers commands only while at least [`HostConfig::gather_groups_min`] groups are
