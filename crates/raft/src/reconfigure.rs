@@ -251,8 +251,7 @@ impl Raft {
             && !self.members.current().is_joint()
     }
 
-    /// Promotes each learner that has caught up to a voter, if the setting `promote_within_entries`
-    /// is set.
+    /// If `promote_within_entries` is set, turns learners into voters once they have caught up.
     pub(crate) fn promote_ready_learners(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !self.may_start_change() {

@@ -252,8 +252,8 @@ pub struct SessionOptions {
 pub struct Options {
     /// The number of nodes.
     pub nodes: u64,
-    /// The number of initial members. The members are on the nodes with the lowest numbers. The
-    /// other nodes are *spare*: they have no replica at first.
+    /// The number of nodes that have a replica at the start. These nodes have the lowest numbers.
+    /// The other nodes are *spare*: they have no replica at first.
     pub members: u64,
     /// The number of initial voters. The members with the lowest numbers are voters, and the other
     /// members are learners.

@@ -29,7 +29,8 @@ pub fn nodes<const N: usize>(ids: [u64; N]) -> BTreeSet<NodeId> {
     ids.map(NodeId).into()
 }
 
-/// Returns the id of the replica on `node`, according to the latest membership of the replica `id`.
+/// Looks up `node` in the latest membership that replica `id` knows. Returns the replica on that
+/// node.
 #[must_use]
 pub fn on(cluster: &Cluster, id: ReplicaId, node: u64) -> ReplicaId {
     let membership = cluster.status(id).config;

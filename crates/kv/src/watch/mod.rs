@@ -9,12 +9,13 @@
 //! older changes from the history. A watch is *parked* if it is behind and the queue of its stream
 //! is full.
 //!
-//! ```text
-//!              start in the past                       stream full
-//!   create ──────────────────────> behind <─────────┐   ┌─────────> parked
-//!      │                             │    has room   └───┼──────────────┘
-//!      └── from now on, or later ──> synced <─ caught up ┘
-//! ```
+//! | from | to | when |
+//! |---|---|---|
+//! | new | behind | the watch starts in the past |
+//! | new | synced | the watch starts now or later |
+//! | behind | synced | the watch has caught up |
+//! | behind or synced | parked | the watch has events to send, but its stream's queue is full |
+//! | parked | behind | the queue has room again |
 //!
 //! # Invariants
 //!

@@ -46,8 +46,9 @@ impl Features {
         within_limit(self.raise_level(feature.level())).await
     }
 
-    /// Like [`require`](Self::require), for the store of another group. After all members of the
-    /// cluster have promised to support the feature, any member can raise the level of the store.
+    /// Like [`require`](Self::require), but for a store other than `default`. After all members of
+    /// the cluster have promised to support the feature, any member can raise the level of the
+    /// store.
     ///
     /// # Errors
     /// See [`FeatureError`].

@@ -434,7 +434,8 @@ pub(crate) fn refusal(error: KvError) -> Status {
         KvError::AnswerNotKept { .. } => Status::already_exists(error.to_string()),
         KvError::TooManyLeases => Status::resource_exhausted(error.to_string()),
         KvError::NodeTooLarge => Status::invalid_argument(error.to_string()),
-        // The client can retry, because the retry gets a newer revision.
+        // The command asked for a revision that the store has already reached. The command had no
+        // effect, so the client can retry.
         KvError::RevisionPassed => Status::unavailable(error.to_string()),
         KvError::Malformed | KvError::Engine(_) => {
             tracing::error!(error = &error as &dyn std::error::Error, "the store failed");

@@ -155,12 +155,13 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// Trims invisible characters from each name in a store's list of clients. An empty name stays in
-/// the list, and the catalog refuses it later.
+/// Trims invisible characters from the certificate names of the clients that are assigned to a
+/// store. An empty name stays in the list, and the catalog refuses it later.
 ///
 /// # Errors
-/// Fails if the list contains a name of the calling client. A listed client cannot use the store
-/// `default`, so the caller could no longer administer the cluster or undo the change.
+/// Fails if the list contains a name of the calling client. A client that is assigned to a store
+/// cannot use the store `default`, so the caller could no longer administer the cluster or undo the
+/// change.
 fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<String>, Status> {
     let names: Vec<_> = names.iter().map(|name| clean(name).to_owned()).collect();
     let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);

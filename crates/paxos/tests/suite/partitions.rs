@@ -288,8 +288,8 @@ fn a_leader_that_fails_reelection_drops_waiting_proposals() {
 }
 
 /// Before an election, a replica asks the other replicas whether they have a leader. After a failed
-/// election, it must ask again. The old answers do not show whether the replicas would promise its
-/// next ballot.
+/// election, it must ask again. The other replicas may have promised a ballot to another candidate
+/// since they answered.
 #[test]
 fn a_failed_candidate_searches_before_its_next_election() {
     let mut cluster = two_stand(&[]);

@@ -177,7 +177,7 @@ struct Group {
     unknown_node: Option<UnknownNode>,
     /// The time at which the host proposes refused commands again.
     unpark_at: Option<Time>,
-    /// The nodes of the other members.
+    /// The other nodes that have a replica in this group's membership.
     nodes: BTreeSet<NodeId>,
     /// The time at which the core needs a new report of which nodes are alive (`Input::Peer`). Zero
     /// means that the nodes or their liveness have changed, so the core needs the report before its

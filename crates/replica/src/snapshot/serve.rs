@@ -42,8 +42,8 @@ pub enum Served {
         /// Whether this is the last piece.
         last: bool,
     },
-    /// The server is still verifying the prefix of the request. Call [`SnapshotServer::serve`]
-    /// again with the same request.
+    /// The server is still checking that its snapshot starts with the pieces that the requesting
+    /// node already has. Call [`SnapshotServer::serve`] again with the same request.
     Later,
     /// The request cannot be served: the last checkpoint does not contain the required slot, or
     /// does not start with the given prefix.

@@ -154,8 +154,8 @@ impl<A: Clone> Ledger<A> {
         self.answer_early(answered);
     }
 
-    /// Makes the oldest `writes` pending writes durable. Appends the answers that waited for these
-    /// writes to `answered`.
+    /// Makes pending writes durable, the oldest first. `writes` is their maximum number. Appends
+    /// the answers that waited for these writes to `answered`.
     pub fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {
         for (written, answer) in self.unsynced.drain(..writes.min(self.unsynced.len())) {
             self.disk.1.extend(written);

@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Tells the [`Keeper`] of a store's leases the outcome of its proposal.
+    /// Passes the outcome of a proposal to the [`Keeper`] that has requested the proposal.
     pub(super) fn proposed_duty(
         &mut self,
         context: &Context,

@@ -109,7 +109,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
             let (is_known, state) = (log.groups().contains(&GOES), log.state(GOES));
             outcomes_without_trace +=
                 u32::from(done.step == Step::Forgotten && !is_known && !returns);
-            // Call `forget` again, as a node does if the group exists again after a restart.
+            // After a restart, the log can list the forgotten group again. A node then calls
+            // `forget` again, so the test does too.
             let is_gone = log.forget(GOES);
             assert_eq!(is_gone, !is_known || is_destroyed(&state), "{what:?}");
             if is_gone && returns {
