@@ -27,7 +27,7 @@ use conclave_kv::{
     KvError, Reply,
     command::{self, Revision},
 };
-use conclave_storage::{LogStore as _, is_destroyed};
+use conclave_storage::LogStore as _;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -333,10 +333,20 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     }
     let store = cluster.stores(0).delete("a").await.unwrap();
     let (group, version) = (store.group, store.version);
+    let is_in_log =
+        |at: usize| cluster.stores(at).node.durable.wal.groups().contains(&GroupId(group));
+    let logged = async {
+        while !(0..3).all(is_in_log) {
+            sleep(PAUSE).await;
+        }
+    };
+    within("all logs have the store", logged).await;
     cluster.stores(0).change(Command::Purge { group, version }).await.unwrap();
+    // Do not wait for the mark of the destroyed log. A member removes this mark after its next
+    // checkpoint of the catalog, which can follow within milliseconds.
     let is_gone = |at: usize| {
         let state = cluster.configs[at].data_dir.join(format!("state/group-{group}"));
-        !state.exists() && is_destroyed(&cluster.stores(at).node.durable.wal.state(GroupId(group)))
+        !state.exists() && !is_in_log(at)
     };
     let gone = async {
         while !(0..3).all(is_gone) {
