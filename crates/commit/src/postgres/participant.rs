@@ -150,12 +150,14 @@ impl Shared {
         }
     }
 
-    /// Finds out how a branch ended. Called if the connection broke before the answer, or if the
-    /// standby might not have the result.
+    /// Asks the database what happened to a branch after its `PREPARE TRANSACTION` or `COMMIT`.
+    /// This is necessary if the answer to that statement did not arrive, or if the standby might
+    /// not have received the result.
     ///
-    /// If the branch is prepared, this function rolls it back. A vote to commit would be unsafe,
-    /// because a failover to the standby could lose the branch. The rollback is safe, because the
-    /// manager has not received a vote yet.
+    /// If the branch is prepared, this function rolls it back, and the participant refuses the
+    /// transaction. A vote to commit would be unsafe: if the standby takes over, the prepared
+    /// branch could be missing there. The rollback is safe, because this participant has not yet
+    /// sent its vote to the transaction manager.
     async fn look_for(&self, gid: &str, xid: Xid) -> Fate {
         let began = Instant::now();
         while began.elapsed() < POLLING_MAX {

@@ -113,13 +113,15 @@ impl OtherStores {
                 || client.is_some_and(|client| self.may_be_limited(request, client)))
     }
 
-    /// Whether the catalog could deny this client access to the requested store. This is possible
-    /// in two cases:
+    /// Whether the access lists in the catalog could forbid this request. Returns `true` in each of
+    /// these two cases:
     ///
-    /// - The client has a certificate.
-    /// - This member checks certificates, and the request may use a store other than `default`.
+    /// - The client has a certificate. Such a client can be refused by any store, even `default`.
+    /// - The client has no certificate, but this member checks client certificates, and the request
+    ///   might use a store other than `default`. Every client without a certificate can use
+    ///   `default`.
     ///
-    /// Health checks are always allowed, because they use no store.
+    /// Always returns `false` for a health check, because a health check uses no store.
     fn may_be_limited<B>(&self, request: &Request<B>, client: &Client) -> bool {
         let has_certificate = client.access().is_some_and(StoreAccess::has_certificate);
         let knows_others = self.config.client_tls.trusted_ca_file.is_some();

@@ -111,12 +111,14 @@ impl NodeStores {
         }
     }
 
-    /// Waits for a read barrier on the store `default`. Afterwards, this node knows every member
-    /// that an earlier leader of the catalog knew. Without the barrier, a lagging leader could
-    /// remove a new member from the catalog.
+    /// Waits until this node's replica of the store `default` is up to date (a read barrier). That
+    /// store holds the list of the cluster's members. After the call, this node knows every member
+    /// that an earlier leader of the catalog knew. Without the barrier, the catalog's leader could
+    /// have an old list, and could remove a new member from the catalog.
     ///
-    /// Read the catalog before this call, not after it. After the call, the catalog may already
-    /// contain newer members that this node's replica of `default` does not show yet.
+    /// To compare the catalog with the list of members, read the catalog first, and then call this
+    /// function. If you read the catalog after the call, it could contain a member that joined
+    /// after the barrier. That member could still be missing from this node's list.
     pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
         let barrier = self.default.store.group.read_barrier();
         match timeout(self.node.config.request_timeout(), barrier).await {

@@ -154,9 +154,13 @@ impl InFlight {
         (self.bytes < bytes_max && self.reach <= REACH_MAX).then_some(limit)
     }
 
-    /// Call this when the leader has declined commands because their slot limit was too low. `last`
-    /// is the last slot of the leader's log. Doubles [`reach`](Self::reach) if `reach` was too
-    /// small for these commands.
+    /// Records `last`, the last slot of the leader's log. Call this when the leader has declined
+    /// commands because their slot limit was too low.
+    ///
+    /// A slot limit is the known end of the log plus [`reach`](Self::reach). So a limit can be too
+    /// low because the known end was out of date, or because `reach` is too small. This function
+    /// doubles `reach` only in the second case: a declined limit was at least `reach` slots beyond
+    /// the end that the leader reported the previous time.
     pub(super) fn reach_beyond(&mut self, last: Slot, declined: &[Sent]) {
         let known = self.leader_last.replace(last);
         let is_short = |sent: &Sent| known.is_some_and(|known| sent.upto.0 >= known.0 + self.reach);
