@@ -22,7 +22,7 @@ use crate::dispatch::Dispatcher;
 /// is over. To the participant, a dropped call looks as if its answer was lost.
 pub(crate) struct Conversation {
     dispatcher: Arc<Dispatcher>,
-    txn: TxnId,
+    pub(crate) txn: TxnId,
     effects: Vec<Effect>,
     calls: Vec<Call>,
     answers: Vec<Input>,

@@ -1,8 +1,8 @@
 //! Connects the state machine [`Coordinator`], called the *core*, with the tasks that carry out its
 //! effects. A lock protects the core.
 //!
-//! Each transaction has its own task ([`Conversation`](crate::conversation::Conversation)), which
-//! lives as long as the transaction. An effect reaches its task in one of two ways:
+//! Each transaction has a *task*, which runs its [`Conversation`] until the transaction is over.
+//! This is the caller's task or a separate one. An effect reaches its task in one of two ways:
 //!
 //! - If the task itself has *stepped* the core (passed an input to it), the task receives its own
 //!   effects directly.
@@ -17,8 +17,8 @@ use std::{
 };
 
 use conclave_twopc::{
-    Answer, BeginError, Coordinator, CoordinatorStatus, DecisionLog, Epoch, Participant,
-    ParticipantId, Proposal, Rule, Transaction, TxnId,
+    Answer, Coordinator, CoordinatorStatus, DecisionLog, Epoch, Participant, ParticipantId,
+    Proposal, Rule, Transaction, TxnId,
     coordinator::{Effect, Input},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -29,6 +29,7 @@ use tokio::{
 };
 
 use crate::{
+    CommitError, Ongoing,
     conversation::Conversation,
     metrics::{Counter, Metrics},
     options::Options,
@@ -110,13 +111,6 @@ struct TxnLink {
     has_task: bool,
 }
 
-/// Why a transaction did not begin.
-#[derive(Debug)]
-pub(crate) enum NotBegun {
-    Closed,
-    Refused(BeginError),
-}
-
 impl Dispatcher {
     pub(crate) fn new(
         core: Coordinator,
@@ -150,18 +144,19 @@ impl Dispatcher {
         })
     }
 
-    /// Begins a transaction. The returned receiver gets the outcome.
+    /// Begins a transaction.
     pub(crate) fn begin(
         self: &Arc<Self>,
         transaction: Transaction,
-    ) -> Result<(TxnId, oneshot::Receiver<Answer>), NotBegun> {
+    ) -> Result<Ongoing, CommitError> {
         let (answer, answered) = oneshot::channel();
         let mut state = self.state.lock();
         if state.phase != Phase::Open {
-            return Err(NotBegun::Closed);
+            return Err(CommitError::Closed);
         }
         let now = Instant::now();
-        let txn = state.core.begin(now - self.origin, transaction).map_err(NotBegun::Refused)?;
+        let txn =
+            state.core.begin(now - self.origin, transaction).map_err(CommitError::NotBegun)?;
         state.links.insert(
             txn,
             TxnLink { asked: Some((now, answer)), has_task: true, ..TxnLink::default() },
@@ -171,8 +166,8 @@ impl Dispatcher {
             self.clock_wanted.notify_one();
         }
         self.route(now, state, Some((txn, &mut effects)));
-        tokio::spawn(Conversation::new(Arc::clone(self), txn, effects));
-        Ok((txn, answered))
+        let conversation = Conversation::new(Arc::clone(self), txn, effects);
+        Ok(Ongoing::new(Arc::clone(self), conversation, answered))
     }
 
     /// Steps the core with an input that does not come from the task of a transaction.

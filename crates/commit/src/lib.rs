@@ -50,6 +50,7 @@ mod dispatch;
 mod log;
 mod manager;
 mod metrics;
+mod ongoing;
 mod options;
 #[cfg(feature = "postgres")]
 pub mod postgres;
@@ -61,4 +62,5 @@ pub use log::{ConclaveLog, Foreign, OwnPart, StoreChanges};
 pub use log::{MemoryLog, WalLog, WalLogError};
 pub use manager::{CommitError, Committed, TransactionManager};
 pub use metrics::MetricsSnapshot;
+pub use ongoing::Ongoing;
 pub use options::Options;

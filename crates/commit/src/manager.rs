@@ -4,8 +4,8 @@ use std::{fmt, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_twopc::{
-    AllPrepared, Answer, BeginError, Cause, Coordinator, CoordinatorStatus, DecisionLog,
-    Participant, ParticipantId, Refusal, Rule, Transaction, TxnId, coordinator::Input,
+    AllPrepared, BeginError, Cause, Coordinator, CoordinatorStatus, DecisionLog, Participant,
+    ParticipantId, Refusal, Rule, Transaction, TxnId,
 };
 use tokio::{
     sync::mpsc,
@@ -14,8 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    background,
-    dispatch::{Dispatcher, NotBegun, Registered},
+    Ongoing, background,
+    dispatch::{Dispatcher, Registered},
     metrics::MetricsSnapshot,
     options::Options,
     recovery,
@@ -153,6 +153,27 @@ impl TransactionManager {
         self.run(transaction, sleep(patience)).await
     }
 
+    /// Begins a transaction that runs in the caller's task. Use this method to learn the
+    /// transaction's id in advance, or to wait until all participants have carried out the outcome.
+    /// It also needs less CPU time than [`commit`](Self::commit), which starts a task for each
+    /// transaction.
+    ///
+    /// # Errors
+    /// [`NotBegun`](CommitError::NotBegun), [`NotRegistered`](CommitError::NotRegistered) or
+    /// [`Closed`](CommitError::Closed).
+    pub async fn begin(&self, transaction: Transaction) -> Result<Ongoing, CommitError> {
+        {
+            let known = self.dispatcher.participants.read();
+            if let Some((unknown, _)) =
+                transaction.parts.iter().find(|(id, _)| !known.contains_key(id))
+            {
+                return Err(CommitError::NotRegistered(*unknown));
+            }
+        }
+        self.wait_for_epoch().await;
+        self.dispatcher.begin(transaction)
+    }
+
     /// Whether the transaction is in progress: undecided, or decided but not carried out by all
     /// participants yet.
     #[must_use]
@@ -175,35 +196,14 @@ impl TransactionManager {
         transaction: Transaction,
         given_up: impl Future<Output = ()>,
     ) -> Result<Committed, CommitError> {
-        let dispatcher = &self.dispatcher;
-        {
-            let known = dispatcher.participants.read();
-            if let Some((unknown, _)) =
-                transaction.parts.iter().find(|(id, _)| !known.contains_key(id))
-            {
-                return Err(CommitError::NotRegistered(*unknown));
-            }
-        }
-        self.wait_for_epoch().await;
-        let (txn, mut answered) = dispatcher.begin(transaction).map_err(|error| match error {
-            NotBegun::Closed => CommitError::Closed,
-            NotBegun::Refused(error) => CommitError::NotBegun(error),
-        })?;
-        let mut waiting = Undecided { dispatcher, txn, answered: false };
-        let answer = tokio::select! {
+        let mut ongoing = self.begin(transaction).await?;
+        ongoing.detach();
+        tokio::select! {
             biased;
-            answer = &mut answered => answer,
-            () = given_up => {
-                dispatcher.step(Input::Cancel(txn));
-                answered.await
-            }
-        };
-        waiting.answered = true;
-        match answer {
-            Ok(Answer::Committed { path, votes }) => Ok(Committed { txn, path, votes }),
-            Ok(Answer::Aborted(cause)) => Err(CommitError::Aborted(cause)),
-            Ok(Answer::Unknown) | Err(_) => Err(CommitError::Unknown),
+            outcome = ongoing.outcome() => return outcome,
+            () = given_up => ongoing.cancel(),
         }
+        ongoing.outcome().await
     }
 
     /// Waits until the manager has an epoch, for at most `epoch_timeout`. The log accepts decisions
@@ -267,21 +267,5 @@ impl Drop for TransactionManager {
     fn drop(&mut self) {
         self.forgetting.abort();
         self.dispatcher.abandon();
-    }
-}
-
-/// Cancels the transaction if the caller drops the future of [`commit`](TransactionManager::commit)
-/// before the outcome arrives.
-struct Undecided<'a> {
-    dispatcher: &'a Arc<Dispatcher>,
-    txn: TxnId,
-    answered: bool,
-}
-
-impl Drop for Undecided<'_> {
-    fn drop(&mut self) {
-        if !self.answered {
-            self.dispatcher.step(Input::Cancel(self.txn));
-        }
     }
 }

@@ -8,6 +8,7 @@ mod commits;
 mod faults;
 mod last_agent;
 mod logs;
+mod ongoing;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod recovery;

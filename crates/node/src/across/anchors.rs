@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_commit::{
-    CommitError, Committed, Options, TransactionManager,
+    CommitError, Ongoing, Options, TransactionManager,
     twopc::{CoordinatorConfig, ParticipantId, Transaction, TxnId},
 };
 use conclave_consensus::NodeId;
@@ -147,14 +147,12 @@ async fn end_when_idle(anchors: Weak<Anchors>, id: u64) {
 }
 
 impl Anchor {
-    /// Runs a transaction. If the transaction is still undecided after `patience`, the manager
-    /// aborts it.
-    pub(super) async fn commit(
+    /// Begins a transaction, and registers its stores if the manager does not know them yet.
+    pub(super) async fn begin(
         &self,
         anchors: &Anchors,
         transaction: Transaction,
-        patience: Duration,
-    ) -> Result<Committed, CommitError> {
+    ) -> Result<Ongoing, CommitError> {
         {
             let mut known = self.participants.lock();
             for (id, _) in &transaction.parts {
@@ -163,7 +161,7 @@ impl Anchor {
                 }
             }
         }
-        self.manager.commit_within(patience, transaction).await
+        self.manager.begin(transaction).await
     }
 }
 

@@ -28,7 +28,7 @@ use conclave_api::{
 };
 use conclave_catalog::STORES_MAX;
 use conclave_commit::{
-    CommitError, Committed,
+    CommitError, Committed, Ongoing,
     twopc::{BeginError, Cause, LogRefusal, Refusal, Transaction, TxnId},
 };
 use conclave_consensus::NodeId;
@@ -257,53 +257,54 @@ impl Across {
         began: Instant,
     ) -> Result<Vec<TxnResponse>, Failure> {
         let end = began + self.request_timeout;
-        // Cancel the transaction before the request times out. This leaves time to record the
-        // abort, and to tell the client that nothing has changed.
-        let patience = (end - self.request_timeout / 4).saturating_duration_since(Instant::now());
         let Some(anchor) = rules::anchor_of(parts.iter().map(|part| part.store)) else {
             return Ok(Vec::new());
         };
-        let mut expected = self.anchors.answers.expect();
         let mut transaction =
             Transaction { patience: rules::patience(attempt), ..Transaction::default() };
         for Part { store, user, txn } in parts {
-            let record = PartRecord::encode_part(expected.number, user, txn);
+            let record = PartRecord::encode_part(user, txn);
             if *store == anchor {
                 transaction.own = Some(record);
             } else {
                 transaction.parts.push((participant(*store), record));
             }
         }
-        let voters: Vec<u64> =
-            transaction.parts.iter().map(|(id, _)| id.0).chain([anchor]).collect();
+        let failure = |error, expected: Option<&Expected<'_>>| {
+            let others = parts.iter().map(|part| part.store).filter(|store| *store != anchor);
+            let voters: Vec<u64> = others.chain([anchor]).collect();
+            judge(error, &voters, attempt, |store| expected?.refusal(store))
+        };
+        // The manager stays in use, and so keeps running, until this function returns.
         let manager = self.anchors.find_or_start(anchor);
-        let committed = manager.commit(&self.anchors, transaction, patience);
-        let committed = timeout_at(end, committed).await;
-        match committed {
-            Ok(Ok(committed)) => collect(parts, anchor, committed, &mut expected, end).await,
-            Ok(Err(error)) => Err(judge(error, &voters, attempt, |by| expected.refusal(by))),
-            Err(_) => Err(Failure::Unknown),
-        }
+        let begun = timeout_at(end, manager.begin(&self.anchors, transaction)).await;
+        let begun = begun.unwrap_or(Err(CommitError::NotBegun(BeginError::NoEpoch)));
+        // The transaction runs in the task of the client's connection. With a task for each
+        // transaction, the connection would send each answer in a separate write.
+        let mut ongoing = begun.map_err(|error| failure(error, None))?;
+        let expected = self.anchors.answers.expect(ongoing.txn());
+        let outcome = self.decide(&mut ongoing, end).await;
+        let committed = outcome.map_err(|error| failure(error, Some(&expected)))?;
+        // After a timeout, the answer of a store is missing.
+        let _ = timeout_at(end, ongoing.finish()).await;
+        let response = |&Part { store, .. }: &Part| {
+            let own = || TxnResponse::decode(committed.votes.last()?.clone()).ok();
+            let response = if store == anchor { own() } else { expected.response(store) };
+            response.ok_or(Failure::AnswerLost { store })
+        };
+        parts.iter().map(response).collect()
     }
-}
 
-/// Collects the answers of the stores after the decision to commit.
-async fn collect(
-    parts: &[Part],
-    anchor: u64,
-    committed: Committed,
-    expected: &mut Expected,
-    end: Instant,
-) -> Result<Vec<TxnResponse>, Failure> {
-    let own = committed.votes.last().and_then(|own| TxnResponse::decode(own.clone()).ok());
-    let others = timeout_at(end, expected.finished(parts.len() - 1)).await;
-    let mut all = others.unwrap_or_default();
-    all.insert(anchor, own);
-    let response = |part: &Part| {
-        let response = all.remove(&part.store).flatten();
-        response.ok_or(Failure::AnswerLost { store: part.store })
-    };
-    parts.iter().map(response).collect()
+    /// Runs a transaction until it is decided. Cancels it some time before the request times out at
+    /// `end`. This leaves time to record the abort, and to tell the client that nothing has
+    /// changed.
+    async fn decide(&self, ongoing: &mut Ongoing, end: Instant) -> Result<Committed, CommitError> {
+        if let Ok(outcome) = timeout_at(end - self.request_timeout / 4, ongoing.outcome()).await {
+            return outcome;
+        }
+        ongoing.cancel();
+        timeout_at(end, ongoing.outcome()).await.unwrap_or(Err(CommitError::Unknown))
+    }
 }
 
 /// Whether a store refused a command because the permissions changed. Such a change happened after

@@ -16,10 +16,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::{
-    Route,
-    answers::{Answers, Report},
-};
+use super::{Route, answers::Answers};
 use crate::auth::Credentials;
 
 /// A client's part of a transaction, in the form that the transaction manager stores. The record
@@ -28,20 +25,17 @@ use crate::auth::Credentials;
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(super) struct PartRecord {
-    /// The number of the request that waits for the [`Answers`] of the stores.
-    #[prost(uint64, tag = "1")]
-    request: u64,
     /// The encoded [`TxnRequest`]. The commands for the store contain these bytes unchanged.
-    #[prost(bytes = "bytes", tag = "2")]
+    #[prost(bytes = "bytes", tag = "1")]
     txn: Bytes,
-    #[prost(bytes = "bytes", optional, tag = "3")]
+    #[prost(bytes = "bytes", optional, tag = "2")]
     token: Option<Bytes>,
-    #[prost(string, optional, tag = "4")]
+    #[prost(string, optional, tag = "3")]
     certificate: Option<String>,
 }
 
 impl PartRecord {
-    pub(super) fn encode_part(request: u64, user: &Credentials, txn: &TxnRequest) -> Bytes {
+    pub(super) fn encode_part(user: &Credentials, txn: &TxnRequest) -> Bytes {
         let (token, certificate) = match user {
             Credentials::Token(token) => (Some(Bytes::copy_from_slice(token.as_bytes())), None),
             Credentials::Certificate(name) => (None, Some(name.to_string())),
@@ -49,7 +43,7 @@ impl PartRecord {
             // client's request for a transaction.
             Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => (None, None),
         };
-        Self { request, txn: txn.encode_to_vec().into(), token, certificate }.encode_to_vec().into()
+        Self { txn: txn.encode_to_vec().into(), token, certificate }.encode_to_vec().into()
     }
 
     fn user(&self) -> Credentials {
@@ -111,14 +105,17 @@ impl Store {
     /// Tells the waiting request that the part was refused, and why. `status` comes from the member
     /// that serves the store.
     fn refuse(&self, txn: TxnId, status: Status) -> Refusal {
-        self.answers.report(txn, self.id, Report::Refused(status));
+        self.answers.report(txn, self.id, Err(status));
         Refusal::Rejected(Bytes::new())
     }
 
     async fn carry_out(&self, txn: TxnId, outcome: &Outcome) -> Result<(), ParticipantError> {
         match self.apply_as_member(across::finish(txn, outcome)).await {
             Ok(across::Answer::Finished(response)) => {
-                self.answers.report(txn, self.id, Report::Finished(response));
+                // Only the first command that finishes a committed part returns a response.
+                if let Some(response) = response {
+                    self.answers.report(txn, self.id, Ok(response));
+                }
                 Ok(())
             }
             Ok(across::Answer::NotPrepared) => Err(ParticipantError::NotPrepared),
@@ -144,7 +141,6 @@ impl Store {
         );
         let answer = match &part {
             Some(part) => {
-                self.answers.name(part.request, txn);
                 let command = across::decide_encoded(&proposal, part.txn.clone());
                 self.decide_with_part(&part.user(), command).await
             }
@@ -218,7 +214,6 @@ impl Participant for Store {
         Box::pin(async move {
             let part = PartRecord::decode(part)
                 .map_err(|error| ParticipantError::Unavailable(error.into()))?;
-            self.answers.name(part.request, txn);
             let command =
                 across::prepare_encoded(self.coordinator, txn, part.txn.clone(), patience);
             match self.apply(&part.user(), command).await {

@@ -210,7 +210,9 @@ impl OtherStores {
             if !members.is_empty() {
                 let first = attempts % members.len();
                 members.rotate_left(first);
-                let called = self.order(members, store, user, command.clone());
+                // The future of this call is large. The box keeps it out of the future of `apply`,
+                // which usually needs no call.
+                let called = Box::pin(self.order(members, store, user, command.clone()));
                 let called = if is_step {
                     // If the member does not answer in time, send the step to the next member. The
                     // leader of the store may have changed.
