@@ -45,9 +45,12 @@
 //! the key itself, and the gap up to the next cut. Each cell has one queue. A lock for one key
 //! joins one queue, and a lock for a range joins the queue of every cell in the range. A cut is
 //! removed when no lock needs it, so there are at most two cuts per lock.
+//!
+//! Most locks cover one key. While the table has no lock for a range, all gaps are empty, so the
+//! table does not search for the gap around a key.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     iter,
     ops::Bound,
 };
@@ -168,6 +171,8 @@ struct Owner {
 pub struct LockTable {
     /// The cuts, by key. The cut at the empty key always exists.
     cuts: BTreeMap<Bytes, Cut>,
+    /// The number of locks for ranges that transactions hold or wait for.
+    ranges: usize,
     owners: BTreeMap<Ticket, Owner>,
     tickets: BTreeMap<TxnId, Ticket>,
     last: Ticket,
@@ -242,6 +247,7 @@ impl LockTable {
     pub fn new(locks_max: usize, waiting_max: usize) -> Self {
         Self {
             cuts: BTreeMap::from([(Bytes::new(), Cut::default())]),
+            ranges: 0,
             owners: BTreeMap::new(),
             tickets: BTreeMap::new(),
             last: 0,
@@ -293,11 +299,12 @@ impl LockTable {
         let mut blocked = 0;
         // Make all cuts before this transaction joins a queue. A cut updates the `blocked` count of
         // every queued transaction, but the count of this transaction is not stored yet.
-        for key in wanted.iter().flat_map(|lock| lock.span.ends()) {
-            self.cut(key);
+        self.ranges += ranges_in(&wanted);
+        if self.ranges > 0 {
+            wanted.iter().flat_map(|lock| lock.span.ends()).for_each(|key| self.cut(key));
         }
         for lock in &wanted {
-            change_cells(&mut self.cuts, &lock.span, |cell| {
+            let mut join = |cell: &mut Cell| {
                 let is_new = cell.join(ticket, lock.exclusive);
                 if free {
                     // Nothing blocks any transaction in this cell.
@@ -305,7 +312,11 @@ impl LockTable {
                 } else {
                     blocked += usize::from(is_new);
                 }
-            });
+            };
+            match &lock.span {
+                Span::Key(key) => join(&mut self.cuts.entry(key.clone()).or_default().key),
+                range => change_cells(&mut self.cuts, range, join),
+            }
         }
         self.locks += counted;
         self.tickets.insert(txn, ticket);
@@ -334,17 +345,27 @@ impl LockTable {
         };
         self.waiting -= usize::from(blocked > 0);
         let before = granted.len();
-        for lock in &locks {
-            change_cells(&mut self.cuts, &lock.span, |cell| {
-                cell.leave(ticket);
-                cell.advance(&mut self.owners, granted);
-            });
+        let mut leave = |cell: &mut Cell| {
+            cell.leave(ticket);
+            cell.advance(&mut self.owners, granted);
+        };
+        if self.ranges == 0 {
+            for key in locks.iter().flat_map(|lock| lock.span.ends()) {
+                let Entry::Occupied(mut cut) = self.cuts.entry(key.clone()) else { continue };
+                leave(&mut cut.get_mut().key);
+                if cut.get().key.queue.is_empty() && !key.is_empty() {
+                    cut.remove();
+                }
+            }
+        } else {
+            locks.iter().for_each(|lock| change_cells(&mut self.cuts, &lock.span, &mut leave));
+            for key in locks.iter().flat_map(|lock| lock.span.ends()) {
+                self.remove_unused_cut(key);
+            }
+            self.ranges -= ranges_in(&locks);
         }
         self.waiting -= granted.len() - before;
         self.locks -= counted;
-        for key in locks.iter().flat_map(|lock| lock.span.ends()) {
-            self.remove_unused_cut(key);
-        }
     }
 
     /// The current counters.
@@ -380,9 +401,12 @@ impl LockTable {
     }
 
     /// Whether `test` is true for a cell that overlaps the span. This also works if the table has
-    /// no cuts at the ends of the span.
+    /// no cuts at the ends of the span. `test` must be false for an empty cell.
     fn any_cell(&self, span: &Span, test: impl Fn(&Cell) -> bool) -> bool {
         match span {
+            Span::Key(key) if self.ranges == 0 => {
+                self.cuts.get(key).is_some_and(|cut| test(&cut.key))
+            }
             Span::Key(key) => {
                 let below = self.cuts.range::<Bytes, _>(..=key).next_back();
                 below.is_some_and(|(at, cut)| test(if at == key { &cut.key } else { &cut.gap }))
@@ -431,6 +455,10 @@ impl LockTable {
         }
         self.cuts.remove(key);
     }
+}
+
+fn ranges_in(locks: &[Lock]) -> usize {
+    locks.iter().filter(|lock| matches!(lock.span, Span::Range(..))).count()
 }
 
 /// Calls `change` for each cell of a span, in ascending order. The table must already have cuts at

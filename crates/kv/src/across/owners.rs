@@ -1,11 +1,7 @@
 //! A store's replicated state for transactions across stores: its prepared parts, its decisions,
 //! the locks, and the commands that wait for locks.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_api::{
@@ -23,6 +19,7 @@ use conclave_twopc::{
     resource::{Deferred, Effect, Input, ResourceError},
 };
 use prost::Message;
+use rustc_hash::FxHashMap;
 
 use super::{Answer, Branch, locks};
 use crate::command::{self, AnyOperation, KvError};
@@ -73,6 +70,9 @@ pub(super) enum Role {
 pub(super) struct Owner {
     pub(super) txn: TxnId,
     pub(super) role: Role,
+    /// The position of the command in the order in which the commands asked for their locks. Only
+    /// this order matters, so checkpoints do not store the numbers.
+    pub(super) arrival: u64,
     /// The log position of the command.
     pub(super) slot: Slot,
     pub(super) command: Bytes,
@@ -91,6 +91,7 @@ impl Owner {
         Self {
             txn,
             role,
+            arrival: 0,
             slot: entry.slot,
             // Copy the payload. It can be a small slice of a large buffer, and keeping the slice
             // would keep the whole buffer in memory.
@@ -127,6 +128,9 @@ impl Owner {
     }
 }
 
+/// Waiting commands that now have their locks, ordered by [`Owner::arrival`].
+pub(super) type Granted = BTreeSet<(u64, TxnId)>;
+
 /// Changes in the state of transactions. The store must notify its observers about these changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Report {
@@ -145,10 +149,12 @@ pub(crate) struct Across {
     /// first epoch to a coordinator.
     pub(super) decisions: Option<Decisions>,
     locks: LockTable,
-    /// The commands that hold locks or wait for them, by arrival number. The lock table grants
-    /// locks in this order.
-    pub(super) owners: BTreeMap<u64, Owner>,
-    arrivals: BTreeMap<TxnId, u64>,
+    /// The commands that hold locks or wait for them.
+    owners: FxHashMap<TxnId, Owner>,
+    /// The last number in [`Owner::arrival`].
+    arrivals: u64,
+    /// A reusable buffer for the effects of `participant`.
+    effects: Vec<Effect>,
     bytes: usize,
     /// Whether locks were released since the last [`Report`] to the store's observers.
     has_released: bool,
@@ -180,8 +186,9 @@ impl Across {
             participant: ResourceManager::new(NO_TIME, config, Arc::new(Branch), records),
             decisions: None,
             locks: LockTable::new(LOCKS_MAX, WAITING_MAX),
-            owners: BTreeMap::new(),
-            arrivals: BTreeMap::new(),
+            owners: FxHashMap::default(),
+            arrivals: 0,
+            effects: Vec::new(),
             bytes: 0,
             has_released: false,
             was_pending: false,
@@ -257,30 +264,32 @@ impl Across {
             LockError::Full => Refusal::Full,
             LockError::Conflict | LockError::Again(_) => Refusal::Conflict,
         })?;
-        // Only the order of the arrival numbers matters. So checkpoints do not store them, and a
-        // restored state counts from 0 again.
-        let arrival = self.owners.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.bytes = bytes;
-        self.arrivals.insert(owner.txn, arrival);
-        self.owners.insert(arrival, owner);
+        (self.bytes, self.arrivals) = (bytes, self.arrivals + 1);
+        self.owners.insert(owner.txn, Owner { arrival: self.arrivals, ..owner });
         Ok(acquired == Acquired::Granted)
     }
 
-    /// Removes a command and releases its locks. If a waiting command now has all its locks, its
-    /// arrival number is added to `granted`.
-    pub(super) fn release(&mut self, txn: TxnId, granted: &mut BTreeSet<u64>) {
-        let Some(arrival) = self.arrivals.remove(&txn) else { return };
-        if let Some(owner) = self.owners.remove(&arrival) {
-            self.bytes -= owner.command.len();
-        }
+    /// Removes a command and releases its locks. Adds the waiting commands that now have all their
+    /// locks to `granted`.
+    pub(super) fn release(&mut self, txn: TxnId, granted: &mut Granted) {
+        let Some(owner) = self.owners.remove(&txn) else { return };
+        self.bytes -= owner.command.len();
         let mut txns = Vec::new();
         self.locks.release(txn, &mut txns);
-        granted.extend(txns.iter().filter_map(|txn| self.arrivals.get(txn)));
+        granted.extend(txns.into_iter().filter_map(|txn| self.arrival(txn)));
         self.has_released = true;
     }
 
     pub(super) fn owner(&mut self, txn: TxnId) -> Option<&mut Owner> {
-        self.owners.get_mut(self.arrivals.get(&txn)?)
+        self.owners.get_mut(&txn)
+    }
+
+    /// The commands that hold locks or wait for them, in the order of their arrival. The lock table
+    /// grants locks in this order.
+    pub(super) fn owners(&self) -> Vec<&Owner> {
+        let mut owners: Vec<&Owner> = self.owners.values().collect();
+        owners.sort_unstable_by_key(|owner| owner.arrival);
+        owners
     }
 
     /// Whether the request to decide `txn` is still waiting for locks. The store needs these locks
@@ -289,8 +298,9 @@ impl Across {
         self.owner(txn).is_some_and(|owner| owner.role == Role::Decision)
     }
 
-    pub(super) fn arrival(&self, txn: TxnId) -> Option<u64> {
-        self.arrivals.get(&txn).copied()
+    /// The element that stands for a command in [`Granted`].
+    pub(super) fn arrival(&self, txn: TxnId) -> Option<(u64, TxnId)> {
+        self.owners.get(&txn).map(|owner| (owner.arrival, txn))
     }
 
     /// Adds a client that waits for the answer to a command.
@@ -306,13 +316,12 @@ impl Across {
     /// or `None` if the participant still waits for the store's vote.
     pub(super) fn step(&mut self, input: Input) -> Result<Option<Reply>, ResourceError> {
         self.participant.step(NO_TIME, input)?;
-        let mut effects = Vec::new();
-        self.participant.drain(&mut effects);
+        self.participant.drain(&mut self.effects);
         // The participant may ask to write a durable record before it replies. No write is needed,
         // because the current log entry is already durable. So return the reply at once. Ignore all
         // other effects: the caller carries out the outcome itself.
         let mut reply = None;
-        for effect in effects {
+        for effect in self.effects.drain(..) {
             match effect {
                 Effect::Reply { reply: given, .. } => reply = Some(given),
                 Effect::Persist { then, .. } => {
@@ -333,7 +342,7 @@ impl Across {
     pub(super) fn vote(&mut self, txn: TxnId, vote: Result<Vote, Refusal>) -> Answer {
         if let (Ok(vote), Some(owner)) = (&vote, self.owner(txn)) {
             owner.vote = Some(vote.clone());
-            owner.clients.clear();
+            owner.clients = Vec::new();
         }
         let refusal = vote.as_ref().err().cloned();
         match self.step(Input::Ready { txn, vote }) {

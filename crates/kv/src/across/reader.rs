@@ -60,7 +60,7 @@ impl Reader {
     #[must_use]
     pub fn prepared(&self) -> Vec<PreparedPart> {
         let state = self.shared.state.peek();
-        let owners = state.across.iter().flat_map(|across| across.owners.values());
+        let owners = state.across.iter().flat_map(|across| across.owners());
         let prepared = owners.filter(|owner| owner.role == Role::Part && owner.vote.is_some());
         prepared
             .map(|owner| {
@@ -77,7 +77,7 @@ impl Reader {
     #[must_use]
     pub fn parts(&self) -> Vec<(TxnId, NodeId)> {
         let state = self.shared.state.peek();
-        let owners = state.across.iter().flat_map(|across| across.owners.values());
+        let owners = state.across.iter().flat_map(|across| across.owners());
         let parts = owners.filter(|owner| owner.role == Role::Part);
         parts.map(|owner| (owner.txn, owner.coordinator)).collect()
     }

@@ -121,7 +121,7 @@ impl Across {
     fn records(&self) -> Vec<Record> {
         let decisions = self.decisions.iter().flat_map(|decisions| decisions.records());
         let promises = self.participant.records();
-        let owners = self.owners.values().map(|owner| Record::LockOwner(owner.record()));
+        let owners = self.owners().into_iter().map(|owner| Record::LockOwner(owner.record()));
         #[cfg(feature = "mutants")]
         let owners = owners.filter(|_| !conclave_consensus::Mutant::LocksNotInCheckpoint.is_on());
         decisions
@@ -183,6 +183,7 @@ impl Owner {
         Ok(Self {
             txn,
             role,
+            arrival: 0,
             slot: Slot(slot),
             command,
             coordinator,

@@ -153,15 +153,15 @@ impl Execution<'_> {
         #[cfg(feature = "mutants")]
         let txn = without_anchor(txn);
         let across = state.across();
-        let owner = across.owner(txn).filter(|owner| owner.role == Role::Part).cloned();
         let request = Request::Finish { outcome: outcome.clone(), receipt: Bytes::new() };
         let promise = across.step(Input::Request { txn, request });
         let mut response = None;
-        if let Some(owner) = owner {
+        if let Some(owner) = across.owner(txn).filter(|owner| owner.role == Role::Part) {
             if owner.vote.is_none() {
                 self.reply_late(&owner.clients, &Answer::Refused(Refusal::Late).encode());
             } else if let Outcome::Commit(path) = &outcome {
-                response = Some(self.run_branch(state, &owner.part()?, path, answers));
+                let part = owner.part()?;
+                response = Some(self.run_branch(state, &part, path, answers));
             }
             self.release(state, txn);
         }
@@ -285,7 +285,7 @@ impl Execution<'_> {
             let standing = across.decisions.as_ref().map(|decisions| decisions.standing(txn));
             standing == Some(Err(LogRefusal::EpochEnded))
         };
-        let waiting = across.owners.values().filter(|owner| owner.role == Role::Decision);
+        let waiting = across.owners().into_iter().filter(|owner| owner.role == Role::Decision);
         let ended: Vec<TxnId> =
             waiting.map(|owner| owner.txn).filter(|txn| has_ended(*txn)).collect();
         for txn in ended {

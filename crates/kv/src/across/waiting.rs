@@ -1,8 +1,6 @@
 //! Lets commands wait for locks of transactions across stores, and runs the commands when they have
 //! their locks.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use conclave_api::{
     conclave::kv::v1::{
@@ -16,7 +14,7 @@ use conclave_twopc::{Patience, TxnId};
 
 use super::{
     locks,
-    owners::{Owner, Role},
+    owners::{Granted, Owner, Role},
 };
 use crate::{
     command::{self, AnyOperation, Decoded, KvError, Reply},
@@ -80,11 +78,10 @@ impl Execution<'_> {
     /// Releases the locks of a transaction. Then runs the commands that now have their locks, in
     /// the order of their arrival.
     pub(super) fn release(&mut self, state: &mut StateGuard<'_>, txn: TxnId) {
-        let mut granted = BTreeSet::new();
+        let mut granted = Granted::new();
         state.across().release(txn, &mut granted);
-        while let Some(arrival) = granted.pop_first() {
-            let Some(owner) = state.across().owners.get(&arrival).cloned() else { continue };
-            let txn = owner.txn;
+        while let Some((_, txn)) = granted.pop_first() {
+            let Some(owner) = state.across().owner(txn).cloned() else { continue };
             let keeps_locks = self.resume(state, owner, &mut granted).unwrap_or_else(|error| {
                 // The store has already decoded this command once, before the command began to
                 // wait.
@@ -102,7 +99,7 @@ impl Execution<'_> {
         &mut self,
         state: &mut StateGuard<'_>,
         owner: Owner,
-        granted: &mut BTreeSet<u64>,
+        granted: &mut Granted,
     ) -> Result<bool, KvError> {
         let command = command::decode(owner.command.clone())?;
         let operation = match command.operation {

@@ -176,8 +176,10 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
             random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((random >> 33) % below) as u8
     };
-    let key = |at: u8| Bytes::copy_from_slice(&[at]);
-    for keys in [4, 12, 60] {
+    // The first key is empty, because the table treats this key specially.
+    let key = |at: u8| if at == 0 { Bytes::new() } else { Bytes::copy_from_slice(&[at]) };
+    // The table works differently while it has no lock for a range, so some runs have few of them.
+    for (keys, one_range_in) in [(4, 4), (12, 4), (60, 4), (4, 40), (12, 40)] {
         let (mut table, mut dumb, mut granted) = (table(), Dumb::default(), Vec::new());
         let mut accepted = 0;
         for number in 0..20_000 {
@@ -189,7 +191,8 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
                 let spans: Spans = (0..=draw(3))
                     .map(|_| {
                         let from = draw(keys);
-                        (from, from + 1 + if draw(4) == 0 { draw(keys) } else { 0 }, draw(2) == 0)
+                        let more = if draw(one_range_in) == 0 { draw(keys) } else { 0 };
+                        (from, from + 1 + more, draw(2) == 0)
                     })
                     .collect();
                 let lock = |&(from, to, exclusive): &(u8, u8, bool)| {
