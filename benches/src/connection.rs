@@ -272,6 +272,14 @@ impl Connection {
         Ok(Connection { store: Some(HeaderValue::from_str(name)?), ..self.clone() })
     }
 
+    /// Calls [`in_store`](Self::in_store) for each connection.
+    ///
+    /// # Errors
+    /// Fails if `name` is not a valid header value.
+    pub fn all_in_store(connections: &[Connection], name: &str) -> Result<Vec<Connection>> {
+        connections.iter().map(|connection| connection.in_store(name)).collect()
+    }
+
     /// Returns a handle for reads with this consistency level. The handle uses the same HTTP/2
     /// connection.
     ///

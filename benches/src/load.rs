@@ -222,10 +222,7 @@ impl Client {
     fn new(plan: &Plan, index: usize, connections: &[Connection]) -> Result<Self> {
         let random = Random::new(index as u64 + 1);
         let connections = match index.checked_rem(plan.stores.len()) {
-            Some(store) => {
-                let store = &plan.stores[store];
-                connections.iter().map(|way| way.in_store(store)).collect::<Result<_>>()?
-            }
+            Some(store) => Connection::all_in_store(connections, &plan.stores[store])?,
             None => connections.to_vec(),
         };
         let plan = plan.clone();

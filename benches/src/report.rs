@@ -10,6 +10,9 @@ use std::fmt::{self, Write};
 use crate::load::Measured;
 use crate::side_by_side::Point;
 
+/// Minimum CPU time per operation, in microseconds, of a thread that a report shows.
+pub(crate) const THREAD_CPU_US_MIN: f64 = 0.05;
+
 /// The medians of one workload with one number of clients.
 #[derive(Clone, Copy, Debug)]
 struct Row {
@@ -147,7 +150,7 @@ fn write_breakdown(out: &mut String, points: &[Point], subject: &str, what: &str
         writeln!(out, "{what}, {subject}, {clients} clients, all nodes together:")?;
         writeln!(out, "  {:<16}{:>10}{:>12}  what it does", "thread", "CPU us", "waits")?;
         for (name, (cpu_us, waits)) in threads {
-            if cpu_us / rounds >= 0.05 {
+            if cpu_us / rounds >= THREAD_CPU_US_MIN {
                 writeln!(
                     out,
                     "  {name:<16}{:>10.1}{:>12.3}  {}",

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use conclave_api::conclave::v1::{CreateRequest, Store};
 
-use crate::connection::Call;
+use crate::connection::{Call, Connection};
 use crate::load::{self, Measured};
 use crate::report::{self, median, select};
 use crate::side_by_side::{Course, Point};
@@ -84,8 +84,7 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     let mut connections = running.connect(1).await?;
     let request = CreateRequest { name: SECOND_STORE.to_owned(), ..CreateRequest::default() };
     connections[0].ask::<Store>(Call::StoreCreate, &request).await.context("creating a store")?;
-    let second = connections.iter().map(|connection| connection.in_store(SECOND_STORE));
-    let second = second.collect::<Result<Vec<_>>>()?;
+    let second = Connection::all_in_store(&connections, SECOND_STORE)?;
     // Write each key twice, because the first change of a key costs more than later changes.
     // Otherwise the comparison would be unfair: a slow workload rarely changes a key twice, so a
     // larger share of its writes would pay this cost than in a fast workload.

@@ -171,8 +171,7 @@ impl Writers {
                 }
                 let mut writers = JoinSet::new();
                 for store in written.iter() {
-                    let connections = connections.iter().map(|way| way.in_store(store));
-                    let connections = connections.collect::<Result<_>>()?;
+                    let connections = Connection::all_in_store(&connections, store)?;
                     writers.spawn(write(connections, store.clone(), Arc::clone(&theirs)));
                 }
                 while let Some(ended) = writers.join_next().await {

@@ -13,6 +13,7 @@ use super::{Sizes, create, median, name, row};
 use crate::arrivals;
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
+use crate::report::THREAD_CPU_US_MIN;
 use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
 
@@ -37,7 +38,7 @@ async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Me
     let measured = load::run(&plan, &running.connect(each).await?, &running.pids()).await?;
     let error = measured.error.as_deref().unwrap_or_default();
     ensure!(measured.errors == 0, "{} puts failed: {error}", measured.errors);
-    let threads = measured.threads.iter().filter(|(_, cpu_us, _)| *cpu_us >= 0.05);
+    let threads = measured.threads.iter().filter(|(_, cpu_us, _)| *cpu_us >= THREAD_CPU_US_MIN);
     let threads: Vec<_> = threads.map(|(name, cpu_us, _)| format!("{name} {cpu_us:.1}")).collect();
     eprintln!(
         "  {} stores: {:.0} puts/s, CPU {:.1} us ({})",
@@ -59,8 +60,8 @@ async fn cpu_us(subject: &Subject, stores: &[String], used: usize, sizes: &Sizes
     let connections = running.connect(1).await?;
     create(&connections, 0..stores.len()).await?;
     for store in &stores[..used] {
-        let ways: Result<Vec<_>> = connections.iter().map(|way| way.in_store(store)).collect();
-        fill(&ways?, keys_per_store(used, sizes), &Arc::default()).await?;
+        let connections = Connection::all_in_store(&connections, store)?;
+        fill(&connections, keys_per_store(used, sizes), &Arc::default()).await?;
     }
     let measured = write(&running, &stores[..used], sizes).await?;
     running.stop().await?;
