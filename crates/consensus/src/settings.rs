@@ -66,7 +66,7 @@ pub struct Settings {
     /// log. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Number of entries below a checkpoint that stay in the log, so that lagging followers can
-    /// catch up without a snapshot. If the disk is almost full, the host can
+    /// catch up without a snapshot. If the disk is almost full or the group is idle, the host can
     /// [remove](crate::Consensus::cut_log) these entries. Default 5,000.
     pub compaction_margin_entries: u64,
     /// Maximum number of entries below a checkpoint that the log keeps while a live follower still

@@ -130,7 +130,8 @@ pub static FLAGS: &[Flag] = &[
         Number,
         "5000",
         "Minimum number of saved entries that the log keeps. They let members that lag behind \
-         catch up without a snapshot.",
+         catch up without a snapshot. An idle store other than `default` keeps only 128 entries \
+         if all its members are running.",
     ),
     served(
         "snapshot-serve-bytes-per-second",

@@ -102,8 +102,11 @@ pub(super) fn hurried(boot: Boot, election_timeout: Duration) -> Boot {
 
 /// Returns the settings of the catalog's group and of all stores except `default`. While such a
 /// group has no work, it sleeps: its leader sends no heartbeats.
+///
+/// Such a group also keeps no log entries in memory that it no longer needs. A cache for each group
+/// would add up, and an idle group would never release its cache.
 pub(super) fn sleeping(config: &Config) -> Settings {
-    Settings { quiesce: true, ..config.consensus_settings() }
+    Settings { quiesce: true, cache_kept_bytes: 0, ..config.consensus_settings() }
 }
 
 /// Adds the group to `changes` when this node becomes the leader of the group. Also adds it when

@@ -181,6 +181,11 @@ impl Nodes {
         }
     }
 
+    pub(super) fn are_alive(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let heard = |node| self.nodes.get(node)?.heard;
+        nodes.iter().all(|node| heard(node).is_some_and(|heard| heard.lives))
+    }
+
     fn disk_stalls(&self, now: Time) -> bool {
         self.writing.iter().any(|(_, (since, _))| now.since(*since) >= self.lasts)
     }
@@ -290,5 +295,24 @@ impl Host {
         self.nodes.share(group, &g.nodes, &after);
         g.nodes = after;
         g.refresh_at = Time(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{HostConfig, HostInput};
+
+    #[test]
+    fn nodes_are_alive_only_while_each_of_them_sends_heartbeats() {
+        let alive_every = Some(Duration::from_millis(100));
+        let mut host = Host::new(HostConfig { alive_every, ..HostConfig::of(NodeId(1), Epoch(1)) });
+        let others = BTreeSet::from([NodeId(2), NodeId(3)]);
+        host.nodes.share(GroupId(16), &BTreeSet::new(), &others);
+        for (ms, from, are_alive) in [(0, 2, false), (10, 3, true), (1_005, 3, false)] {
+            host.step(Time(0).after(Duration::from_millis(ms)), HostInput::Tick);
+            host.alive(NodeId(from), Epoch(1));
+            assert_eq!(host.nodes.are_alive(&others), are_alive, "after {ms} ms");
+        }
     }
 }

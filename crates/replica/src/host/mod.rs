@@ -375,6 +375,15 @@ impl Host {
         g.core.cut_log(below);
     }
 
+    /// Like [`cut_log`](Self::cut_log), for a group that has had no work for some time. Does
+    /// nothing unless all nodes of the group are alive, because a node that returns can need the
+    /// entries.
+    pub(crate) fn cut_idle_log(&mut self, group: GroupId, below: Slot) {
+        if self.groups.get(group).is_some_and(|g| self.nodes.are_alive(&g.nodes)) {
+            self.cut_log(group, below);
+        }
+    }
+
     /// Appends the pending effects to `out`, in the order in which they must be carried out.
     pub fn drain(&mut self, out: &mut Vec<HostEffect>) {
         // `collect` can add groups to `touched` during the loop, so check the length in each

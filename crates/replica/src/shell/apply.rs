@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{Entry, GroupId, Mark, SnapshotMeta, Time};
+use conclave_consensus::{Entry, GroupId, Mark, Slot, SnapshotMeta, Time};
 use conclave_storage::{Replies, SnapshotSink, SnapshotSource, StateError, scheduling};
 
 use super::{
@@ -72,6 +72,16 @@ const ENTRIES_PER_PART: usize = 32;
 /// results.
 const ENTRIES_PER_REPORT: usize = 128;
 
+/// Number of turns to [unload](Unloading) without new work after which a group counts as idle. A
+/// state machine needs up to two turns to unload its data.
+const IDLE_TURNS: u32 = 3;
+/// Number of turns after which an idle group asks again for a shorter log. The host ignores the
+/// request while a node of the group is down.
+const CUT_TURNS: u32 = 32;
+/// Number of entries that an idle group keeps in its log. A hardly used group keeps its whole log,
+/// so its new replicas need no snapshot.
+const IDLE_ENTRIES: u64 = 128;
+
 /// Results that the thread will report together: replies for clients, and inputs for the host.
 #[derive(Default)]
 struct ApplyResults {
@@ -131,6 +141,8 @@ struct Applying {
     /// Multi-Paxos, the others may still need a removed replica for some time, because it may be
     /// the only replica that knows that the removal is chosen.
     is_released: bool,
+    /// The number of turns to unload since the group had work or unsaved changes.
+    idle_turns: u32,
     /// Set if the group must end. The group ends only after its running checkpoint has finished.
     ending: Option<Ending>,
 }
@@ -142,20 +154,31 @@ struct Unloading {
     began: Time,
     /// The number of groups that have already had their turn in this period.
     done: usize,
+    /// Whether a group has become idle in this period.
+    has_freed: bool,
 }
 
 impl Unloading {
-    fn proceed(&mut self, now: Time, groups: &mut Groups<Applying>, results: &mut ApplyResults) {
+    fn proceed(
+        &mut self,
+        shared: &Shared,
+        now: Time,
+        groups: &mut Groups<Applying>,
+        results: &mut ApplyResults,
+    ) {
         let share = now.since(self.began).div_duration_f64(self.period).min(1.0);
         let due = (groups.len() as f64 * share) as usize;
         for (_, of) in groups.iter_mut().take(due).skip(self.done) {
             if of.group.is_isolated {
-                of.run(results, |of, _| of.applier.unload());
+                of.run(results, |of, results| self.has_freed |= of.unload(results));
             }
         }
         self.done = due;
         if share >= 1.0 {
             (self.began, self.done) = (now, 0);
+            if std::mem::take(&mut self.has_freed) {
+                shared.catchups.push(CatchupJob::ReleaseMemory);
+            }
         }
     }
 }
@@ -171,8 +194,12 @@ pub(super) fn run(
     let mut groups: Groups<Applying> = Groups::default();
     // Groups that may need a checkpoint.
     let mut watched = Vec::new();
-    let mut unloading =
-        unload_after.map(|period| Unloading { period, began: clock::now(), done: 0 });
+    let mut unloading = unload_after.map(|period| Unloading {
+        period,
+        began: clock::now(),
+        done: 0,
+        has_freed: false,
+    });
     for (id, applier) in appliers {
         let Some(group) = shared.groups.read(id, Arc::clone) else { continue };
         groups.insert(id, Applying::new(group, Box::new(applier), &mut results));
@@ -197,6 +224,7 @@ pub(super) fn run(
                 }
                 ApplyJob::Work { group, work } => {
                     let Some(of) = groups.get_mut(group) else { continue };
+                    of.idle_turns = 0;
                     if !std::mem::replace(&mut of.is_watched, true) {
                         watched.push(group);
                     }
@@ -262,7 +290,7 @@ pub(super) fn run(
                 of.is_watched
             });
             if let Some(unloading) = &mut unloading {
-                unloading.proceed(now, &mut groups, &mut results);
+                unloading.proceed(shared, now, &mut groups, &mut results);
             }
         }
     }
@@ -281,6 +309,7 @@ impl Applying {
             is_loading: false,
             is_watched: true,
             is_released: false,
+            idle_turns: 0,
             ending: None,
         };
         of.end_if_removed(results);
@@ -309,6 +338,20 @@ impl Applying {
             results.replies.truncate(results.valid_replies);
             self.fail(results, GroupEnd::Panicked("state machine"));
         }
+    }
+
+    /// Lets the state machine unload its data. If the group is idle, also asks for a shorter log.
+    /// Returns whether the group has just become idle.
+    fn unload(&mut self, results: &mut ApplyResults) -> bool {
+        self.applier.unload();
+        self.idle_turns =
+            if self.applier.needs_no_checkpoint() { self.idle_turns.saturating_add(1) } else { 0 };
+        let applied = self.applier.applied().0;
+        if self.idle_turns % CUT_TURNS == IDLE_TURNS && applied > IDLE_ENTRIES {
+            let below = Slot(applied - IDLE_ENTRIES + 1);
+            results.inputs.push(ShellInput::CutIdleLog { group: self.group.id, below });
+        }
+        self.idle_turns == IDLE_TURNS
     }
 
     fn is_usable(&self) -> bool {

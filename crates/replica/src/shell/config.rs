@@ -34,6 +34,10 @@ pub struct ShellConfig {
     /// The actual idle time is between this value and twice this value. This setting affects only
     /// groups that were added to the running shell. `None`, the default, means that no group
     /// unloads its data.
+    ///
+    /// After about three times this time without new entries or unsaved changes, such a group also
+    /// cuts its log to the last 128 entries. It does so only if all its other nodes send heartbeats
+    /// ([`HostConfig::alive_every`]).
     pub unload_after: Option<Duration>,
     /// Receives events of the groups, for example for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,

@@ -89,6 +89,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     host.add_learner(now, group, id, learner);
                 }
                 ShellInput::CutLog { group, below } => host.cut_log(group, below),
+                ShellInput::CutIdleLog { group, below } => host.cut_idle_log(group, below),
                 ShellInput::Durable { mut then } => {
                     for (to, packet) in then.drain(..) {
                         out.packets.entry(to).or_default().push(packet);

@@ -88,6 +88,11 @@ pub(super) enum ShellInput {
         group: GroupId,
         below: Slot,
     },
+    /// The group is idle, so it may remove its log entries below a slot.
+    CutIdleLog {
+        group: GroupId,
+        below: Slot,
+    },
     /// Adds a learner whose id the caller has assigned.
     AddLearner {
         group: GroupId,

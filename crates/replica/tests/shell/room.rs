@@ -1,11 +1,8 @@
 //! Tests full disks: a node waits for free space, and then continues without a restart.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
 use conclave_consensus::{Entry, Membership, NodeId, ProposalId, ReplicaId, Slot, SnapshotMeta};
@@ -13,16 +10,7 @@ use conclave_replica::{Job, Replies, Room, SnapshotSink, SnapshotSource, StateMa
 use conclave_storage::{LogStore as _, StateError};
 use conclave_transport::MemoryNetwork;
 
-use crate::fixture::{GROUP, Node, Sum, add, start, start_with, within};
-
-async fn until(condition: impl Fn() -> bool) {
-    within(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
-}
+use crate::fixture::{GROUP, Node, Sum, add, start, start_with, until, within};
 
 fn give(node: &Node, room: Room) {
     *node.log.room.lock() = room;

@@ -1,5 +1,5 @@
 //! Tests groups that were added to a running shell: a group unloads its unused data from memory,
-//! and reloading the data does not block other groups.
+//! and reloading the data does not block other groups. An idle group shortens its log.
 
 use std::{
     sync::{
@@ -10,14 +10,16 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{Entry, GroupId, Membership, NodeId, ProposalId, ReplicaId, SnapshotMeta};
+use conclave_consensus::{
+    Entry, GroupId, Membership, NodeId, ProposalId, ReplicaId, Slot, SnapshotMeta,
+};
 use conclave_replica::{
     GroupEnd, GroupSetup, Job, ProposeError, Replies, SnapshotSink, SnapshotSource, StateMachine,
 };
-use conclave_storage::StateError;
+use conclave_storage::{LogStore as _, StateError};
 use parking_lot::Mutex;
 
-use crate::fixture::{Node, Sum, add, add_to, setup, start, within};
+use crate::fixture::{Node, Sum, add, add_to, setup, start, until, within};
 
 const ADDED: GroupId = GroupId(16);
 
@@ -48,6 +50,15 @@ impl Job for Load {
     }
 }
 
+#[derive(Debug)]
+struct Checkpoint;
+
+impl Job for Checkpoint {
+    fn run(self: Box<Self>) -> Result<(), StateError> {
+        Ok(())
+    }
+}
+
 impl StateMachine for Lazy {
     fn apply(
         &mut self,
@@ -72,7 +83,7 @@ impl StateMachine for Lazy {
     }
 
     fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
-        None
+        Some(Box::new(Checkpoint))
     }
 
     fn checkpointed(&mut self) {}
@@ -113,12 +124,7 @@ async fn unloaded() -> (Vec<Node>, Arc<AtomicUsize>, mpsc::Sender<Loaded>) {
 async fn other_groups_serve_while_a_group_loads_its_data() {
     let (nodes, unloaded, allow) = unloaded().await;
     let handle = &nodes[0].handle;
-    let idle = async {
-        while unloaded.load(SeqCst) < 2 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    within(idle).await;
+    until(|| unloaded.load(SeqCst) >= 2).await;
     let mut role = handle.role(ADDED).unwrap();
     within(role.wait_for(|role| role.serving)).await.unwrap();
     within(handle.read_barrier(ADDED)).await.unwrap();
@@ -154,12 +160,7 @@ async fn a_group_can_stop_while_it_loads_its_data() {
         let handle = handle.clone();
         tokio::spawn(async move { add_to(&handle, ADDED, 3).await })
     };
-    let is_committed = async {
-        while handle.committed(ADDED).0 < 2 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    within(is_committed).await;
+    until(|| handle.committed(ADDED).0 >= 2).await;
     let stopping = {
         let handle = handle.clone();
         tokio::spawn(async move { handle.stop_group(ADDED).await })
@@ -169,4 +170,41 @@ async fn a_group_can_stop_while_it_loads_its_data() {
     allow.send(Ok(())).unwrap();
     within(stopping).await.unwrap();
     assert_eq!(add(&handle, 1).await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_group_shortens_its_log_unless_a_member_is_missing() {
+    const INCOMPLETE: GroupId = GroupId(17);
+    let nodes = start(2, |config| {
+        config.unload_after = Some(Duration::from_millis(1));
+        config.checkpoint.entries = 1;
+        config.host.alive_every = Some(Duration::from_millis(10));
+        config.host.alive_for = Duration::from_secs(3_600);
+    });
+    for (group, replicas) in [(INCOMPLETE, 3), (ADDED, 2)] {
+        let members = Membership::of_voters((1..=replicas).map(|n| (ReplicaId(n), NodeId(n))));
+        for (node, id) in nodes.iter().zip(1..) {
+            let machine = Box::new(Lazy {
+                sum: Sum::default(),
+                unloaded: Arc::default(),
+                is_loaded: Arc::new(AtomicBool::new(true)),
+                may_load: Arc::new(Mutex::new(mpsc::channel().1)),
+            });
+            let setup = GroupSetup { machine, ..setup(group, id, ReplicaId(id), &members) };
+            within(node.handle.add_group(setup)).await.unwrap();
+        }
+        // A write can fail during an election. The test needs only a long log.
+        within(async {
+            while nodes[0].handle.applied(group) < Slot(200) {
+                if add_to(&nodes[0].handle, group, 1).await.is_err() {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            }
+        })
+        .await;
+    }
+    for Node { log, handle, .. } in &nodes {
+        until(|| log.state(ADDED).first.0 + 127 == handle.applied(ADDED).0.max(200)).await;
+        assert_eq!(log.state(INCOMPLETE).first, Slot(1), "this group became idle earlier");
+    }
 }
