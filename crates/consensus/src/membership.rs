@@ -60,7 +60,8 @@ pub enum QuorumsError {
 }
 
 impl Quorums {
-    /// Checks that, with `voters` voters, every elect quorum intersects every commit quorum.
+    /// Checks that every elect quorum intersects every commit quorum. `voters` is the number of
+    /// voters in the group.
     ///
     /// # Errors
     /// See [`QuorumsError`].

@@ -15,7 +15,7 @@ use crate::{
     node::{NODES_MAX, Node, NodeId, NodesError, check, check_alike},
 };
 
-/// The bucket of a key if there are `buckets` buckets. The result is 0 if there is no bucket.
+/// The bucket of a key. `buckets` is the number of buckets. If this number is 0, the result is 0.
 #[must_use]
 #[inline]
 pub fn jump(key: KeyHash, buckets: u32) -> u32 {

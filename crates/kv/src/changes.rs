@@ -322,8 +322,8 @@ impl Shared {
         self.changes_in_slices(span, from, bytes_max, |state| RwLockReadGuard::bump(state))
     }
 
-    /// Copies the changes in small slices. Calls `between` between two slices, so that other
-    /// threads can take the lock of the state.
+    /// Copies the changes in small slices. Calls the function `between` before each slice except
+    /// the first, so that other threads can take the lock of the state.
     fn changes_in_slices(
         &self,
         span: Span,

@@ -29,13 +29,14 @@ const ARENA_BYTES: usize = 64 << 10;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
-/// A large store begins a checkpoint once its pending changes (the changes that are only in memory)
-/// reach this size: this many bytes times the number of keys in the store.
+/// Bytes of pending changes that a large store waits for, per key in the store, before it begins a
+/// checkpoint. A change is *pending* while it is only in memory. See [`bytes_min`].
 const PENDING_BYTES_A_KEY: u64 = 12;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
 
-/// Returns how many bytes must be pending before a store with `keys` keys begins a checkpoint.
+/// Returns how many bytes must be pending before a store begins a checkpoint. `keys` is the number
+/// of keys in the store.
 ///
 /// A large store waits for more bytes, to limit write amplification. Each checkpoint adds a sorted
 /// run to the engine, and the engine merges small runs into large ones. With many small runs, the

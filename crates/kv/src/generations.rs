@@ -33,8 +33,8 @@ pub(crate) fn generation(stored: &Bytes, modified: i64) -> Result<Option<Generat
     Ok((!numbers.is_deletion()).then(|| (numbers, stored.slice(value_at..))))
 }
 
-/// Whether the engine's format allows a generation (version of a key) to be stored only in the
-/// index, without a key-value pair of its own.
+/// Whether the engine's format allows a generation to be *alone*. A generation is a version of a
+/// key. It is alone if it is stored only in the index, without a key-value pair of its own.
 pub(crate) fn may_be_alone(checkpoint: Option<&Checkpoint>) -> Result<bool, StateError> {
     let record = checkpoint.map(|checkpoint| read_record(&checkpoint.record)).transpose()?;
     Ok(record.is_some_and(|record| record.format >= FORMAT_WITH_ALONE))

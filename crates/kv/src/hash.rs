@@ -37,9 +37,9 @@ use crate::{
     state::{Shared, State},
 };
 
-/// Number of bytes that each version of a key adds to the size of a *part*, in addition to its
-/// data. A part is the range of keys that one calculation covers. Without this fixed cost, a part
-/// with many tiny versions would take too long.
+/// The fixed cost of each version of a key, in bytes. A version adds this cost and the length of
+/// its data to the size of a *part*. A part is the range of keys that one calculation covers.
+/// Without this fixed cost, a part with many tiny versions would take too long.
 const GENERATION_BYTES: usize = 100;
 
 /// A checksum and the revisions that it covers.

@@ -47,9 +47,9 @@ pub(crate) const FORMAT_OF_SNAPSHOTS: u32 = 4;
 /// The layout in which a newly created key (version 1) can be stored only in the index. A store
 /// switches to this layout with its first checkpoint that is allowed to store keys in this way.
 ///
-/// This layout is older than the feature levels, so it needs no level. Any newer layout must belong
-/// to a [`Feature`](crate::feature::Feature), and must not be written below that feature's level.
-/// This rule lets an operator downgrade to an older version.
+/// This layout existed before Conclave had feature levels, so it needs no level. Any newer layout
+/// must belong to a [`Feature`](crate::feature::Feature), and must not be written below that
+/// feature's level. This rule lets an operator downgrade to an older version.
 pub(crate) const FORMAT_WITH_ALONE: u32 = 5;
 
 /// Whether this version of Conclave can read the layout with this number.

@@ -52,7 +52,8 @@ pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 /// reloading would take too long.
 const UNLOADED_CLIENTS_MAX: usize = 10_000;
 
-/// Estimated memory overhead of an outcome that is not in a checkpoint yet, on top of its bytes.
+/// Estimated memory overhead of each outcome that is not in a checkpoint yet. The total cost of
+/// such an outcome is this overhead plus its encoded length.
 const OUTCOME_COST_BYTES: usize = 112;
 /// Estimated memory for each client whose data has changed since the last checkpoint. Includes the
 /// client's record in the next checkpoint.

@@ -94,9 +94,9 @@ impl Backups {
             let Ok(pause) = pause else { return };
             sleep(pause).await;
             let (began, began_at) = (Instant::now(), utc::now().as_secs());
-            // Apply all acknowledged writes first. After a restart, this member's state can be
-            // older than its last back-up. If catching up takes too long (for example, without a
-            // leader), save the current state anyway.
+            // Apply all acknowledged writes first. After a restart, this member's state can lack
+            // writes that its last back-up contains. If catching up takes too long (for example,
+            // without a leader), save the current state anyway.
             let _ = timeout(CATCH_UP_MAX, group.read_barrier()).await;
             match save(self.files.clone(), &group).await {
                 Ok((file, size_bytes)) => {

@@ -98,7 +98,7 @@ pub(crate) struct Seek {
     /// The number of the last search round. In each round, the replica sends a heartbeat to all
     /// voters. The number starts at zero at every boot.
     round: u64,
-    /// Since when this replica has been able to reach a quorum without finding a leader.
+    /// The time since which this replica has been able to reach a quorum without finding a leader.
     connected_since: Option<Time>,
     neighbours: BTreeMap<ReplicaId, Neighbour>,
     /// The highest ballot round that this replica has seen.
@@ -270,7 +270,9 @@ impl Paxos {
 
     fn campaign_if_connected(&mut self) {
         if self.must_wait() {
-            return; // The answers are older than the promise to another candidate.
+            // This replica has promised the ballot of another candidate. The other replicas may
+            // have sent their answers before that promise, so the answers may be outdated.
+            return;
         }
         let is_free = |replica: ReplicaId| {
             if replica == self.id { !self.hears_leader() } else { self.has_answered(replica, true) }

@@ -211,8 +211,9 @@ impl Raft {
         }
         let is_up_to_date = self.is_up_to_date(candidacy);
         // `called` lets this replica start an election. Set it only if this replica hears from no
-        // leader: with a live leader, no election is necessary. The check above does not cover a
-        // late request from an earlier term, so check again here.
+        // leader: with a live leader, no election is necessary. The first `if` of this function
+        // lets a late request from an earlier term pass, even with a live leader. So call
+        // `hears_leader` again here.
         self.called |= !is_up_to_date && !self.hears_leader();
         let granted = term >= self.meta.term && is_up_to_date;
         #[cfg(feature = "mutants")]

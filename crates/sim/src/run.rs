@@ -97,8 +97,8 @@ pub struct Plan {
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
-    /// Whether the run is free of faults. A calm run also skips the drills (single faults while a
-    /// majority is healthy) and the power cut of all nodes.
+    /// Whether the run is free of faults. A calm run also skips the drills and the power cut of all
+    /// nodes. A *drill* is a single fault while a majority is healthy.
     ///
     /// `cargo xtask mutants` uses calm runs to check that a mutant is detected only under faults.
     /// The `DurableLog` checker can detect a mutant even without faults, so calm runs switch it

@@ -190,8 +190,8 @@ async fn a_certificate_that_signs_itself_is_trusted_where_it_is_listed() {
     assert_eq!(meet(server, client).await, Ok(Some("me".to_owned())));
 }
 
-/// Makes an authority, and a certificate that this authority signs. `change` changes the parameters
-/// of the authority's own certificate.
+/// Makes an authority, and a certificate that this authority signs. The function `change` edits the
+/// parameters of the authority's own certificate.
 fn issued_by(change: impl FnOnce(&mut rcgen::CertificateParams)) -> (Made, Made) {
     let made =
         |certificate: String, key: &rcgen::KeyPair| Made { certificate, key: key.serialize_pem() };

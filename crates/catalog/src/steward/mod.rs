@@ -11,8 +11,9 @@
 //! 3. A destroyed replica leaves a mark in the node's log, called a *trace*. The trace stops a node
 //!    with an outdated catalog from starting the replica again. The node keeps the trace while its
 //!    *durable* catalog (the last checkpoint) lists the replica.
-//! 4. After a restart, the node's catalog can be older than a trace. So the node keeps all traces
-//!    until its first read barrier on the catalog has completed.
+//! 4. After a restart, the node's catalog can show a state from before the node destroyed a
+//!    replica. So the node keeps all traces until its first read barrier on the catalog has
+//!    completed.
 //! 5. A store's entry never lists two replicas in one data directory. The node must destroy the
 //!    earlier replica first ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always
 //!    knows which replica a log belongs to.

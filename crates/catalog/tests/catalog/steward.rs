@@ -187,7 +187,7 @@ fn a_replica_is_replaced_in_single_steps() {
     let store = catalog.store(report);
     assert_eq!(next_step(&store, &status(&config, everything)), None);
 
-    // The leader's catalog can be older than the membership. In that case, the leader must do
+    // The leader's catalog can lag behind the group's membership. In that case, the leader must do
     // nothing. If it followed the old catalog, it would try to add the removed replica again.
     let step = next_step(&first, &status(&config, everything));
     assert_eq!(step, None, "this catalog is older than the membership");

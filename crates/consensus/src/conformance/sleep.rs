@@ -186,7 +186,7 @@ pub fn a_sleeping_leader_without_a_quorum_wakes_and_steps_down(engine: Engine) {
     assert!(cluster.serving().is_some_and(|leader| leader != replica(1)));
 }
 
-/// Lets half a heartbeat interval pass, and drops the messages that ask the replica `to` to sleep.
+/// Lets half a heartbeat interval pass. Drops the requests to sleep whose receiver is `to`.
 fn tick_without_requests(cluster: &mut Cluster, engine: Engine, to: ReplicaId) {
     cluster.tick_at(cluster.now.after(HEARTBEAT / 2));
     let lost = |message: &Message| message.to == to && (engine.describe)(message).contains("sleep");

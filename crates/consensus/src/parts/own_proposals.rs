@@ -74,8 +74,9 @@ impl OwnProposals {
         }
     }
 
-    /// Stores the proposal id of an entry that leaves memory before its delivery. Does nothing
-    /// unless this replica proposed the entry and has not reported the outcome yet.
+    /// Stores the proposal id of an entry that leaves memory before its delivery. Stores the id
+    /// only if the entry is an open proposal of this replica. A proposal is open until the replica
+    /// reports its outcome.
     pub fn release(&mut self, entry: &Entry) {
         if !entry.id.is_none() && self.contains(entry.slot) {
             self.released.push_back((entry.slot, entry.id));

@@ -89,8 +89,8 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
     /// waiting, if too many rounds are open, or if this replica cannot confirm reads.
     ///
     /// If this method returns true, the engine must send the heartbeats and then call
-    /// [`confirm`](Self::confirm). A leader that is the only voter gets no answers, so without the
-    /// call of `confirm` it would never serve the reads.
+    /// [`confirm`](Self::confirm). A leader that is the only voter gets no answers. So such a
+    /// leader depends on this call of `confirm` to serve the reads.
     #[must_use]
     pub fn begin_round(&mut self) -> bool {
         self.may_confirm()

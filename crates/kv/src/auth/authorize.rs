@@ -81,9 +81,10 @@ impl Auth {
         permitted(user.is_root() || allow(&Rights { user, leases }))
     }
 
-    /// Returns an error unless the caller has permission for all keys of a lease. As in etcd, the
-    /// caller's auth revision (the version of the users and roles) may be outdated if the lease has
-    /// no keys or the caller is root.
+    /// Returns an error unless the caller has permission for all keys of a lease.
+    ///
+    /// The *auth revision* is the version of the users and roles. As in etcd, this method accepts
+    /// an outdated auth revision if the lease has no keys or if the caller is root.
     pub(super) fn lease_keys(
         &self,
         caller: Option<&Caller>,

@@ -45,9 +45,9 @@ impl Replica {
         Self::storing_once_from(3, value_cache_bytes)
     }
 
-    /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
-    /// `keys` keys, the state engine stores each small value twice. From `keys` keys on, it stores
-    /// the value of a new key only once.
+    /// Creates a replica with a value cache of `value_cache_bytes`. While the number of keys in the
+    /// store is below `keys`, the state engine stores each small value twice. When the number is
+    /// `keys` or higher, the engine stores the value of a new key only once.
     pub(crate) fn storing_once_from(keys: u64, value_cache_bytes: usize) -> Self {
         let options = Options { value_cache_bytes, ..Options::default() };
         let engine = MemoryEngine::new();

@@ -162,9 +162,9 @@ fn every_replica_answers_a_repeated_request_with_the_first_outcome() {
     let mut store = Replica::new();
     store.set("a", "before");
     let first = named(&mut store, id(1, 1), &read_and_write("a", "1")).unwrap();
-    // These replicas applied the request while no caller waited for the answer. The first replica
-    // has the outcome in memory. The other replicas restored the outcome from the log, from a
-    // checkpoint, and from a snapshot.
+    // The test creates four followers. On a follower, no caller waits for the answer to the
+    // request. Follower 0 has the outcome in memory. Follower 1 restores the outcome from the log,
+    // follower 2 from a checkpoint, and follower 3 from a snapshot.
     let mut followers = std::array::from_fn::<_, 4, _>(|_| Replica::new());
     followers[0].follow(&store.log);
     followers[1].follow(&store.log);

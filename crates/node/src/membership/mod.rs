@@ -442,8 +442,8 @@ impl Members {
 
 /// The addresses in this member's initial configuration, except those of removed members.
 ///
-/// Absence from `applied` does not prove that a member was removed. While this member catches up,
-/// `applied` can be older than the initial configuration.
+/// A member that is missing from `applied` may still belong to the cluster. While this member
+/// catches up, `applied` can show a membership from before the missing member was added.
 fn addresses_left(bootstrap: &Bootstrap, applied: &Membership) -> BTreeMap<u64, Vec<String>> {
     let urls = |peer: &Peer| peer.peer_urls.iter().map(ToString::to_string).collect();
     let has_left = |peer: &Peer| peer.replica > 0 && applied.has_removed(ReplicaId(peer.replica));

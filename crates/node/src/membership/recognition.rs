@@ -286,8 +286,8 @@ pub(super) async fn ask_whether_dismissed(
                 let removed = !listed && bootstrap.replica < cluster.next_replica;
                 without_us += usize::from(removed && !cluster.members.is_empty());
             }
-            // These outcomes prove nothing: no node answers, another node uses the address, or the
-            // peer has lost its data.
+            // The remaining cases prove nothing. In these cases, no node answers, another node uses
+            // the address, or the peer has lost its data.
             Ok(_) | Err(_) => {}
         }
     }

@@ -15,8 +15,8 @@ use super::wire::ClusterInfo;
 /// - Field 0 is the only data directory id that it accepts from other nodes.
 /// - Field 1 is its answer to enquiries.
 ///
-/// A simulated member outside cluster 9 acts as if it had left cluster 9: it refuses the nodes of
-/// that cluster.
+/// The tests use 9 as the cluster id of the node under test. A simulated member with another
+/// cluster id acts as if it had left cluster 9. So it refuses the nodes of cluster 9.
 #[derive(Clone, Debug)]
 pub(super) struct FakeMember(pub(super) u64, pub(super) ClusterInfo);
 

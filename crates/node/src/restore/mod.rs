@@ -146,8 +146,8 @@ pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restore
     let restored = fill(&built, &bootstrap, source, options.revision_bump)
         .and_then(|restored| complete(path, &unfinished).map(|()| restored));
     if restored.is_err() {
-        // `clear` also removes the log if the log has a separate directory. An error does no harm:
-        // without the identity file, no node uses the files that remain.
+        // `clear` also removes the log if the log has a separate directory. An error in this
+        // clean-up does no harm. A node uses the remaining files only if the identity file exists.
         let _ = built.clear();
         let _ = fs::remove_dir_all(&unfinished);
     }

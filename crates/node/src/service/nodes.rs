@@ -28,7 +28,8 @@ impl NodesService {
     /// Returns the member with this name or hexadecimal id.
     fn member(&self, name_or_id: &str) -> Result<Member, Status> {
         let members = self.serving.backend.members();
-        // An empty name must not find a member: members that have never started have no name.
+        // A member has an empty name until its first start. A search for the empty name must not
+        // find such a member.
         let is_named = |member: &&Member| !member.name.is_empty() && member.name == name_or_id;
         let mut named = members.iter().filter(is_named);
         let found = match (named.next(), named.next()) {

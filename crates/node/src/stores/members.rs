@@ -196,8 +196,9 @@ impl NodeStores {
         Ok(())
     }
 
-    /// Whether a deleted store has no unfinished transactions: it waits for no decision, and no
-    /// other store needs a decision from its log. Only the store itself knows this. If the store
+    /// Whether all transactions of a deleted store are finished. A transaction is unfinished while
+    /// the store waits for its decision, or while another store needs the decision from this
+    /// store's log. Only the store itself knows whether it has such a transaction. If the store
     /// does not answer, the result is false, and the store's data is kept.
     pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
         // A store that still waits for its snapshot has never taken part in a transaction.

@@ -18,9 +18,9 @@ use tokio::time::Instant;
 use super::{NodeStores, members::is_lost, replicas::Hosted};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
-/// that the number of *incomplete* stores falls: these are the stores that lack voting replicas. A
-/// store without a quorum never gets its missing replicas, and must not stop the node from serving
-/// the other stores.
+/// that the number of *incomplete* stores falls. A store is incomplete if it lacks voting replicas.
+/// A store without a quorum never gets its missing replicas. Such a store must not stop the node
+/// from serving the other stores.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted
@@ -109,8 +109,8 @@ impl NodeStores {
     }
 }
 
-/// Whether a replica on this node is still receiving its initial data. If the store has no leader,
-/// the result is false, because a new replica normally gets no data without a leader.
+/// Whether a replica on this node is still receiving its initial data. A new replica normally needs
+/// a leader to get this data. So the result is false if the store has no leader.
 pub(super) fn is_receiving(hosted: &Hosted) -> bool {
     let group = &hosted.group;
     group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()

@@ -38,8 +38,8 @@ fn thesis_4_3_in_a_joint_configuration_both_majorities_must_agree() {
         let leader = cluster.elect();
         cluster.run(ELECTION * 2);
         let leader = cluster.serving().unwrap_or(leader);
-        // Both outcomes are valid. The change completes if replicas 2 and 3 hold its entry. If they
-        // lack the entry, one of them can become the leader and overwrite it.
+        // The change has two valid outcomes. It completes if replicas 2 and 3 hold its entry. If
+        // they lack the entry, one of them can become the leader and overwrite it.
         let (done, undone) = (nodes([1, 4, 5]), nodes([1, 2, 3]));
         let now = voters(&cluster, leader);
         assert!(now == done || (silent == [2, 3] && now == undone), "{now:?}");

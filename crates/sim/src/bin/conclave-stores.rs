@@ -152,7 +152,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// The results of all seeds so far.
 struct Total {
     began: Instant,
-    /// When `--brief` prints its next line of totals.
+    /// The time at which the next line of totals is due. Only `--brief` prints these lines.
     report_at: Instant,
     seeds: u64,
     failed: u64,

@@ -15,8 +15,8 @@ use crate::clock::{SECOND, SimTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     ttl: SimTime,
-    /// When the client sent its last answered renewal. If no renewal has been answered yet, this is
-    /// when the client requested the lease.
+    /// The time at which the client sent the last renewal that got an answer. Until the first such
+    /// answer, this is the time at which the client requested the lease.
     renewed: SimTime,
 }
 

@@ -30,8 +30,8 @@ pub struct StateMachineSafety {
 const NAME: &str = "state machine safety";
 
 impl StateMachineSafety {
-    /// Checks a node that booted or installed a snapshot. Its state contains all slots up to
-    /// `slot`, and `ballot` is the ballot of the entry at `slot`.
+    /// Checks a node after its boot, or after it has installed a snapshot. The node's state
+    /// contains all slots up to `slot`. `ballot` is the ballot of the entry at `slot`.
     ///
     /// # Errors
     /// If no node has applied an entry at `slot`, or if that entry has another ballot.

@@ -113,10 +113,10 @@ pub(crate) struct Sessions {
     all: Vec<Session>,
     leases: i64,
     values: Value,
-    /// Maps each value that was written to a guarded register to the writer's fencing token.
+    /// The writer's fencing token for each value that was written to a guarded register.
     fenced: BTreeMap<Value, i64>,
-    /// Maps each value that was written to an unguarded register (one that ignores fencing tokens)
-    /// to the writer's fencing token.
+    /// The writer's fencing token for each value that was written to an unguarded register. An
+    /// unguarded register ignores fencing tokens.
     control: BTreeMap<Value, i64>,
     owned: Vec<Owned>,
     /// The session that last owned each lock.

@@ -147,8 +147,9 @@ impl Policy {
 mod tests {
     use super::*;
 
-    /// Simulates `wakes` wake-ups and returns how many of them have the batch policy. A wake-up
-    /// under the batch policy waits for `wait_nanos`. Wake-ups under the normal policy do not wait.
+    /// Simulates the given number of wake-ups, and returns how many of them have the batch policy.
+    /// A wake-up under the batch policy waits for `wait_nanos`. Wake-ups under the normal policy do
+    /// not wait.
     fn batch_wakes(wakes: u32, wait_nanos: u64) -> u32 {
         let mut policy = Policy::new();
         let mut batch = 0;

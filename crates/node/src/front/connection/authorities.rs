@@ -319,8 +319,9 @@ mod tests {
             authorities.remove_malformed(&[0x80 | 62, 0x80 | 63, 0x80 | 64]),
             Ok(Some(vec![0x80 | 62, 0x80 | 63]))
         );
-        // These literals have a new value, and take the name `:authority` from entry 63 or 65.
-        // HPACK does not add this kind of literal to the table.
+        // Each of the next three blocks contains one *literal*: a field that carries its own value.
+        // The literal takes the name `:authority` from entry 63 (`0x0f, 48`) or from entry 65
+        // (`0x0f, 50`). HPACK does not add this kind of literal to the table.
         assert_eq!(
             authorities.remove_malformed(&[0x0f, 48, 1, b'b']),
             Ok(Some(vec![0x01, 1, b'b']))

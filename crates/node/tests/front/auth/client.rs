@@ -31,7 +31,7 @@ async fn leases_and_watches_continue_with_a_new_token() {
     let lease = holder.lease(Duration::from_secs(2)).await.unwrap();
     let mut old = watcher.watch(Watch::new("k"));
     timeout(PATIENCE, old.established()).await.unwrap().unwrap();
-    // These calls make all tokens invalid.
+    // Disabling authentication and enabling it again makes all tokens invalid.
     let root = running.token("root").await;
     running.auth().auth_disable(by(&root, AuthDisableRequest {})).await.unwrap();
     running.auth().auth_enable(AuthEnableRequest {}).await.unwrap();
