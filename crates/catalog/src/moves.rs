@@ -8,7 +8,8 @@
 //! 2. The replicas of a store are in different zones if there are enough zones. If there are fewer
 //!    zones than replicas, the replicas are spread over the zones as evenly as possible. A node
 //!    without a zone counts as its own zone.
-//! 3. Each node has a share of the replicas and of the leaders that is proportional to its weight.
+//! 3. The number of replicas on a node is proportional to the node's weight. The same is true for
+//!    the number of stores that the node leads.
 //!
 //! [`due`] chooses the planned moves that begin now, so that no node receives too many replicas at
 //! the same time. Both functions depend only on their arguments. So a new leader of the catalog
@@ -34,8 +35,8 @@ const LEADERS_MAX: usize = 16;
 pub struct Move {
     /// The current entry of the store.
     pub store: Arc<Store>,
-    /// The nodes, with their data directories, that should have the store's replicas. The first
-    /// node should lead the store.
+    /// The places where the store's replicas should be. A place is a node and its data directory.
+    /// The first node should lead the store.
     pub places: Vec<Place>,
 }
 
@@ -123,9 +124,10 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     moves.sort_by_key(|(urgency, of)| (*urgency, of.store.group));
     let mut moves: Vec<Move> = moves.into_iter().map(|(_, of)| of).collect();
     spread_leaders(&mut moves, &usable);
-    // Drop the moves that change nothing, but keep a move that only lowers `place_count`. Such a
-    // move occurs when no node can take a missing replica. Without the move, the store would keep
-    // waiting for that replica, and the store's other replicas could not move.
+    // Drop the moves that change nothing. Keep a move that only lowers `place_count`, the number of
+    // replicas that the store expects. Such a move occurs when no node can take a missing replica.
+    // Without the move, the store would keep waiting for that replica, and the store's other
+    // replicas could not move.
     let stays = |of: &Move| {
         of.places.len() == of.store.place_count as usize
             && of.places.iter().copied().eq(of.store.replicas.iter().map(Replica::place))
@@ -134,8 +136,8 @@ pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanErro
     Ok(moves)
 }
 
-/// Counts the stores that end up with fewer replicas than they should have, because nodes are
-/// draining.
+/// Counts the stores that will have too few replicas after the draining nodes are empty. Returns 0
+/// if no node is draining.
 #[must_use]
 pub fn reduced_by_drains(stores: &[Arc<Store>], nodes: &[Node]) -> usize {
     if nodes.iter().all(|node| !node.draining) {
@@ -273,7 +275,8 @@ pub struct Share {
     pub leaving: u32,
 }
 
-/// Counts for each node: its current replicas, the planned arrivals, and the planned departures.
+/// For each node, counts the replicas that the node has now, must still get, and must still give
+/// up.
 #[must_use]
 pub fn shares(stores: &[Arc<Store>], nodes: &[Node], plan: &[Move]) -> BTreeMap<u64, Share> {
     let planned: BTreeMap<u64, &[Place]> =

@@ -33,7 +33,7 @@ pub struct Node {
     /// catalog is removed too.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
-    /// Whether it was an operator who set `draining`.
+    /// Whether `draining` was set by an operator.
     ///
     /// - `true`: only an operator can clear `draining`.
     /// - `false`: Conclave manages `draining`. It sets `draining` when it starts to remove the node
@@ -60,7 +60,7 @@ impl Node {
         !self.draining && !self.lost
     }
 
-    /// How many replicas the node should have in relation to other nodes. Never 0.
+    /// The node's effective weight, which determines its share of the replicas. Never 0.
     #[must_use]
     pub fn share(&self) -> u32 {
         if self.weight == 0 { 1000 } else { self.weight }

@@ -29,9 +29,9 @@ pub fn check_replicas(count: u32) -> Result<(), Refusal> {
     if matches!(count, 0 | 1 | 3 | 5 | 7) { Ok(()) } else { Err(Refusal::ReplicaCount) }
 }
 
-/// The first element of the keys in [`Loads`] that count leaders. A normal key counts replicas, and
-/// is `(replicas per store, node)`. The key `(LED, node)` maps to the number of stores that the
-/// node should lead.
+/// Marks a key of [`Loads`] that counts leaders: `(LED, node)` maps to the number of stores that
+/// the node should lead. All other keys have the form `(replicas per store, node)` and count
+/// replicas.
 const LED: u32 = 0;
 
 /// The number of replicas on each node, counted separately for stores with three replicas, five

@@ -52,8 +52,8 @@ pub enum Listing {
         /// bring back an older version.
         is_durable: bool,
     },
-    /// The group belonged to a store that has been purged: its entry is gone, and its data must be
-    /// removed.
+    /// The group's store has been purged: the catalog has removed the store's entry, and the
+    /// store's data must be removed too.
     Purged {
         /// Whether the last checkpoint contains the removal of the store's entry. If not, a restart
         /// can bring the entry back.
@@ -82,8 +82,7 @@ impl Reader {
     ///
     /// - A store that [lists names](Store::client_names) serves only clients with one of these
     ///   names.
-    /// - If any store lists a client's name, the client can use only the stores that list one of
-    ///   its names.
+    /// - If one or more stores list a name of the client, the client can use only these stores.
     /// - If this node does not know the store yet, the result is `true`. The caller must check
     ///   again when the store is known.
     #[must_use]

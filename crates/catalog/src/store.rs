@@ -39,7 +39,8 @@ pub struct Store {
     /// The id that the next new replica of the group gets. The group never uses an id twice.
     #[prost(fixed64, tag = "7")]
     pub next_replica: u64,
-    /// Maximum size of the store in bytes. 0 means that the flags of the nodes set the maximum.
+    /// Maximum size of the store in bytes. 0 means that the maximum comes from the nodes'
+    /// command-line flags.
     #[prost(uint64, tag = "8")]
     pub quota_bytes: u64,
     /// Time after which the data of a deleted store can be removed, in seconds since 1970.
@@ -65,8 +66,9 @@ pub struct Store {
     /// the store. See [`Reader::admits`](crate::Reader::admits).
     #[prost(string, repeated, tag = "15")]
     pub client_names: Vec<String>,
-    /// Whether the upload of the store's initial snapshot is still incomplete. While this flag is
-    /// set, the store counts as deleted. [`Undelete`](crate::Command::Undelete) clears the flag.
+    /// Whether the store still waits for its initial snapshot, because the upload is not complete.
+    /// While this flag is set, the store counts as deleted. [`Undelete`](crate::Command::Undelete)
+    /// clears the flag.
     #[prost(bool, tag = "16")]
     pub awaits_snapshot: bool,
     /// The number of replicas that the operator has chosen, or 0 for the default number. Use

@@ -1,5 +1,5 @@
-//! An election: a candidate becomes the leader and publishes a value, and an observer sees each
-//! change.
+//! An election: a candidate becomes the leader and publishes a value. An observer sees each new
+//! leader and each new value.
 //!
 //! `cargo run -p conclave-client --example election [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.

@@ -50,8 +50,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let token = first.token();
     resource.write(token, "written by the first").map_err(|stale| format!("{stale:?}"))?;
 
-    // Revoking the lease simulates a holder that hangs until its lease has expired, for example
-    // because its machine pauses.
+    // A holder can hang until its lease expires, for example because its machine pauses. To
+    // simulate this case, revoke the lease.
     client.revoke(first.lease()).await?;
     let second = mutex.lock().await?;
     resource

@@ -17,8 +17,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let guard = lock_all(&[lock_of("ann"), lock_of("bob")]).await?;
     println!("held with the tokens {:?}", guard.tokens());
 
-    // Other clients cannot get either of the two locks. A client that stops waiting leaves no key
-    // in the queues.
+    // Other clients cannot get either of the two locks. A waiting client has a key in the queue of
+    // each lock. If the client stops waiting, these keys are removed.
     assert!(try_lock_all(&[lock_of("bob"), lock_of("ann")]).await?.is_none());
     let limit = Duration::from_millis(300);
     let refused = lock_all_within(&[lock_of("bob"), lock_of("eve")], limit).await;

@@ -1,5 +1,6 @@
 //! A mutex: it has one holder at a time, and each holder gets a higher fencing token than the
-//! holder before it. A client that stops waiting leaves no key in the queue.
+//! holder before it. A waiting client has a key in the mutex's queue. If the client stops waiting,
+//! this key is removed.
 //!
 //! `cargo run -p conclave-client --example mutex [ENDPOINT …]`. The default endpoint is
 //! 127.0.0.1:2379.
@@ -19,7 +20,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let again = first.reenter()?;
     again.unlock().await?;
 
-    // Other clients cannot get the lock. A client that stops waiting leaves no key in the queue.
+    // Other clients cannot get the lock. If a client stops waiting, its key is removed from the
+    // mutex's queue.
     assert!(mutex.try_lock().await?.is_none());
     let refused = mutex.lock_within(Duration::from_millis(300)).await;
     assert!(matches!(refused, Err(LockError::TimedOut(_))));

@@ -44,8 +44,8 @@ impl Services {
     pub(crate) async fn follow(&mut self, client: &Client) -> Result<(), Box<dyn Error>> {
         let batch = match self.watcher.next().await {
             Ok(batch) => batch,
-            // The server has compacted changes that this program has not seen. So read the current
-            // state again.
+            // A compaction on the server has removed changes that this program has not seen. So
+            // read the current state again.
             Err(WatchError::Compacted { .. }) => {
                 *self = Self::read(client).await?;
                 return Ok(());

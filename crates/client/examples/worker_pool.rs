@@ -70,7 +70,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::new(config)?;
     let archive = Archive::default();
 
-    // Revoking the lease simulates a worker that hangs until its lease has expired.
+    // Worker 1 hangs until its lease expires. To simulate this, revoke the lease.
     let hanging = lock(&client, 0).lock().await?;
     client.revoke(hanging.lease()).await?;
 

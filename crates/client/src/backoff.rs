@@ -22,8 +22,7 @@ impl Backoff {
     }
 
     /// Records another failure, and returns the pause before the next attempt. The pause is random,
-    /// between 50 % and 100 % of `min · 2^failures`. If `min · 2^failures` exceeds `max`, `max` is
-    /// used instead.
+    /// between 50 % and 100 % of a limit. The limit is `min · 2^failures`, but at most `max`.
     pub(crate) fn pause(&mut self) -> Duration {
         let whole = self
             .min

@@ -15,7 +15,7 @@ use conclave_consensus::{Membership, MembershipChange, NodeId, Progress, Replica
 
 use crate::{Command, Replica, Store};
 
-/// Maximum number of log entries by which a learner may lag when it becomes a voter.
+/// A learner can become a voter only if it lacks at most this number of log entries.
 const MISSING_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a group's leader.
@@ -55,8 +55,8 @@ pub fn must_change(store: &Store, membership: &Membership) -> bool {
 ///   change before you read `status`. The engine answers
 ///   [`ChangeError::Nothing`](conclave_consensus::ChangeError::Nothing) only if this replica leads
 ///   and the last change is settled.
-/// - This replica has led for at least one election timeout. During this first timeout, a leader
-///   does not know yet which replicas answer.
+/// - This replica has led for at least one election timeout. Before that time has passed, a new
+///   leader does not know which replicas answer.
 #[must_use]
 pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
     let config = &status.config;
@@ -75,9 +75,10 @@ pub fn next_step(store: &Store, status: &Status) -> Option<Step> {
         let group = store.group;
         return Some(Step::Report(Command::ReportMembers { group, voting, removed }));
     }
-    // Add the replicas that are missing from the membership. The group requires ascending order of
-    // their ids. Also add missing replicas that are already `leaving`, and remove them afterwards.
-    // If the group skipped such a replica, a later leader with an older catalog could still add it.
+    // Add the replicas that are missing from the membership. The group accepts new replicas only in
+    // ascending order of their ids. Also add missing replicas that are already `leaving`, and
+    // remove them afterwards. If the group skipped such a replica, a later leader with an older
+    // catalog could still add it.
     let missing = |replicas: &[Replica]| {
         let missing = replicas.iter().filter(|of| of.id >= config.next_replica.0);
         missing.min_by_key(|of| of.id).copied()
@@ -113,7 +114,7 @@ pub(super) fn is_ready(status: &Status, learner: &ReplicaId) -> bool {
 ///
 /// - There is nothing to change.
 /// - A learner in `promoted` has not caught up yet.
-/// - At most half of the voters that the group would have after the change are active.
+/// - After the change, the active voters would not be a majority of all voters.
 pub(super) fn change(
     status: &Status,
     promoted: BTreeSet<ReplicaId>,

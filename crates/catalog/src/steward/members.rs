@@ -7,8 +7,8 @@ use conclave_consensus::{Membership, NodeId, ReplicaId, Status};
 use super::lead::{Step, change, is_ready};
 use crate::catalog_replica;
 
-/// The next step that gives the catalog's group the same members as the group of the store
-/// `default`. The exception is the nodes in `leaving`, which should not be in the catalog's group.
+/// The next step for the leader of the catalog's group. This group should have the same members as
+/// the store `default`, except for the nodes in `leaving`.
 ///
 /// The argument `default` is the membership of the store `default`. Read this membership after a
 /// read barrier on that store. With an outdated membership, the leader could remove the replica of

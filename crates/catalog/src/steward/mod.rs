@@ -1,7 +1,7 @@
 //! Decides what a node must do so that it has the replicas that the catalog lists.
 //!
-//! A node can have an old catalog, crash, or lose its disk. The following rules protect the data of
-//! the stores in all these cases:
+//! A node can crash, lose its disk, or have an outdated catalog. The following rules protect the
+//! data of the stores in all these cases:
 //!
 //! 1. A replica may start only in the data directory that the store's entry lists. So a node that
 //!    has lost its disk cannot start the store from scratch a second time.
@@ -11,12 +11,13 @@
 //! 3. A destroyed replica leaves a mark in the node's log, called a *trace*. The trace stops a node
 //!    with an outdated catalog from starting the replica again. The node keeps the trace while its
 //!    *durable* catalog (the last checkpoint) lists the replica.
-//! 4. After a restart, the node's catalog can show a state from before the node destroyed a
-//!    replica. So the node keeps all traces until its first read barrier on the catalog has
-//!    completed.
-//! 5. A store's entry never lists two replicas in one data directory. The node must destroy the
-//!    earlier replica first ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always
-//!    knows which replica a log belongs to.
+//! 4. A node can destroy a replica and then restart with an older catalog, which does not show yet
+//!    that the replica is destroyed. So the node keeps all traces until its first read barrier on
+//!    the catalog has completed.
+//! 5. A store's entry never lists two replicas in one data directory. Before the directory gets a
+//!    new replica, the node must destroy the earlier one
+//!    ([`ReportDestroyed`](Command::ReportDestroyed)). So the node always knows which replica a log
+//!    belongs to.
 //!
 //! # How to drive the steward
 //!
@@ -84,7 +85,7 @@ pub enum Action {
     ///    This mark, the *trace*, stops the replica from starting again.
     /// 3. Delete the replica's state.
     Destroy(GroupId),
-    /// Remove the *trace*, which is the mark that the destroyed log has left.
+    /// Remove the *trace* from the node's log. The trace marks the replica as destroyed.
     Forget(GroupId),
     /// Propose this command to the catalog.
     Report(Command),
@@ -98,8 +99,8 @@ pub struct Steward {
 }
 
 impl Steward {
-    /// Creates the steward of the node with this data directory. Call this at each start of the
-    /// node.
+    /// Creates a node's steward. `place` identifies the node and its data directory. Call this at
+    /// each start of the node.
     #[must_use]
     pub fn new(place: Place) -> Self {
         Self { place, is_confirmed: false }

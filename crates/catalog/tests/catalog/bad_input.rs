@@ -48,8 +48,8 @@ fn invalid_commands_have_no_effect() {
     ] {
         assert_eq!(copy.command(Command::SetNode(node)), Err(Refusal::Invalid));
     }
-    // An empty payload, a command of a later version, an unknown engine, and two payloads with
-    // invalid protobuf.
+    // The cases are an empty payload, a command from a later version of Conclave, a command with an
+    // unknown engine, and two payloads with invalid protobuf.
     let unknown_engine = [&b"\x08\x03\x32\x01a\x38\x05\x42\x09"[..], &[9; 9]].concat();
     for payload in [&b""[..], b"\x08\x63", &unknown_engine, b"\xff\xff", b"\x42\xff\xff\xff\x7f"] {
         assert_eq!(copy.apply(Bytes::copy_from_slice(payload)), Err(Refusal::Invalid));

@@ -33,7 +33,7 @@ fn a_listed_client_uses_only_its_stores_and_others_none_of_them() {
     assert_eq!(admitted(&catalog, &["y"]), "-+++");
     assert_eq!(admitted(&catalog, &[]), "+--+");
 
-    // Even if the only store that lists a client is deleted, the client cannot use the other
+    // Only the store `a` lists the client `x`. After `a` is deleted, `x` still cannot use the other
     // stores.
     let deleted = catalog.store(Command::Delete { group: a, purge_at: 9 });
     assert_eq!(admitted(&catalog, &["x"]), "-+-+", "there is no store a");

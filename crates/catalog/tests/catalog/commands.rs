@@ -63,7 +63,7 @@ fn a_replica_keeps_its_id_until_its_node_has_destroyed_it() {
     assert_eq!(stage(&moved, 3), Some(Stage::Leaving));
     assert_eq!(moved.first_replicas(), first.replicas);
 
-    // A former leader proposes a move that it computed from an outdated catalog entry of the store.
+    // A former leader proposes a move that is based on an outdated version of the store's entry.
     assert_eq!(copy.command(move_to(&first, on([1, 2, 5]))), Err(Refusal::Outdated));
 
     let back = copy.store(move_to(&moved, on([1, 2, 3])));

@@ -11,7 +11,7 @@ use conclave_consensus::{
 };
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
 
-/// The id of the data directory of every node in [`Catalog::with_nodes`].
+/// [`Catalog::with_nodes`] gives this id to the data directory of every node.
 pub(crate) const DIRECTORY: u64 = 7;
 
 /// The catalog of one node.
@@ -133,7 +133,7 @@ impl Rng {
         (self.bits() % end as u64) as usize
     }
 
-    /// Returns true with a probability of one in `of`.
+    /// Returns `true` with the probability `1 / of`.
     pub(crate) fn one_in(&mut self, of: usize) -> bool {
         self.below(of) == 0
     }

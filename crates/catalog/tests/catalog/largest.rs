@@ -27,8 +27,8 @@ fn check(catalog: &Catalog) {
         let share = part * (STORES * REPLICAS) as f64;
         let allowed = (share * 0.95).floor() as usize..=(share * 1.05).ceil() as usize;
         assert!(allowed.contains(&load), "{load} replicas instead of {allowed:?}: {node:?}");
-        // A node may lead 10 % fewer stores than its share. The planner does not move a leader for
-        // a small gain in balance.
+        // The number of stores that a node leads may be 10 % below the node's share. The planner
+        // does not move a leader for a small gain in balance.
         let least = (part * STORES as f64 * 0.9) as usize;
         assert!(led + 1 >= least, "leads {led} stores instead of {least}: {node:?}");
     }

@@ -124,7 +124,8 @@ fn each_store_gets_the_number_of_replicas_that_its_operator_chooses() {
     }
     let group = catalog.reader.named("s7").unwrap().group;
     let set = |replica_count| Command::SetReplicas { group, replica_count };
-    // There are only six nodes for seven replicas.
+    // If the operator chooses seven replicas, the store gets only six, because there are only six
+    // nodes.
     for (chosen, expected) in [(5, 5), (1, 1), (7, 6), (0, 3)] {
         catalog.store(set(chosen));
         complete_moves(&mut catalog);

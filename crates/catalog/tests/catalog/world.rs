@@ -6,8 +6,8 @@
 //! event.
 //!
 //! The `Steward` decides which replicas a node starts and destroys. A second test shows that each
-//! of its rules is necessary. That test turns off one rule at a time, and must then find an order
-//! of events that loses data.
+//! of the steward's rules is necessary. That test turns off one rule at a time, and must then find
+//! an order of events that loses data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +83,8 @@ struct Group {
 struct World {
     rng: Rng,
     without: Option<Rule>,
-    /// All chosen entries of the catalog. `newest` has applied all of them.
+    /// All chosen entries of the catalog. The catalog in the field `newest` has applied all of
+    /// them.
     log: Vec<Entry>,
     newest: Catalog,
     /// Proposed commands that are not in the log yet.
@@ -352,9 +353,9 @@ impl World {
         Ok(())
     }
 
-    /// Commits `entry` to the group's log, if a quorum and an up-to-date replica are running. A
-    /// random subset of the running replicas stores the entry. If that subset is not a quorum, all
-    /// running replicas store it.
+    /// Commits `entry` to the group's log, if a quorum is running and at least one running replica
+    /// has all chosen entries. A random subset of the running replicas stores the entry. If that
+    /// subset is not a quorum, all running replicas store it.
     fn append(&mut self, group: u64, entry: Option<Membership>) {
         let length = self.groups[&group].chosen.len();
         let running = self.logs(group, |member, log| member.is_up && log.runs);
@@ -434,8 +435,8 @@ impl World {
         }
     }
 
-    /// Simulates that an operator or the planner changes a store. The change may be based on an
-    /// outdated catalog.
+    /// Proposes a change of a store, as an operator or the planner would. The change may be based
+    /// on an outdated catalog.
     fn plan(&mut self, at: usize) {
         let is_old = self.rng.one_in(4);
         let catalog = if is_old { &self.members[at].catalog } else { &self.newest };
@@ -509,8 +510,8 @@ impl World {
             let logs = self.logs(*group, |_, _| true);
             let here: BTreeSet<u64> = logs.iter().map(|log| log.replica.0).collect();
             let listed: BTreeSet<u64> = store.replicas.iter().map(|replica| replica.id).collect();
-            // Ignore removed replicas on lost disks, because no node reports that these replicas
-            // were destroyed.
+            // Ignore a replica in `removed` if its disk is lost. No node reports such a replica as
+            // destroyed, so it stays in the list.
             let is_removing = store.removed.iter().any(|replica| is_kept(replica.place()));
             let is_clean = !store.is_moving() && !is_removing;
             let traces = self.members.iter().any(|member| member.traces.contains(group));
