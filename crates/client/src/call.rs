@@ -63,7 +63,7 @@ pub(crate) struct Shared {
     /// [`honours_ids`](Self::honours_ids). All users and stores share this result.
     ids_are_honoured: Arc<OnceLock<bool>>,
     /// Lets only one request at a time run the detection in `honours_ids`. Other requests wait for
-    /// the result. Each store has its own cell, so that an unresponsive store does not delay
+    /// the result. Each store has its own `OnceCell`, so that an unresponsive store does not delay
     /// requests to other stores.
     asking: OnceCell<bool>,
     pub(crate) login: Login,
@@ -358,9 +358,10 @@ impl Shared {
 
     /// Whether the servers deduplicate requests by their id.
     ///
-    /// The client finds out with a probe: an empty transaction with a malformed id. A server that
-    /// supports ids complains about this id, and any other server accepts the probe. The client
-    /// caches the result in both cases. If the probe fails for another reason, nothing is cached.
+    /// To detect this, the client sends a probe: an empty transaction with a malformed id. A server
+    /// that supports ids refuses the probe because of this id. Any other server accepts the probe.
+    /// The client caches the result in both cases. If the probe fails for another reason, nothing
+    /// is cached.
     async fn honours_ids(&self, deadline: Instant) -> Result<bool, Error> {
         if let Some(honoured) = self.ids_are_honoured.get() {
             return Ok(*honoured);
@@ -410,9 +411,10 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the final error of a refused request, if the refusal does not show whether an
-    /// earlier attempt was applied. Such a refusal occurs when the server rejects the password or
-    /// token, or when the server's disk is full.
+    /// Returns the final error after a refusal that says nothing about earlier attempts. Such a
+    /// refusal occurs when the server rejects the password or token, or when the server's disk is
+    /// full. If an earlier attempt of a write may have been applied, the result is
+    /// `OutcomeUnknown`. Otherwise, the result is `error`.
     fn refuse_unseen(mut self, error: Error, status: Status, waited: Duration) -> Error {
         if !self.unknown || self.repeat == Repeat::Read {
             return error;

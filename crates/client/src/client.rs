@@ -87,8 +87,8 @@ impl Client {
     /// answers first.
     ///
     /// Without this call, a client begins with a random endpoint. That endpoint may accept
-    /// connections but never answer. The first request then takes longer, or fails if it is not
-    /// safe to repeat.
+    /// connections but never answer. The first request then takes longer. If this request is not
+    /// safe to repeat, it fails.
     pub async fn find_endpoint(&self) {
         self.shared.find_endpoint(self.timeout.min(self.config().attempt_timeout)).await;
     }
@@ -129,8 +129,8 @@ impl Client {
     ///
     /// Any member can answer these reads, so they are usually as fast as stale reads.
     ///
-    /// To continue a session in another program, send that program the result of
-    /// [`seen`](Self::seen). That program creates its handle with [`Consistency::Session`].
+    /// Another program can continue the session. Send the result of [`seen`](Self::seen) to that
+    /// program. The program then creates its handle with this revision in [`Consistency::Session`].
     ///
     /// ```no_run
     /// # async fn example(client: conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -167,10 +167,10 @@ impl Client {
 
     /// Returns a new handle that sends all its requests to this store of the cluster. The new
     /// handle uses the connections of this handle. Each store has its own keys, revisions, leases
-    /// and users. If a handle names no store, the servers use the store `default`, unless the
-    /// endpoint's host name chooses another store.
+    /// and users. If a handle names no store, the host name of the endpoint can select one. If
+    /// neither selects a store, the servers use the store `default`.
     ///
-    /// If there is no such store, each request ends with [`Error::Answered`] and the code
+    /// If the store `name` does not exist, each request ends with [`Error::Answered`] and the code
     /// `NotFound`. Servers without stores, such as etcd, ignore the name and use their single key
     /// space.
     ///

@@ -14,8 +14,8 @@ use crate::{
 const SECURE: &str = "https://";
 
 /// Interval of HTTP/2 pings. The client sends pings only while a request or stream is active. etcd
-/// closes a connection if pings are less than five seconds apart, or if a ping arrives without an
-/// active stream.
+/// closes a connection if pings are less than five seconds apart, or if a ping arrives while no
+/// stream is active.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 /// Maximum time to wait for the answer to a ping. After this time, the client closes the
 /// connection.
@@ -133,9 +133,9 @@ impl Config {
 
     fn endpoint(&self, text: &str) -> Result<Endpoint, ConfigError> {
         let wrong = || ConfigError::Endpoint(text.to_owned());
-        // Give tonic an `http` address. The client opens TLS connections itself, so tonic's TLS
-        // support is off, and tonic would refuse an `https` address. The requests still contain the
-        // `https` address, which is set with `Endpoint::origin`.
+        // The client opens TLS connections itself, so tonic's TLS support is off. Without this
+        // support, tonic refuses an `https` address, so give it an `http` address. The requests
+        // still contain the `https` address, which is set with `Endpoint::origin`.
         let url = match text.strip_prefix(SECURE) {
             Some(address) => format!("http://{address}"),
             None if text.contains("://") => text.to_owned(),

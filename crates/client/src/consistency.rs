@@ -143,8 +143,8 @@ mod tests {
         session.note(Revision(3));
         assert_eq!(marked(&session).unwrap(), "session=9");
         assert_eq!(client.seen(), Revision(5), "the client's other users do not wait for it");
-        // Locks always read linearizably. If the read of a lock has seen a revision, the session
-        // must see that revision too.
+        // A lock reads through its own linearizable handle. If that handle has seen a revision, the
+        // session must see that revision too.
         session.at(Consistency::Linearizable).note(Revision(12));
         assert_eq!(marked(&session).unwrap(), "session=12");
         assert_eq!(marked(&session.elsewhere()).unwrap(), "session=1");

@@ -48,8 +48,8 @@ impl Election {
         Self { entry: Entry::new(client, &name.into()) }
     }
 
-    /// Sets the time after which an unreachable leader loses its leadership, in whole seconds.
-    /// Default [`TTL_DEFAULT`](crate::TTL_DEFAULT).
+    /// Sets the time after which an unreachable leader loses its leadership. This time is rounded
+    /// up to whole seconds. Default [`TTL_DEFAULT`](crate::TTL_DEFAULT).
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.entry.ttl = ttl;
@@ -92,9 +92,9 @@ impl Election {
             else {
                 return Ok((None, revision));
             };
-            // Read the leader's value at the revision at which the queue was read, because the
-            // leader's key certainly existed at that revision. If the server has compacted that
-            // revision, read the queue again.
+            // The read of the queue has shown that the leader's key existed at `revision`. So read
+            // the leader's value at that revision. If the server has compacted that revision, read
+            // the queue again.
             match client.read(Get::new(first).at(revision)).await {
                 Ok(found) => return Ok((found.kvs.into_iter().next().map(Leader::from), revision)),
                 Err(error) if error.is(conclave_api::errors::EtcdError::Compacted) => {}
@@ -122,7 +122,7 @@ impl From<KeyValue> for Leader {
 }
 
 /// The leadership of an elected candidate. If this value is dropped, the client resigns in the
-/// background. [`resign`](Self::resign) resigns and waits for the result.
+/// background. To wait for the result, call [`resign`](Self::resign) instead.
 #[derive(Debug)]
 pub struct Leadership {
     guard: Guard,
@@ -243,8 +243,8 @@ impl Following {
 
 impl Observer {
     /// The first call returns the current leader. Each later call waits for a change, and returns
-    /// the leader after this change. If there is no leader, the call waits for one. Dropping the
-    /// future loses no change.
+    /// the leader after this change. If there is no leader, the call waits for one. If the future
+    /// is dropped, the observer does not lose any change.
     ///
     /// # Errors
     /// See [`ObserveError`].
@@ -272,8 +272,8 @@ impl Observer {
         }
     }
 
-    /// Returns the current leader if the leader or its proclamation has changed since the observer
-    /// last returned a leader.
+    /// Returns the current leader if this leader or its proclamation differs from the observer's
+    /// last result.
     fn news(&mut self) -> Option<Leader> {
         let leader = self.following.as_ref()?.leader.as_ref()?;
         if self.told.as_ref() == Some(leader) {

@@ -3,7 +3,7 @@
 //!
 //! 1. A client uses the same endpoint as long as this endpoint answers.
 //! 2. After a failure, the client does not use the endpoint for some time. This pause grows with
-//!    each further failure in a row.
+//!    each consecutive failure.
 //! 3. If all endpoints have failed, the client next uses the endpoint whose pause ends first.
 //! 4. Concurrent requests that fail together count as one failure.
 
@@ -76,7 +76,7 @@ impl Endpoints {
         self.current = endpoint;
     }
 
-    /// Records that the endpoint answered. An error is also an answer.
+    /// Records that the endpoint answered. A refusal of the request also counts as an answer.
     pub(crate) fn answered(&mut self, endpoint: usize) {
         let health = &mut self.all[endpoint];
         health.backoff.reset();

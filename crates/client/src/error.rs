@@ -46,8 +46,8 @@ pub enum Error {
         /// The last endpoint's error.
         last: Option<Box<Status>>,
     },
-    /// The server applied the request, but the answer was lost. The server cannot resend the
-    /// answer, because it was too large for the server to keep. Do not send the request again.
+    /// The server applied the request, but the answer was lost. The answer was too large to keep,
+    /// so the server cannot resend it. Do not send the request again.
     #[error("the request was applied, but its answer was lost: {0}")]
     AnswerLost(String),
     /// The server's answer lacks a required field. The server or a proxy is faulty.
@@ -69,8 +69,8 @@ impl Error {
         self.is_transient() || matches!(self, Self::OutcomeUnknown { .. } | Self::AnswerLost(_))
     }
 
-    /// Only the reason for the error, in the words of the server or of the operating system, for
-    /// example "Connection refused".
+    /// Returns only the reason for the error, for example "Connection refused". This is the message
+    /// of the server or of the operating system.
     #[must_use]
     pub fn reason(&self) -> String {
         match self {
@@ -95,7 +95,7 @@ fn because(last: &Option<Box<Status>>) -> String {
 }
 
 /// Returns the server's message. If there was no answer, returns the root cause of the failure. The
-/// errors that wrap this cause are of no use, because they contain only internal names.
+/// outer errors in the chain of causes are omitted, because they contain only internal names.
 fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {

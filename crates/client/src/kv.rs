@@ -126,7 +126,7 @@ impl Keys {
         Self { from: prefix, to }
     }
 
-    /// The keys from `from` to `to`, without `to` itself. `to` must not be empty.
+    /// The keys in the half-open range `from..to`. The end `to` must not be empty.
     pub fn between(from: impl Into<Bytes>, to: impl Into<Bytes>) -> Self {
         Self { from: from.into(), to: to.into() }
     }
@@ -316,7 +316,7 @@ impl Delete {
 pub struct Found {
     /// The store's revision at the time of the read.
     pub revision: Revision,
-    /// The keys in the requested order, by default ascending.
+    /// The keys in the requested order. The default order is ascending.
     pub kvs: Vec<KeyValue>,
     /// Whether the range has more keys than the limit allows.
     pub more: bool,

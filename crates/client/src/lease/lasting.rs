@@ -36,8 +36,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`]; [`EtcdError::LeaseExist`](conclave_api::errors::EtcdError::LeaseExist) if the
-    /// lease exists. In that case, an earlier attempt of this same request may have created the
-    /// lease.
+    /// lease exists. This error can also occur if the client has repeated the request, and an
+    /// earlier attempt has created the lease.
     pub async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<Duration, Error> {
         let request = LeaseGrantRequest { ttl: whole_seconds(ttl), id: lease.0 };
         let call = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };

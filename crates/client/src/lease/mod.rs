@@ -1,8 +1,9 @@
 //! Leases: a server deletes a lease and its keys if the client does not renew the lease in time.
 //!
-//! A [`Lease`] renews itself in a background task, which ends with the lease. [`Lease::lost`]
-//! resolves when the lease is lost. If the client cannot renew the lease, `lost` resolves before
-//! the lease can expire at the server. Dropping a lease revokes it in the background.
+//! A [`Lease`] renews itself in a background task. This task stops when the lease ends.
+//! [`Lease::lost`] resolves when the lease is lost. If the client cannot renew the lease, `lost`
+//! resolves before the lease can expire at the server. Dropping a lease revokes it in the
+//! background.
 
 mod keeper;
 mod lasting;
@@ -37,7 +38,8 @@ pub const TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
 /// The state of a lease at the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseStatus {
-    /// The time until the lease expires if it is not renewed, rounded down to whole seconds.
+    /// The remaining time, rounded down to whole seconds. After this time, the lease expires unless
+    /// it is renewed.
     pub remaining: Duration,
     /// The granted TTL.
     pub granted: Duration,
@@ -66,8 +68,9 @@ impl Client {
     /// See [`Error`]; [`EtcdError::LeaseTtlTooLarge`] if `ttl` is above [`TTL_MAX`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let seconds = whole_seconds(ttl);
-        // The client chooses the lease id itself. So the client can repeat a grant whose answer was
-        // lost. The client can also revoke the lease if the caller cancels this call.
+        // The client chooses the lease id itself, so a repeated grant cannot create a second lease.
+        // The client also needs the id to revoke the lease if the caller cancels this call before
+        // the answer arrives.
         let id = LeaseId(i64::try_from(random_bits() >> 1).unwrap_or(i64::MAX).max(1));
         let runtime = Handle::current();
         let unclaimed = Unclaimed {
@@ -177,7 +180,7 @@ fn seconds_of(seconds: i64) -> Duration {
 }
 
 /// A lease that the client has requested from the server, but has not handed to the caller yet. If
-/// the caller cancels the call, the client revokes the lease.
+/// the caller cancels `Client::lease`, the client revokes the lease.
 struct Unclaimed<'a> {
     client: &'a Client,
     runtime: Handle,
@@ -243,7 +246,7 @@ impl Lease {
         self.id
     }
 
-    /// The granted TTL. After each renewal, the lease lasts this long again.
+    /// The granted TTL. Each renewal resets the lease's remaining time to this value.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl

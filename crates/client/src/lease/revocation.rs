@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::{error::Error, moment::Moment};
 
-/// Maximum delay of a cancelled grant: a server can still process the grant this long after the
-/// caller has stopped waiting.
+/// Maximum delay of a cancelled grant. After the caller has stopped waiting, a server can still
+/// process the grant within this time.
 const GRANT_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A revocation that is repeated until the lease has certainly ended.
@@ -74,7 +74,8 @@ mod tests {
     fn a_missing_lease_may_still_come_if_its_grant_was_cancelled() {
         assert!(Revocation::of_lease(at(0), HOUR).is_over(at(1), &Ok(false)));
         let mut revocation = Revocation::of_grant(at(0), HOUR);
-        // The server was suspended for a minute. It can process the revocation before the grant.
+        // The server was suspended for a minute. When it resumes, it can process the revocation
+        // first and the grant afterwards.
         assert!(!revocation.is_over(at(60), &Ok(false)));
         assert!(!revocation.is_over(at(69), &Ok(false)));
         assert!(revocation.is_over(at(70), &Ok(false)));

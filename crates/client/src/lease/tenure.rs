@@ -38,7 +38,7 @@ pub enum Loss {
 pub(crate) struct Tenure {
     /// The granted TTL, counted from `sent`.
     ttl: Duration,
-    /// The time at which the client sent the last grant or renewal that got an answer.
+    /// The send time of the last answered request. That request is the grant or a renewal.
     sent: Moment,
     lost: Option<Loss>,
 }
@@ -54,8 +54,8 @@ impl Tenure {
         self.sent + (self.ttl - margin(self.ttl))
     }
 
-    /// The time of the next renewal. It is due after a third of the TTL, so the client keeps the
-    /// lease even if two renewals fail.
+    /// The time of the next renewal. The renewal is due after a third of the TTL, so that the
+    /// client has time to try again after a failure.
     pub(crate) fn renew_at(&self) -> Moment {
         self.sent + self.ttl / 3
     }

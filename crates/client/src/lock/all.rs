@@ -2,8 +2,8 @@
 //!
 //! 1. A call enters the queues of all its mutexes in one transaction, which also reads these
 //!    queues. If two calls share a queue, their transactions conflict, so the stores run them one
-//!    after the other. The two calls therefore have the same order in all shared queues, and cannot
-//!    deadlock.
+//!    after the other. The same call is therefore ahead in all shared queues, and the two calls
+//!    cannot deadlock.
 //! 2. A waiting call keeps its places in all queues, so no later call overtakes it.
 //! 3. The call uses one lease per store. If a lease ends while the call waits, the call fails. If a
 //!    lease ends after the call has returned, all locks count as lost.
@@ -34,12 +34,14 @@ use super::{
 
 /// Waits until this client holds all these mutexes, which can be in several stores of a cluster.
 ///
-/// The call enters all queues at the same moment. So two such calls cannot cause a deadlock, and no
-/// later call overtakes a waiting call. [`Mutex::lock`] uses the same queues. But a program that
-/// holds one lock while it waits for another one can still cause a deadlock.
+/// Each mutex has a queue, which [`Mutex::lock`] also uses. `lock_all` enters the queues of all its
+/// mutexes at the same moment. So two calls of `lock_all` cannot cause a deadlock, and no later
+/// call overtakes a waiting call. But a program can still cause a deadlock if it holds one lock
+/// while it waits for another one.
 ///
-/// A mutex that occurs twice in `mutexes` is locked once. By default, a server accepts at most 64
-/// mutexes of one store. If the future is dropped, the client leaves all queues in the background.
+/// A mutex that occurs twice in `mutexes` is locked once. With the server's default settings, one
+/// call can lock at most 64 mutexes per store. If the future is dropped, the client leaves all
+/// queues in the background.
 ///
 /// ```no_run
 /// use conclave_client::{Client, Mutex, lock_all};
@@ -210,8 +212,8 @@ impl Locks {
     /// Puts a key into each queue, and reads all queues in the same transaction. Returns whether
     /// this attempt put the keys.
     ///
-    /// `unchanged` can hold the result of an earlier read of the queues. In that case, the
-    /// transaction puts the keys only if no client has entered any queue since that read.
+    /// If `unchanged` is `Some`, it contains the queues from an earlier read. The transaction then
+    /// puts the keys only if no client has entered any queue since that read.
     async fn enter(
         &self,
         leases: &[Lease],
@@ -274,8 +276,8 @@ impl Locks {
         queues.collect()
     }
 
-    /// Creates the guard of the held locks. For each element of `places`, `held` has the token of
-    /// the lock and a revision at which the lock was held.
+    /// Creates the guard of the held locks. `held` has one pair for each element of `places`: the
+    /// lock's token, and a revision at which the client held the lock.
     fn hold(
         self,
         leases: Vec<Lease>,

@@ -60,8 +60,8 @@ impl Entry {
         let acquiring = self.enter_and_wait(want, want.value());
         match limit {
             None => acquiring.await,
-            // After a timeout, this future is dropped, and the client revokes its lease in the
-            // background.
+            // After a timeout, `acquiring` is dropped, and the client revokes the lock's lease in
+            // the background.
             Some(limit) => {
                 timeout(limit, acquiring).await.unwrap_or(Err(LockError::TimedOut(limit)))
             }
@@ -105,7 +105,7 @@ impl Entry {
         }
     }
 
-    /// Enters the queue only if the client gets the lock immediately.
+    /// Enters the queue only if the client can get the lock without waiting.
     pub(super) async fn try_acquire(&self, want: Want) -> Result<Option<Guard>, LockError> {
         let mut queue = Queue::new(self.client.read(self.queue_of(want)).await?, &self.prefix);
         if !queue.admits(want)? {

@@ -132,8 +132,8 @@ impl Guard {
         &self.hold.key
     }
 
-    /// The lease of the lock. If you attach other keys to this lease, releasing the lock deletes
-    /// them too.
+    /// The lease of the lock. If you attach other keys to this lease, the server also deletes these
+    /// keys when the lock is released.
     #[must_use]
     pub fn lease(&self) -> LeaseId {
         self.hold.lease.id()
@@ -232,8 +232,8 @@ impl Drop for Guard {
     }
 }
 
-/// Watches the holder's key. If the key is deleted while the client still renews the lease, marks
-/// the lock as lost. The key existed at revision `seen`.
+/// Watches the holder's key. Marks the lock as lost if the key is deleted while the client still
+/// renews the lease. The key existed at revision `seen`.
 async fn watch_key(
     client: Client,
     state: Arc<LeaseState>,
