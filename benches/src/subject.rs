@@ -20,7 +20,8 @@ use crate::workload::{Random, put_op};
 
 const NODES: usize = 3;
 const READY_LIMIT: Duration = Duration::from_secs(30);
-/// Maximum wait for restarted nodes to become ready. The nodes can have a lot of data.
+/// Maximum wait for restarted nodes to become ready. The limit is high, because the nodes can have
+/// a lot of data.
 const RESTART_LIMIT: Duration = Duration::from_secs(300);
 /// Number of puts in each transaction that fills the store before a measurement. etcd allows at
 /// most 128 operations in a transaction.
@@ -135,8 +136,8 @@ impl Running {
         self.dir.path()
     }
 
-    /// Opens connections to all nodes. `each` is the number of connections to every node. In the
-    /// result, consecutive connections lead to different nodes.
+    /// Opens connections to all nodes. `each` is the number of connections per node. In the result,
+    /// consecutive connections lead to different nodes.
     ///
     /// # Errors
     /// A node does not answer.
@@ -148,7 +149,7 @@ impl Running {
         Ok(connections)
     }
 
-    /// Opens a connection to the node with the index `node`, modulo the number of nodes.
+    /// Opens a connection to one node. The index of this node is `node` modulo the number of nodes.
     ///
     /// # Errors
     /// The node does not answer.

@@ -1,7 +1,7 @@
 //! Compares transactions over two stores with transactions in one store.
 //!
-//! Also measures how much transactions over two stores slow down plain puts in one of the two
-//! stores. The puts and the transactions use different keys.
+//! Also measures how much slower plain puts become while their store takes part in transactions
+//! over two stores. The puts and the transactions use different keys.
 
 use std::sync::Arc;
 
@@ -86,8 +86,8 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     connections[0].ask::<Store>(Call::StoreCreate, &request).await.context("creating a store")?;
     let second = Connection::all_in_store(&connections, SECOND_STORE)?;
     // Write each key twice, because the first change of a key costs more than later changes.
-    // Otherwise the comparison would be unfair: a slow workload rarely changes a key twice, so a
-    // larger share of its writes would pay this cost than in a fast workload.
+    // Otherwise the comparison would be unfair to slow workloads. A slow workload rarely changes a
+    // key twice, so a larger share of its writes would be first changes.
     for store in [&connections, &second, &connections, &second] {
         fill(store, keys, &Arc::default()).await?;
     }

@@ -1,5 +1,5 @@
-//! Measures the costs of watches: the memory while they are idle, and the time and CPU usage while
-//! they receive events.
+//! Measures the costs of watches: the memory usage of idle watches, and the time and the CPU usage
+//! for delivering events.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -144,8 +144,8 @@ pub async fn history(
                 .ask((0..HISTORIANS).map(|_| watch_all()))
                 .await
                 .context("beginning to watch")?;
-            // If every client reads the whole history once, the clients receive at least `all`
-            // bytes, because the history has at least one value for each key.
+            // The history has at least one value for each key. So if every client reads the whole
+            // history once, the clients together receive at least `all` bytes.
             let all = HISTORIANS as u64 * plan.keys * VALUE_BYTES as u64;
             let before = read.load(SeqCst);
             while audience.bytes() < all {

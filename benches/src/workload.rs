@@ -60,8 +60,8 @@ pub enum Workload {
     /// Writes while a few watches repeatedly read the whole history.
     WatchHistory,
     /// Does the same as `Txn` in two stores, in one transaction. Only Conclave supports this
-    /// workload. Its keys are not those of other workloads: if the other workloads use the first
-    /// `n` keys, this workload uses the next `n` keys.
+    /// workload. The workload has its own keys: if the other workloads use the first `n` keys, this
+    /// workload uses the next `n` keys.
     #[value(skip)]
     TxnAcross,
     /// Does the same as `Txn` for two keys, in one transaction. So this workload has the same
@@ -71,8 +71,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// The workloads that all measured servers support. `Put` and `Txn` run first, because the
-    /// memory usage measured for them would be too high after a read workload.
+    /// The workloads that all measured servers support. `Put` and `Txn` run first. After a read
+    /// workload, their results would show too much memory usage.
     pub const ALL: [Workload; 13] = [
         Workload::Put,
         Workload::Txn,
@@ -156,7 +156,8 @@ impl Workload {
                 failure: Vec::new(),
             }),
             Workload::TxnTwoKeys => {
-                // The keys differ, because a transaction must not write the same key twice.
+                // Choose two different keys, because a transaction must not write the same key
+                // twice.
                 let indices = [index, (index + 1 + random.below(keys.saturating_sub(1))) % keys];
                 Framed::new(&TxnRequest {
                     compare: indices.map(exists).into(),
@@ -192,8 +193,8 @@ impl Workload {
         }
     }
 
-    /// Whether an answer has at least the expected size. A full check of the content would take too
-    /// much time during a measurement, so that is left to the tests.
+    /// Whether an answer has at least the expected size. Only the tests check the whole content,
+    /// because such a check would take too much time during a measurement.
     pub fn accepts(self, answer: &Answer, keys: u64) -> bool {
         match self {
             Workload::Get | Workload::SerializableGet => answer.len() > VALUE_BYTES,

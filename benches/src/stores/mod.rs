@@ -46,7 +46,7 @@ pub struct Sizes {
     /// Time for which the stores are idle. The CPU time is measured in the second half of this
     /// time.
     pub idle: Duration,
-    /// Number of clients under full load.
+    /// Number of clients that generate the full load.
     pub clients: usize,
     /// Number of keys, in all stores together.
     pub keys: u64,

@@ -50,11 +50,12 @@ async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Me
     Ok(measured)
 }
 
-/// Measures the CPU time of a put in a new cluster. The cluster has all `stores`, and the clients
-/// write to the first `used` of them.
+/// Measures the CPU time of a put in a new cluster. The cluster has every store in `stores`, but
+/// the clients write only to `stores[..used]`.
 ///
-/// Two measurements must not share a cluster. Checkpoints and merges follow seconds after the
-/// writes that cause them, so the second measurement would pay for the first.
+/// Two measurements must not share a cluster. Writes cause checkpoints and merges, which run some
+/// seconds later. So the second measurement would include work that the first measurement has
+/// caused.
 async fn cpu_us(subject: &Subject, stores: &[String], used: usize, sizes: &Sizes) -> Result<f64> {
     let running = subject.start()?;
     let connections = running.connect(1).await?;

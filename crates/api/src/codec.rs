@@ -2,8 +2,8 @@
 //! size.
 //!
 //! Tonic's codec allocates 8 KiB for each message. For a large message this buffer grows several
-//! times, and its content is copied each time. For a small message, the buffer is too large, and
-//! each decoded key and value keeps the whole buffer in memory.
+//! times, and its content is copied each time. For a small message, the buffer is too large. The
+//! decoded keys and values point into the buffer, so each of them keeps the whole buffer in memory.
 
 use std::marker::PhantomData;
 
@@ -17,8 +17,9 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 /// Initial size of a buffer for encoding. This is enough for the prefix that gRPC puts before each
 /// message. The encoder then makes room for the whole message.
 const PREFIX_BYTES: usize = 8;
-/// Initial size of a buffer for decoding, which is enough for most requests. For a larger request,
-/// the buffer grows in one step, because the message prefix contains the size of the request.
+/// Initial size of a buffer for decoding. This size is enough for most requests. For a larger
+/// request, the buffer grows in one step, because the message prefix contains the size of the
+/// request.
 const REQUEST_BYTES: usize = 512;
 /// Number of encoded bytes that a stream collects before it sends them.
 const YIELD_BYTES: usize = 32 * 1024;

@@ -6,7 +6,7 @@
 //!
 //! For `TooManyRequests` and `MemberNotEnoughStarted`, etcd's servers set no gRPC status. So
 //! clients receive the code `Unknown`, not the code in the table. Conclave sends `Unknown` too,
-//! because some clients choose their exception type by the code.
+//! because in some clients the code determines the type of the exception.
 
 use std::{error, fmt};
 
@@ -55,8 +55,8 @@ macro_rules! errors {
             /// All errors, in the order of their numbers.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The gRPC status code in etcd's table. etcd's Go client returns this code to its
-            /// caller.
+            /// The gRPC status code that etcd's package `rpctypes` lists for this error. etcd's Go
+            /// client returns this code to its caller.
             #[must_use]
             pub fn code(self) -> Code {
                 match self { $(Self::$name => Code::$code,)* }

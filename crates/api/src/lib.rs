@@ -89,8 +89,8 @@ pub mod grpc {
 
 /// Conclave's own services and messages.
 pub mod conclave {
-    /// The services `Stores` and `Nodes`, which administer the stores and the nodes of a cluster.
-    /// Also the services `Transactions` and `Console`.
+    /// The services `Stores`, `Nodes`, `Transactions` and `Console`. The first two administer the
+    /// stores and the nodes of a cluster.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
         include!("generated/conclave.v1.rs");

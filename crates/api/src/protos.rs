@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-/// The contents of all `.proto` files below a folder, by their path in that folder.
+/// Reads all `.proto` files in `folder` and its subfolders. The result maps the relative path of
+/// each file to the file's contents.
 pub(crate) fn read(folder: &Path) -> io::Result<BTreeMap<String, String>> {
     let mut protos = BTreeMap::new();
     for entry in fs::read_dir(folder)? {

@@ -11,8 +11,8 @@ use crate::{
     reader::{Database, Root},
 };
 
-/// Maximum depth of a tree. A valid tree is never this deep: each branch has at least two children,
-/// so the tree would need about 2^40 pages.
+/// Maximum depth of a tree. A valid tree never reaches this depth. Each branch has at least two
+/// children, so a tree of this depth would need about 2^40 pages.
 const DEPTH_MAX: usize = 40;
 
 /// A key and its value.

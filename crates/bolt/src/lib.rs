@@ -2,7 +2,7 @@
 //!
 //! # The format
 //!
-//! A file consists of *pages* of equal size. If the contents of a page do not fit into it, they
+//! A file consists of *pages* of equal size. If a page is too small for its contents, the contents
 //! continue in the following pages.
 //!
 //! ```text
@@ -16,8 +16,8 @@
 //! entry contains the whole bucket instead.
 //!
 //! Only the meta pages have checksums. So the reader notices a broken structure, but not a changed
-//! byte in a value. To detect such a change, etcd's snapshots end with a SHA-256 hash of the whole
-//! file.
+//! byte in a value. etcd's snapshots end with a SHA-256 hash of the whole file, so that such a
+//! change can be detected.
 
 #![forbid(unsafe_code)]
 

@@ -1,12 +1,13 @@
 //! The layout of pages. All numbers are little-endian.
 
-/// Length of the header that starts every page: page number, type, count of elements, overflow.
+/// Length of the header at the start of every page. The header contains the page number, the type,
+/// the number of elements and the number of overflow pages.
 pub(crate) const HEADER_BYTES: usize = 16;
 /// Length of an element of a branch or leaf. The elements follow the header, and the keys and
 /// values follow the elements.
 pub(crate) const ELEMENT_BYTES: usize = 16;
-/// Length of a bucket's record, which has the number of the root page and a sequence number. The
-/// record is the value of the bucket's entry in the root tree.
+/// Length of a bucket's record. The record contains the number of the bucket's root page, and a
+/// sequence number. The root tree stores the record as the value of the bucket's entry.
 pub(crate) const BUCKET_BYTES: usize = 16;
 /// Length of the used part of a meta page.
 pub(crate) const META_BYTES: usize = HEADER_BYTES + 64;
@@ -58,8 +59,8 @@ pub(crate) struct Meta {
     pub(crate) free_list: u64,
     /// The number of pages that the database uses.
     pub(crate) pages: u64,
-    /// The number of the transaction that wrote the page. The database uses the meta page with the
-    /// higher number.
+    /// The number of the transaction that wrote this meta page. The database uses the meta page
+    /// with the higher transaction number.
     pub(crate) transaction: u64,
 }
 

@@ -13,7 +13,8 @@ use crate::{
 /// Maximum number of buckets in a database. etcd has about ten.
 pub const BUCKETS_MAX: usize = 4096;
 /// Maximum size of a page together with its overflow pages, in bytes. The reader treats a longer
-/// page as damaged. An entry must fit on a page, so this limit also applies to entries.
+/// page as damaged. An entry must fit into one page and its overflow pages, so this limit also
+/// applies to entries.
 pub const PAGE_BYTES_MAX: u64 = 1 << 30;
 
 /// The valid page sizes of a bbolt file, as exponents of two: from 1 KiB to 16 MiB.
@@ -21,8 +22,8 @@ const PAGE_SIZES: std::ops::RangeInclusive<u32> = 10..=24;
 
 /// A database that is open for reading.
 ///
-/// The file must not change while it is open. A copy of the file of a running etcd is often
-/// damaged, so save a snapshot instead.
+/// The file must not change while it is open. If you copy etcd's file while etcd is running, the
+/// copy is often damaged. Save a snapshot instead.
 #[derive(Debug)]
 pub struct Database<R> {
     file: R,
@@ -57,8 +58,8 @@ impl<R: Read + Seek> Database<R> {
     pub fn open(mut file: R) -> Result<Self, Error> {
         let found = file.seek(SeekFrom::End(0))?;
         let first = read_meta(&mut file, 0)?;
-        // The second meta page starts one page into the file. If the first meta page is damaged,
-        // the page size is unknown, so try all sizes.
+        // The offset of the second meta page equals the page size. If the first meta page is
+        // damaged, the page size is unknown, so try all sizes.
         let others = match first {
             Some(first) => vec![u64::from(first.page_bytes)],
             None => PAGE_SIZES.map(|bits| 1 << bits).collect(),
@@ -66,8 +67,8 @@ impl<R: Read + Seek> Database<R> {
         let mut second = None;
         for at in others {
             second = second.or(read_meta(&mut file, at)?.filter(|meta| {
-                // The second meta page starts one page into the file, so its offset must equal its
-                // `page_bytes`. This check rejects a copy of a meta page inside a stored value.
+                // The offset of the second meta page must equal the page size that this page
+                // records. This check rejects a copy of a meta page inside a stored value.
                 u64::from(meta.page_bytes) == at
             }));
         }
@@ -92,7 +93,8 @@ impl<R: Read + Seek> Database<R> {
     /// The buckets, ordered by name.
     ///
     /// # Errors
-    /// A damaged page, more than [`BUCKETS_MAX`] buckets, and I/O errors.
+    /// Fails if a page is damaged, if there are more than [`BUCKETS_MAX`] buckets, or if an I/O
+    /// error occurs.
     pub fn buckets(&mut self) -> Result<Vec<Bucket>, Error> {
         let mut entries = Entries::new(self, &Root::Page(self.meta.root))?;
         let mut buckets = Vec::new();
@@ -120,7 +122,7 @@ impl<R: Read + Seek> Database<R> {
     /// The entries of a bucket, in key order.
     ///
     /// # Errors
-    /// A damaged root page of the bucket, and I/O errors.
+    /// Fails if the bucket's root page is damaged, or if an I/O error occurs.
     pub fn entries(&mut self, bucket: &Bucket) -> Result<Entries<'_, R>, Error> {
         Entries::new(self, &bucket.root)
     }

@@ -27,8 +27,8 @@ const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 /// The number of the page with the list of free pages. In a new file this list is empty.
 const FREE_LIST_PAGE: u64 = 2;
 
-/// The root page and the number of pages. Both numbers belong at the start of the file, but the
-/// writer knows them only after the last entry.
+/// The number of the root page, and the total number of pages. The file stores both numbers at its
+/// start, but the writer knows them only after the last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -112,7 +112,8 @@ impl<W: Write> Writer<W> {
     /// Writes the rest of the database. Returns its layout.
     ///
     /// # Errors
-    /// [`Error::Changed`] if the layout differs from the layout of the first pass, and I/O errors.
+    /// [`Error::Changed`] if the layout differs from the layout of the first pass. Also fails if an
+    /// I/O error occurs.
     pub fn finish(mut self) -> Result<Layout, Error> {
         self.end_bucket()?;
         let mut tree = Tree::new();
@@ -190,7 +191,7 @@ struct Tree {
     last: Vec<u8>,
 }
 
-/// The nodes of one level of a tree that are still in memory.
+/// One level of a tree. Contains only the nodes that are still in memory.
 #[derive(Debug)]
 struct Level {
     /// The last full node. It stays in memory until the next node, `filling`, is full too.

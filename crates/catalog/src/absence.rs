@@ -10,8 +10,8 @@ use crate::Node;
 pub struct Contact {
     /// Whether the node answers now.
     pub answers: bool,
-    /// Time since the node's last answer to this leader. If there is no answer yet, the time since
-    /// this leader first saw the node in the catalog.
+    /// Time since the node's last answer to this leader. If the node has not answered yet, the time
+    /// is measured from the moment when this leader first saw the node in the catalog.
     pub silent_for: Duration,
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Catalog {
     pub(crate) version: u64,
     /// The version of the catalog after the last removal of a store's entry.
     pub(crate) purged: u64,
-    /// The group that the next new store gets.
+    /// The group id for the next new store.
     pub(crate) next_group: u64,
     pub(crate) domain: Option<Arc<str>>,
     pub(crate) moves_are_stopped: bool,
@@ -226,8 +226,8 @@ impl Catalog {
     ) -> Result<Changed, Refusal> {
         let mut store = self.store(group)?;
         self.check_places(places)?;
-        // A place (a node's data directory) is not free while it still holds a removed replica of
-        // this store. The node must destroy that replica first.
+        // A place is a node's data directory. A place is not free while it still holds a replica
+        // that the store's group has removed. The node must destroy that replica first.
         let is_free = |place: &Place| store.removed.iter().all(|removed| removed.place() != *place);
         if store.version != version || !places.iter().all(is_free) {
             return Err(Refusal::Outdated);
@@ -268,8 +268,8 @@ impl Catalog {
         let Store { replicas: wanted, leaving, removed, .. } = &mut store;
         removed.extend(wanted.extract_if(.., is_removed));
         removed.extend(leaving.extract_if(.., is_removed));
-        // Drop removed replicas whose data directory is lost, because no node will ever send
-        // `ReportDestroyed` for them.
+        // If the data directory of a removed replica is lost, no node will ever send
+        // `ReportDestroyed` for this replica. So drop such replicas from the list.
         removed.retain(|replica| self.has(replica.place()));
         self.replace(store)
     }
@@ -330,8 +330,8 @@ impl Catalog {
         if self.names.contains(name) { Err(Refusal::Exists) } else { Ok(()) }
     }
 
-    /// Checks the places for the replicas of a store: there is at least one, each node exists, and
-    /// no node occurs twice.
+    /// Checks the places for the replicas of a store. There must be at least one place, each node
+    /// must exist, and no node may occur twice.
     fn check_places(&self, places: &[Place]) -> Result<(), Refusal> {
         if places.len() > REPLICAS_MAX {
             return Err(TOO_MANY_REPLICAS);
@@ -343,13 +343,13 @@ impl Catalog {
         if places.iter().all(|place| self.has(*place)) { Ok(()) } else { Err(Refusal::Outdated) }
     }
 
-    /// Whether a node still has this data directory.
+    /// Whether the node in `place` still exists and still has the same data directory.
     pub(crate) fn has(&self, place: Place) -> bool {
         self.nodes.get(&place.node).is_some_and(|node| node.place() == place)
     }
 }
 
-/// A store, ordered by its name.
+/// A wrapper that orders stores by name.
 #[derive(Debug)]
 pub(crate) struct Named(pub(crate) Arc<Store>);
 

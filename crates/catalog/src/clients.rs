@@ -3,8 +3,9 @@
 //! A store can list client names in its settings. Two rules apply:
 //!
 //! 1. A store with such a list serves only clients that have a listed name.
-//! 2. If any store lists a client's name, the client can use only the stores that list one of its
-//!    names. So a tenant's client cannot use the store `default` or the stores of other tenants.
+//! 2. A client can have several names. If any store lists one of these names, the client can use
+//!    only the stores that list at least one of them. So a tenant's client cannot use the store
+//!    `default` or the stores of other tenants.
 //!
 //! The list of a deleted store still applies until the store's data is removed.
 

@@ -154,7 +154,7 @@ pub enum Refusal {
     /// After a change, requests to the old host names would go to the store `default`.
     #[error("clients may use the current domain: keep it, or delete the stores first")]
     DomainInUse,
-    /// The names of client certificates are not valid.
+    /// The list of client names for the store is not valid.
     #[error(
         "a store can list at most {NAMES_MAX} names of certificates, with 1 to {NAME_BYTES_MAX} bytes and without control characters"
     )]

@@ -147,7 +147,8 @@ impl Catalog {
     }
 }
 
-/// Checks the layout and the record of a snapshot.
+/// Checks that the record of a snapshot is valid, and that the record's layout number equals
+/// `format`.
 pub(crate) fn check_snapshot(format: u32, record: &[u8]) -> Result<(), StateError> {
     let record = read_record(record)?;
     if record.format == format { Ok(()) } else { Err(damaged("the snapshot has two layouts")) }

@@ -40,7 +40,7 @@ pub const DEFAULT: GroupId = GroupId(1);
 pub const DEFAULT_NAME: &str = "default";
 /// The group of the catalog itself.
 pub const CATALOG: GroupId = GroupId(2);
-/// The group of the first store that is created. Later stores get higher ids, and no id is used
+/// The group id of the first store that is created. Later stores get higher ids, and no id is used
 /// twice.
 pub const FIRST: GroupId = GroupId(16);
 /// Maximum number of replicas of a store.
@@ -49,7 +49,8 @@ pub const REPLICAS_MAX: usize = 7;
 /// replica.
 pub const REPLICAS_DEFAULT: usize = 3;
 
-/// Derives a node's replica id in the catalog's group from its replica id in the store `default`.
+/// Returns the id of a node's replica in the catalog's group. `of_default` is the id of the same
+/// node's replica in the store `default`.
 ///
 /// Neither id is ever reused. A node that loses its disk gets a new id in `default`, and therefore
 /// a new id in the catalog's group.

@@ -1,5 +1,5 @@
-//! Tests that damaged files cause errors that name the damaged page, and never a panic or an
-//! endless loop.
+//! Tests damaged files. The error must name the damaged page, and the reader must never panic or
+//! loop forever.
 
 use conclave_bolt::Error;
 
