@@ -56,12 +56,12 @@ impl fmt::Debug for Login {
 }
 
 impl Login {
-    /// The login of another user for the same store.
+    /// Creates a login for another user in the same store.
     pub(crate) fn of_user(&self, user: User) -> Self {
         Self { store: self.store.clone(), user: Some(user), current: Mutex::default() }
     }
 
-    /// The login of the same user for another store. Each store has its own users and tokens.
+    /// Creates a login for the same user in another store. Each store has its own users and tokens.
     pub(crate) fn in_store(&self, store: AsciiMetadataValue) -> Self {
         Self { store: Some(store), user: self.user.clone(), current: Mutex::default() }
     }

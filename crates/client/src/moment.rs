@@ -1,8 +1,8 @@
 //! The local clock that measures deadlines.
 //!
 //! A lease can expire while the local machine is suspended, so this clock must continue during the
-//! suspension. On Linux and Android, it is CLOCK_BOOTTIME. On other systems, it is the monotonic
-//! clock. The clocks of two machines are never compared.
+//! suspension. On Linux and Android, this module uses `CLOCK_BOOTTIME`. On other systems, it uses
+//! the monotonic clock. The clocks of two machines are never compared.
 
 use std::{fmt, time::Duration};
 

@@ -21,7 +21,7 @@ use crate::{
 /// either all of the changes or none. All stores apply multi-store transactions in the same order.
 ///
 /// A transaction with one store is an ordinary transaction, so it also works with etcd. By default,
-/// a server accepts at most 32 stores.
+/// a server accepts at most 32 stores in one transaction.
 ///
 /// ```no_run
 /// use conclave_client::{Client, Compare, Is, MultiTxn, Put, Txn};
@@ -67,8 +67,8 @@ pub enum MultiTxnError {
         /// The store's reason.
         why: Error,
     },
-    /// The store handles of the parts belong to different clients, which can be connected to
-    /// different clusters. No request was sent.
+    /// The parts use store handles from different clients. This is not allowed, because the clients
+    /// could be connected to different clusters. No request was sent.
     #[error("the stores belong to different clients: use `in_store` of one client for all of them")]
     DifferentClients,
     /// The request failed. The [`Error`] says whether the transaction was applied.
@@ -95,9 +95,9 @@ impl MultiTxn {
         Self::default()
     }
 
-    /// Adds conditions and operations for one store. `store` is a handle from [`Client::in_store`],
-    /// or the plain client for its default store. A second call for the same store and user extends
-    /// the existing part.
+    /// Adds conditions and operations for one store. `store` is a handle from [`Client::in_store`].
+    /// For the client's default store, pass the client itself. A second call for the same store and
+    /// user extends the existing part.
     ///
     /// The timeout of the first `store` that you add applies to the whole transaction.
     pub fn part(mut self, store: &Client, txn: Txn) -> Self {

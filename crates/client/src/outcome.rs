@@ -15,8 +15,8 @@ const APPLIED: [&str; 2] =
 const FORGOTTEN: &str = "etcdserver: request is older than the outcomes kept for this client";
 
 /// The error messages for a full disk, either on the answering member or on other members. The
-/// answering member sends these errors without checking whether an earlier attempt was applied. So
-/// the request may still have had an effect.
+/// answering member does not check whether an earlier attempt of the same request was applied. So
+/// the request may have had an effect despite the error.
 const DISK_FULL: [&str; 2] = [
     "etcdserver: no space left on the member's disk",
     "etcdserver: no space left on the disks of other members",
@@ -153,7 +153,7 @@ mod tests {
         ] {
             assert_eq!(word(&error.into()), "unknown", "{error}");
         }
-        // After a broken connection, the code does not matter.
+        // If the connection broke, the outcome is unknown, regardless of the gRPC status code.
         let mut broken = Status::new(Code::InvalidArgument, "");
         broken.set_source(std::sync::Arc::new(std::fmt::Error));
         assert_eq!(word(&broken), "unknown");

@@ -7,7 +7,8 @@
 //! refuse a request that arrives late.
 //!
 //! To allow more concurrent requests, the client uses several client ids, called *lanes*. The
-//! client id of a lane is the base id plus the lane's number.
+//! client chooses one random *base id*. The client id of a lane is the base id plus the lane's
+//! number.
 
 use std::{collections::BTreeSet, fmt};
 

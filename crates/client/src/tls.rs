@@ -17,8 +17,8 @@ use tower_service::Service;
 
 use crate::error::ConfigError;
 
-/// How a client and its servers prove their identity on `https://` endpoints. The client reads each
-/// file again when the file changes.
+/// How a client and its servers prove their identity on `https://` endpoints. When one of the PEM
+/// files changes, the client reads it again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
     /// The PEM file with the certificate authorities that the client trusts. Default: the

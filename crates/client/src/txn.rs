@@ -26,8 +26,8 @@ pub enum Is {
     Greater,
 }
 
-/// A condition on a key, or on every key of a range. For a missing key, the revisions, the version
-/// and the lease are 0, and there is no value.
+/// A condition on a key, or on every key of a range. A missing key has no value, and its revisions,
+/// version and lease are all 0.
 ///
 /// ```
 /// use conclave_client::{Compare, Is};
@@ -55,7 +55,8 @@ impl Compare {
         Self::new(key, is, compare::TargetUnion::Value(value.into()))
     }
 
-    /// Compares the number of puts since the key was created.
+    /// Compares the version of the key. The version is the number of puts since the key was
+    /// created.
     pub fn version(key: impl Into<Keys>, is: Is, version: i64) -> Self {
         Self::new(key, is, compare::TargetUnion::Version(version))
     }

@@ -19,8 +19,8 @@ use tokio::task::AbortHandle;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Code, Request, Response, Status, async_trait};
 
-/// A server that fails one transaction with each of the given errors, in order. Later transactions
-/// succeed.
+/// A server that answers the first transactions with the given errors, one error per transaction
+/// and in order. Later transactions succeed.
 #[derive(Clone, Default)]
 struct Stores(Arc<Mutex<State>>);
 

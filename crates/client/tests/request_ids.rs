@@ -1,4 +1,4 @@
-//! Tests how the client finds out whether the servers recognize repeated requests by their ids.
+//! Some servers recognize a repeated request by its id. Tests how the client detects such servers.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
 
@@ -58,7 +58,8 @@ async fn the_client_asks_again_after_a_temporary_refusal() {
     server.abort();
 }
 
-/// A server that recognizes repeated requests. The store `stuck` never answers.
+/// A server that recognizes repeated requests. It never answers a transaction for the store named
+/// `stuck`.
 #[derive(Clone, Default)]
 struct Stores {
     questions: Arc<AtomicUsize>,

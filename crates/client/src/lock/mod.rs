@@ -39,10 +39,11 @@
 //!
 //! The keys of lock `a` begin with `a/`.
 //!
-//! If the store distributes keys over several groups of replicas, keys that contain the same text
-//! in braces, `{text}`, stay in one group. Use the same `{text}` in the lock's name and in the keys
-//! that it protects. For example, protect `{orders}/…` with the lock `{orders}/lock`. A transaction
-//! that the lock guards, such as one of `Guard::txn`, then needs only one group.
+//! A store can distribute its keys over several groups of replicas. Keys stay in one group if they
+//! contain the same text in braces, such as `{text}`. Use the same `{text}` in the lock's name and
+//! in the keys that it protects. For example, protect `{orders}/…` with the lock `{orders}/lock`. A
+//! transaction that checks the lock and uses these keys then needs only one group. `Guard::txn`
+//! runs such transactions.
 
 mod all;
 mod entry;
@@ -80,8 +81,8 @@ pub enum LockError {
     /// The client lost its place in the queue. Call `lock` again to enter at the end of the queue.
     #[error("the place in the queue was lost: {0}")]
     Lost(Loss),
-    /// Another client gives the semaphore a different number of permits. All clients must use the
-    /// same number.
+    /// Another client has configured the semaphore with a different number of permits. All clients
+    /// must use the same number.
     #[error(
         "this client gives the semaphore {ours} permits, and another client {theirs}: use the same number"
     )]
@@ -94,7 +95,8 @@ pub enum LockError {
     /// A request failed.
     #[error("a request for the lock failed: {0}")]
     Request(Error),
-    /// The transaction that enters the queues of several locks has failed.
+    /// The client uses one transaction to enter the queues of several locks. This transaction has
+    /// failed.
     #[error("the transaction for the locks failed: {0}")]
     Txn(MultiTxnError),
     /// The server ended the watch for the lock.
@@ -171,8 +173,8 @@ impl Mutex {
         Self { entry: Entry::new(client, &name.into()) }
     }
 
-    /// Sets the time after which an unreachable holder loses the lock, in whole seconds. Default
-    /// [`TTL_DEFAULT`].
+    /// Sets the time after which an unreachable holder loses the lock. The client rounds this time
+    /// up to whole seconds. Default [`TTL_DEFAULT`].
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.entry.ttl = ttl;
@@ -254,8 +256,8 @@ impl Semaphore {
         Self { entry: Entry::new(client, &name.into()), capacity: permits.max(1) }
     }
 
-    /// Sets the time after which an unreachable holder loses its permit, in whole seconds. Default
-    /// [`TTL_DEFAULT`].
+    /// Sets the time after which an unreachable holder loses its permit. The client rounds this
+    /// time up to whole seconds. Default [`TTL_DEFAULT`].
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.entry.ttl = ttl;

@@ -63,8 +63,8 @@ impl StoreHold {
 }
 
 impl MultiGuard {
-    /// `holds` has the held locks of each store. For each requested mutex, `store_of` has the index
-    /// of its store in `holds`.
+    /// Creates the guard. `holds` has one element per store. `store_of` maps each requested mutex
+    /// to an index into `holds`.
     pub(super) fn new(holds: Vec<StoreHold>, store_of: &[usize]) -> Self {
         let tokens = store_of.iter().map(|store| holds[*store].token()).collect();
         Self { holds, tokens }
@@ -78,8 +78,8 @@ impl MultiGuard {
         &self.tokens
     }
 
-    /// The local time until which this client is certain to hold all locks, even if all further
-    /// lease renewals fail. `None` if the guard has no locks.
+    /// A deadline on the local clock. Until then, this client certainly holds all locks, even if
+    /// all further lease renewals fail. `None` if the guard has no locks.
     #[must_use]
     pub fn deadline(&self) -> Option<Moment> {
         self.holds.iter().map(|hold| hold.lease.deadline()).min()

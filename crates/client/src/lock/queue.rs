@@ -19,7 +19,7 @@
 //! 3. A client whose key is not in the queue does not hold the lock. Usually its lease has expired.
 //! 4. The queue ignores keys below `name/` that have none of the forms above, for example the keys
 //!    of a lock `name/part`. The queue does not check whether a key has a lease, because a server
-//!    can omit the lease if the read asks only for keys, without their values.
+//!    can omit the lease in its answer to a keys-only read.
 
 use bytes::Bytes;
 
@@ -112,7 +112,7 @@ pub(crate) enum Await {
 pub(crate) enum OwnerState {
     /// The client holds the lock with this token.
     Holds(Revision),
-    /// The client waits for the deletion of these keys of other clients.
+    /// The client waits until keys ahead of its own key are deleted.
     Waits(Await),
     /// The client's key is not in the queue.
     Gone,

@@ -40,8 +40,8 @@ pub enum StmError {
         "each of {ATTEMPTS_MAX} attempts conflicted with other writes: let fewer clients write the same keys"
     )]
     Conflict,
-    /// The transaction reads or writes more than [`KEYS_MAX`] keys. By default, servers accept no
-    /// larger transaction.
+    /// The transaction reads or writes more than [`KEYS_MAX`] keys. By default, servers refuse a
+    /// transaction of this size.
     #[error("the software transaction uses more than {KEYS_MAX} keys")]
     TooLarge,
     /// A lock that the transaction requires is no longer held.
@@ -68,8 +68,8 @@ impl From<Error> for StmError {
 /// the body see the same revision. At the end, the server applies all writes of the body
 /// atomically.
 ///
-/// After a conflict with another client, the server applies nothing, and the body runs again. So
-/// any side effects of the body outside the store must be safe to repeat.
+/// After a conflict with another client, the server applies nothing, and the body runs again. So if
+/// the body has side effects outside the store, these effects must be safe to repeat.
 #[derive(Debug)]
 pub struct Stm {
     client: Client,
@@ -78,8 +78,8 @@ pub struct Stm {
     workspace: Workspace,
 }
 
-/// The handle to the transaction that [`Stm::run_boxed`] passes to the body for one run. The body
-/// can borrow values with the lifetime `'env`.
+/// A handle to the transaction, valid for one run of the body. [`Stm::run_boxed`] passes this
+/// handle to the body. The body can borrow values with the lifetime `'env`.
 #[derive(Debug)]
 pub struct Attempt<'a, 'env> {
     stm: &'a mut Stm,
@@ -150,8 +150,8 @@ impl Stm {
 
     /// Runs the body until its transaction commits. Returns the body's result from the last run.
     ///
-    /// A spawned task can run the returned future only if the body owns its captured values. If the
-    /// body captures a reference, the compiler reports "implementation of `Send` is not general
+    /// You can await this method in a spawned task only if the body owns its captured values. If
+    /// the body captures a reference, the compiler reports "implementation of `Send` is not general
     /// enough". In that case, use [`run_boxed`](Self::run_boxed).
     ///
     /// # Errors
@@ -172,8 +172,8 @@ impl Stm {
         Err(StmError::Conflict)
     }
 
-    /// Like [`run`](Self::run), for a body that boxes its future. A spawned task can run the
-    /// returned future even if the body captures references.
+    /// Like [`run`](Self::run), for a body that boxes its future. You can await this method in a
+    /// spawned task even if the body captures references.
     ///
     /// ```no_run
     /// use conclave_client::{Client, StmError};
@@ -230,7 +230,7 @@ impl Stm {
     /// Reads a key. The result includes the transaction's own earlier writes.
     ///
     /// # Errors
-    /// See [`StmError`]. The body should return this error.
+    /// See [`StmError`]. If the read fails, the body should propagate the error.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, StmError> {
         let key = key.into();
         if let Some(known) = self.workspace.known(&key) {

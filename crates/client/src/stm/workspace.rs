@@ -14,8 +14,9 @@
 //!
 //! The meaning of "unchanged" depends on whether the transaction has read the key:
 //!
-//! - If it has, the key must have the same modification revision, or must still be missing.
-//! - If it has not, the key must not have been put since the snapshot. A deletion is not a
+//! - If the key was read, it must still have the same modification revision, or must still be
+//!   missing.
+//! - If the key was not read, only a put after the snapshot is a conflict. A deletion is not a
 //!   conflict, because the transaction has not used the old value.
 
 use std::collections::BTreeMap;
@@ -27,8 +28,8 @@ use crate::{
     txn::{Compare, Is, Txn},
 };
 
-/// Maximum number of conditions of a software transaction, and also its maximum number of writes.
-/// By default, a server has the same limits.
+/// A software transaction can have at most this many conditions, and at most this many writes. By
+/// default, a server has the same limits.
 pub const KEYS_MAX: usize = 128;
 
 /// The isolation level of a software transaction. It determines the condition of the commit.
@@ -277,8 +278,8 @@ mod tests {
 
     proptest! {
         /// After a successful commit, `Serializable` guarantees that every key that was read is
-        /// unchanged, or still missing. `Snapshot` guarantees that no written key was put since the
-        /// snapshot.
+        /// unchanged, or still missing. `Snapshot` guarantees that no other client has put any of
+        /// the written keys since the snapshot.
         #[test]
         fn a_commit_succeeds_only_without_conflicts(
             before in prop::collection::vec((0_u8..4, prop::option::of(any::<u8>())), 1..12),

@@ -1,10 +1,10 @@
 //! Watches keys. A watch returns all events from now on, or all events since a given revision.
 //!
-//! A watch survives a broken connection. If the stream breaks, or the server stops or loses its
-//! leader, the client continues on the next endpoint. The client asks for all events after the last
-//! revision that it returned, so no event is lost or repeated. If the server has compacted these
-//! events, the watch ends with [`WatchError::Compacted`]. In that case, read the current state, and
-//! watch from its revision.
+//! A watch survives a broken connection. The client moves to the next endpoint if the stream
+//! breaks, the server stops, or the server loses its leader. The client asks for all events after
+//! the last revision that the caller has received, so no event is lost or repeated. If the server
+//! has compacted these events, the watch ends with [`WatchError::Compacted`]. In that case, read
+//! the current state, and watch from its revision.
 //!
 //! A watcher has no task and no queue. It reads its stream only when the program asks for more
 //! events. HTTP/2 flow control keeps unread events at the server.
@@ -119,7 +119,8 @@ pub struct Event {
     /// For a put, the key with its new value and its revisions. For a deletion, only the key and
     /// the revision of the deletion.
     pub kv: KeyValue,
-    /// The previous key and value, if requested and not compacted.
+    /// The previous key and value, if the watch requests them and the server has not compacted
+    /// them.
     pub previous: Option<KeyValue>,
 }
 
@@ -234,8 +235,8 @@ impl Watcher {
             if let Some(revision) = self.established {
                 return Ok(revision);
             }
-            // The first response only confirms the watch. It contains no events, so ignoring its
-            // result loses nothing.
+            // The first response only confirms the watch. It contains no events, so it is safe to
+            // ignore the value that `advance` returns.
             self.advance().await?;
         }
     }
@@ -269,8 +270,8 @@ impl Watcher {
 
     /// Reads one response, or opens a stream.
     ///
-    /// Cancel safe: dropping the future loses no event. An unread response stays in the stream, and
-    /// opening a stream does not read from it.
+    /// Cancel safe: dropping the future loses no event. An unread response stays in the stream. A
+    /// call that opens a stream reads no response.
     async fn advance(&mut self) -> Result<Option<Batch>, WatchError> {
         if let Some(error) = &self.ended {
             return Err(error.clone());
@@ -384,9 +385,9 @@ impl Watcher {
 
     fn reopen(&mut self, why: &str) {
         if let Some(open) = self.open.take() {
-            // `Shared::failed` ignores attempts that began before the endpoint's previous failure,
-            // and a long-lived stream may be such an attempt. So set `asked`, the start time of the
-            // attempt, to the current time. The new failure is then recorded.
+            // `Shared::failed` ignores attempts that began before the endpoint's previous failure.
+            // The attempt that opened a long-lived stream can be that old. So set `asked`, the
+            // start time of the attempt, to the current time. The new failure is then recorded.
             let attempt = Attempt { asked: crate::Moment::now(), ..open.attempt };
             self.client.shared.failed(&attempt, &why);
         }

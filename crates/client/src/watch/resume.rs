@@ -3,9 +3,10 @@
 //!
 //! 1. Each event is returned exactly once, in the order of revisions. All events of a revision are
 //!    returned together.
-//! 2. A new stream asks for everything after the last completely returned revision. A watch "from
-//!    now on" gets its start revision from the server's first response. Until that response, the
-//!    watch has not started, so it cannot miss an event.
+//! 2. A new stream asks for everything after the last revision whose events were all returned. If
+//!    the caller gives no start revision, the watch starts "from now on", and gets its start
+//!    revision from the server's first response. Until that response, the watch has not started, so
+//!    it cannot miss an event.
 //! 3. The server can split a large response into fragments, and a fragment can end in the middle of
 //!    a revision. So the events of a fragment's last revision are held back until the next fragment
 //!    arrives. If the stream ends first, these events are dropped, and the next stream sends them
@@ -75,8 +76,8 @@ impl Resume {
         }
         if response.created {
             self.created = true;
-            // The first confirmation contains the revision at which "from now on" starts. Later
-            // streams have an explicit start revision.
+            // A watch without a start revision starts after the revision in the first confirmation.
+            // Later streams have an explicit start revision.
             self.next.get_or_insert(revision.next());
             return Step::Created(revision);
         }
@@ -268,8 +269,8 @@ mod tests {
     }
 
     proptest! {
-        /// Simulates a server that ends its streams and splits its responses at any point, and
-        /// sends old events again on request. The watch must return each event exactly once and in
+        /// Simulates a server that can end a stream or split a response at any point. On request,
+        /// the server sends old events again. The watch must return each event exactly once and in
         /// order, and all events of a revision in one batch.
         #[test]
         fn every_event_arrives_once_and_in_order(
