@@ -22,15 +22,16 @@ use crate::workload::{Random, put};
 
 /// Time between two puts.
 const PUT_EVERY: Duration = Duration::from_millis(10);
-/// Maximum number of connections that wait for their first answer, per thread that opens
-/// connections. At this limit, the thread opens connections more slowly than requested.
+/// Maximum number of one thread's new connections that are still waiting for their first answer. At
+/// this limit, the thread opens connections more slowly than requested.
 const VISITS_MAX: usize = 100;
 const KEYS: u64 = 1_000;
 /// Number of threads that open connections.
 const OPENERS: u32 = 2;
 
-/// Runs each [`Subject`] that uses TLS, in turn: first without new connections, then with `rate`
-/// new connections per second. Prints the latencies of puts and the number of elections.
+/// Measures each [`Subject`] that uses TLS. The first measurement runs without new connections, and
+/// the second runs with `rate` new connections per second. Prints the latencies of puts and the
+/// number of elections.
 ///
 /// # Errors
 /// A server fails.

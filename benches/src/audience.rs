@@ -20,10 +20,11 @@ use tokio::time::timeout;
 use crate::connection::{Call, Framed};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Size of the header of an HTTP/2 frame in bytes: length (3), type, flags, stream (4).
+/// Size of an HTTP/2 frame header in bytes: 3 for the length, 1 for the type, 1 for the flags and 4
+/// for the stream id.
 const HEAD_LEN: usize = 9;
-/// The maximum size of an HTTP/2 flow-control window, in bytes. The next constant is the initial
-/// size of a connection's window.
+/// The maximum size of an HTTP/2 flow-control window, in bytes. `WINDOW_FIRST` is the initial size
+/// of a connection's window.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 const WINDOW_FIRST: u32 = 65_535;
 /// Number of received bytes after which the client enlarges the connection's window again.
@@ -174,7 +175,8 @@ impl Audience {
         self.heard.bytes.load(SeqCst)
     }
 
-    /// Waits until the streams have received `messages` messages in total since they were opened.
+    /// Waits until the total number of received messages reaches `messages`. The total includes all
+    /// messages since the streams were opened.
     ///
     /// # Errors
     /// A stream ends, or the messages do not arrive within 30 seconds.

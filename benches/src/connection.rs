@@ -120,7 +120,7 @@ impl Call {
 /// The reason why a call has no answer.
 #[derive(Debug)]
 pub enum CallError {
-    /// The server returned an error: gRPC's code and the message.
+    /// The server returned an error. The fields are the gRPC status code and the error message.
     Status(i32, String),
     /// The connection broke. It is unknown whether the server executed the call.
     Broken(String),

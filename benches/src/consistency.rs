@@ -15,7 +15,8 @@ use crate::side_by_side::{CLIENTS_A_CONNECTION, Course, Point};
 use crate::subject::{Running, Subject};
 use crate::workload::Workload;
 
-/// The metric that counts the messages that a node sends, per receiving node.
+/// The metric for the number of messages that a node sends. It has one counter for each receiving
+/// node.
 const SENT: &str = "conclave_network_peer_sent_messages_total";
 
 /// Measures reads of single keys at each consistency level. The levels run one after the other on
@@ -117,8 +118,8 @@ impl Followers {
         Ok((measured?, messages))
     }
 
-    /// Waits for `work`. Also returns how many messages per second the followers have sent to the
-    /// leader during that time.
+    /// Runs `work`. Returns its result, and the number of messages per second that the followers
+    /// have sent to the leader during `work`.
     async fn count_messages<T>(
         &self,
         running: &Running,

@@ -25,8 +25,8 @@ const QUEUE: usize = 3;
 /// Maximum wait for the nodes to finish their background work after the data is written.
 const SETTLING_MAX: Duration = Duration::from_secs(30);
 
-/// A view of the console. The files in `crates/node/console/views` define which calls each view
-/// sends, and how often.
+/// A view of the console. The files in `crates/node/console/views` define the calls of each view,
+/// and how often the view sends them.
 struct View {
     name: &'static str,
     interval: Duration,
@@ -140,9 +140,9 @@ async fn percents(
     Ok(after.iter().zip(before).map(|(after, before)| (after - before) / micros * 1e2).collect())
 }
 
-/// Prints for each view how much more CPU time the nodes use than without the console. Each view is
-/// open for `duration`. The number of leases, locks, watches and stores grows with the number of
-/// `keys`.
+/// For each view, prints the additional CPU time that the nodes use, compared with a closed
+/// console. Each view is open for `duration`. The number of leases, locks, watches and stores grows
+/// with the number of `keys`.
 ///
 /// # Errors
 /// A server or a request fails.

@@ -26,8 +26,9 @@ const SPAN: Duration = Duration::from_millis(500);
 const ERRORS_IN_A_ROW_MAX: u32 = 100;
 /// Pause of a client after an error.
 const PATIENCE: Duration = Duration::from_millis(10);
-/// Maximum pause after the last write, before the benchmark counts the bytes written to disk again.
-/// The pause lets the servers finish background work, such as merging their data files.
+/// Maximum pause after the last write. The benchmark counts the bytes written to disk before and
+/// after this pause. The pause lets the servers finish background work, such as merging their data
+/// files.
 const MERGE_PAUSE: Duration = Duration::from_secs(10);
 /// Distance between the key indices of two consecutive writes, modulo the number of keys. The
 /// stride is a prime and is larger than the number of keys, so these two numbers have no common
@@ -133,7 +134,7 @@ struct Answers {
     longest_pause: Duration,
     /// Number of answers in each interval. An interval lasts [`SPAN`].
     spans: Vec<u64>,
-    /// Time from the start until each tenth of the keys was written.
+    /// The times at which 10%, 20%, and so on of the keys were written, measured from the start.
     tenths: Vec<Duration>,
 }
 
@@ -239,8 +240,8 @@ mod tests {
     #[test]
     fn pauses_and_rates_are_those_of_the_answers() {
         let mut answers = Answers::default();
-        // Answers arrive at a rate of 100 per second, pause for one second, and then arrive at a
-        // rate of 50 per second.
+        // At first, 100 answers arrive per second. After a pause of one second, 50 answers arrive
+        // per second.
         for at in (0..500).map(|at| at * 10).chain((0..500).map(|at| 6_000 + at * 20)) {
             answers.add(Duration::from_millis(at), 1_000);
         }

@@ -1,12 +1,12 @@
 //! The load generator and the benchmarks of Conclave.
 //!
-//! - A [`subject`] is a kind of server under test, with three nodes.
+//! - A [`subject`] is one of the kinds of servers under test. It runs with three nodes.
 //! - [`load`] sends a [`workload`] over [`connection`]s. [`process`] measures the resources that
 //!   the servers use.
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.
 //! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
 //!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
-//! - [`memory`] compares the memory and the restart time of a large store.
+//! - [`memory`] measures the memory usage and the restart time of a large store, for each subject.
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
 //! - [`arrivals`] measures writes while many clients connect.
 //! - [`consistency`] compares the consistency levels of reads.

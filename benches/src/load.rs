@@ -35,7 +35,8 @@ pub struct Plan {
     /// The names of the stores. Each client uses one store. If the list is empty, all clients use
     /// the store `default`.
     pub stores: Arc<[String]>,
-    /// Time before the measurement, in which connections, caches and batch sizes stabilize.
+    /// Duration of the warm-up before the measurement. During the warm-up, connections, caches and
+    /// batch sizes stabilize.
     pub warm_up: Duration,
     /// Duration of the measurement.
     pub duration: Duration,
@@ -50,8 +51,8 @@ pub struct Measured {
     pub latencies_us: Histogram<u32>,
     /// CPU time of all servers together, in microseconds per operation.
     pub server_cpu_us: f64,
-    /// For each kind of thread: its name, its CPU time in microseconds per operation, and how often
-    /// per operation it gave up the CPU to wait.
+    /// For each kind of thread: its name, its CPU time in microseconds per operation, and its
+    /// number of waits per operation. A wait means that the thread gives up the CPU voluntarily.
     pub threads: Vec<(String, f64, f64)>,
     /// CPU time of the load generator, in microseconds per operation.
     pub client_cpu_us: f64,
@@ -206,8 +207,8 @@ impl Seen {
     }
 }
 
-/// One client. It uses all connections in turn, so that the leader gets the same share of the
-/// requests from each client.
+/// One client. It uses all connections in turn, so that every client sends the same share of its
+/// requests directly to the leader.
 struct Client {
     plan: Plan,
     index: usize,

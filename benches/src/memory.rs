@@ -1,5 +1,5 @@
-//! Measures the costs of a large store: the memory usage after all keys are written and after a
-//! restart, and the duration of the restart.
+//! Measures the memory usage and the restart time of a large store. The memory usage is measured
+//! after all keys are written, and again after the restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use crate::subject::{Running, Subject};
 /// as checkpoints and garbage collection.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Writes `keys` keys to each [`Subject`] in turn, and prints its memory usage.
+/// Writes the given number of keys to each [`Subject`] in turn, and prints the subject's memory
+/// usage.
 ///
 /// # Errors
 /// A server fails.

@@ -94,8 +94,8 @@ pub fn resident_bytes(pids: &[u32]) -> Result<Vec<u64>> {
 /// started. `None` if the system does not provide the number.
 ///
 /// This function does not use the per-process counters in `/proc/PID/io`, because they can be much
-/// too high. If the page cache uses large pages, those counters count one changed byte as a whole
-/// page.
+/// too high. If the page cache uses large pages, a change of one byte adds a whole large page to
+/// those counters.
 pub fn written_bytes(path: &Path) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
     let device = fs::metadata(path).ok()?.dev();

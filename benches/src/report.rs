@@ -10,7 +10,8 @@ use std::fmt::{self, Write};
 use crate::load::Measured;
 use crate::side_by_side::Point;
 
-/// Minimum CPU time per operation, in microseconds, of a thread that a report shows.
+/// A report shows a thread only if the thread uses at least this much CPU time, in microseconds per
+/// operation.
 pub(crate) const THREAD_CPU_US_MIN: f64 = 0.05;
 
 /// The medians of one workload with one number of clients.
@@ -43,7 +44,7 @@ impl Row {
     }
 }
 
-/// The median of the value that `figure` takes from each measurement.
+/// Calls `figure` on each measurement, and returns the median of the results.
 pub(crate) fn median(of: &[&Measured], figure: impl Fn(&Measured) -> f64) -> f64 {
     let mut figures: Vec<f64> = of.iter().map(|m| figure(m)).collect();
     figures.sort_by(f64::total_cmp);
@@ -125,8 +126,8 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
     Ok(())
 }
 
-/// Formats the CPU usage of `subject` by thread for one workload. `what` is the workload's name in
-/// the table.
+/// Formats the CPU usage of each kind of thread, for one subject and one workload. `what` is the
+/// workload's name in the table.
 pub fn breakdown(points: &[Point], subject: &str, what: &str) -> String {
     let mut text = String::new();
     let _ = write_breakdown(&mut text, points, subject, what);

@@ -1,4 +1,4 @@
-//! Measures the *subjects* in turn. A subject is a kind of server under test.
+//! Measures the *subjects* in turn. The subjects are the kinds of servers under test.
 //!
 //! In each round, every subject starts, runs all measurements, and stops. Only one subject runs at
 //! a time, so that its background work does not affect the other subjects. Several rounds reduce

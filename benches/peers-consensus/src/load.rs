@@ -42,7 +42,7 @@ impl Applied {
     /// Applies the next command.
     ///
     /// # Panics
-    /// If the payload belongs to another command, because the measurement is then invalid.
+    /// If `payload` is not the payload of the next command. The measurement is then invalid.
     pub(crate) fn apply(&mut self, payload: &[u8]) {
         assert_eq!(payload, command(self.count), "the command after {}", self.count);
         self.count += 1;

@@ -72,8 +72,9 @@ struct Cluster<C: Command> {
 /// Creates a server with the default batch size of 1.
 ///
 /// With a larger size, an incomplete batch would wait for a timer, but time does not advance in
-/// this benchmark. Even with size 1, the library combines entries: one message carries all entries
-/// that were added since the benchmark last collected the outgoing messages.
+/// this benchmark. Even with size 1, the library combines entries. When the benchmark collects the
+/// outgoing messages, one message carries all entries that were added since the previous
+/// collection.
 fn node<C: Command>(pid: u64) -> Result<Node<C>> {
     let cluster =
         ClusterConfig { configuration_id: 1, nodes: vec![1, 2, 3], flexible_quorum: None };

@@ -251,8 +251,8 @@ impl Link {
         })
     }
 
-    /// Returns the value as the receiver gets it. If the load uses encoded messages, this function
-    /// encodes the value and decodes it again.
+    /// Returns the value that arrives at the receiver. If the load uses encoded messages, this
+    /// function encodes the value and decodes it again.
     fn carry<T: Serialize + DeserializeOwned, E: std::error::Error>(&self, value: T) -> Rpc<T, E> {
         if !self.network.encoded {
             return Ok(value);

@@ -2,10 +2,11 @@
 //! All crates look up the same keys.
 //!
 //! - Each crate is used as its documentation recommends.
-//! - Keys are hashed in advance, so the time for hashing is not measured. If a crate insists on
-//!   hashing its keys, it gets an identity hasher.
+//! - Keys are hashed in advance, so the time for hashing is not measured. If a crate always hashes
+//!   its keys, the benchmark gives the crate an identity hasher.
 //! - Conclave's ring and the ring of the crate `hashring` have the same number of points.
-//! - Each lookup runs once per round. The results are the median and the minimum of the rounds.
+//! - In each round, each implementation looks up all keys once. The results are the median time and
+//!   the minimum time over all rounds.
 
 #![forbid(unsafe_code)]
 

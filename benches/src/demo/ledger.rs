@@ -16,7 +16,7 @@ use crate::connection::{Call, Connection, Framed};
 
 /// Maximum duration of a call. After this time, the writer tries another node.
 const CALL_LIMIT: Duration = Duration::from_millis(500);
-/// Pause of a writer after a call without an answer.
+/// How long a writer pauses after a failed call.
 const RETRY: Duration = Duration::from_millis(20);
 /// Maximum time to read all keys. This includes the time that a restarted node needs to catch up.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);

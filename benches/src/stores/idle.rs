@@ -1,5 +1,5 @@
-//! Measures the creation of stores, the resources that idle stores use, and the first request to an
-//! idle store.
+//! Measures how fast stores are created, how many resources idle stores use, and how long the first
+//! request to an idle store takes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

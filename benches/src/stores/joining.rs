@@ -34,8 +34,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const WRITE_LIMIT: Duration = Duration::from_secs(60);
 /// Interval at which the measurement reads the list of replicas.
 const POLL: Duration = Duration::from_millis(200);
-/// The measurement fails if no replica moves for this long, although the new node still has less
-/// than its share of the replicas.
+/// Maximum time without any move of a replica, while the measurement waits for the new node to get
+/// its share of the replicas. After this time, the measurement fails.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
