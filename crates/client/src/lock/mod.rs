@@ -211,8 +211,8 @@ impl RwLock {
         Self { entry: Entry::new(client, &name.into()) }
     }
 
-    /// Sets the time after which an unreachable holder loses the lock, in whole seconds. Default
-    /// [`TTL_DEFAULT`].
+    /// Sets the time after which an unreachable holder loses the lock. The client rounds the time
+    /// up to whole seconds. Default [`TTL_DEFAULT`].
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.entry.ttl = ttl;
