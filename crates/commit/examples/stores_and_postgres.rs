@@ -17,8 +17,8 @@
 //!   nothing. If another client changes an account in the meantime, the transfer is aborted.
 //! - PostgreSQL shows its change a little later. Until then, it keeps the account locked.
 //!
-//! Run any number of these programs, each under a unique name. The database needs
-//! `max_prepared_transactions` above zero.
+//! You can run any number of instances of this program, each under a unique name. In the database,
+//! `max_prepared_transactions` must be above zero.
 
 use std::{
     error::Error,
@@ -43,8 +43,9 @@ const ACCOUNTS: u64 = 50;
 /// Number of concurrent transfers.
 const TELLERS: u64 = 4;
 
-/// Creates the tables. Only the first instance of this program inserts the accounts. In a later
-/// instance, the insert could block on rows that are locked by an unresolved prepared transaction.
+/// Creates the tables. Only the first instance of this program inserts the accounts. If a later
+/// instance tried the insert too, it could block on rows that an unresolved prepared transaction
+/// has locked.
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
@@ -100,8 +101,9 @@ impl Bank {
                 if error.downcast_ref() == Some(&CommitError::Unknown) {
                     println!("{id}: unknown outcome; look for the transfer in the database");
                 }
-                // The transfer failed, so pause before the next one. Either a server was
-                // unreachable, or an account was locked, had changed or had too little money.
+                // The transfer failed, so pause before the next one. Possible causes are an
+                // unreachable server, a locked account, a concurrent change of an account, and too
+                // little money.
                 sleep(Duration::from_millis(20)).await;
             }
         }

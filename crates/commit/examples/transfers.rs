@@ -5,9 +5,9 @@
 //! transfers teller-1 127.0.0.1:2379,127.0.0.1:22379 postgres://bank@left/bank postgres://bank@right/bank
 //! ```
 //!
-//! Run any number of these programs, each under a unique name. Even if you kill programs, databases
-//! or a node of Conclave, no money is lost or created, and no account stays locked for long. Each
-//! database needs `max_prepared_transactions` above zero.
+//! You can run any number of instances of this program, each under a unique name. Even if you kill
+//! instances, databases or a node of Conclave, no money is lost or created, and no account stays
+//! locked for long. In each database, `max_prepared_transactions` must be above zero.
 
 use std::{
     error::Error,
@@ -36,9 +36,9 @@ const TELLERS: u64 = 8;
 
 /// Creates a table of accounts and a table of transfers.
 ///
-/// Inserts the accounts only if there are none, so only the first process inserts them. In a later
-/// process, the insert could block on rows that are locked by an unresolved prepared transaction.
-/// It would block for ever, because the process starts recovery only after the insert.
+/// Inserts the accounts only if there are none, so only the first process inserts them. If a later
+/// process tried the insert too, it could block on rows that an unresolved prepared transaction has
+/// locked. The process would block for ever, because it starts recovery only after the insert.
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);

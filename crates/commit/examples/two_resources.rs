@@ -56,7 +56,8 @@ impl State {
             .ok()
             .and_then(|text| text.parse().ok())
             .ok_or(Refusal::Rejected(Bytes::from_static(b"not a number")))?;
-        // A prepared transaction can still commit, so subtract the amounts that it would take.
+        // Other prepared transactions can still commit, so subtract the amounts that they would
+        // take.
         let others = self.prepared.iter().filter(|(other, _)| **other != txn);
         let left = self.amount + others.map(|(_, change)| (*change).min(0)).sum::<i64>();
         if left + change < 0 {
@@ -119,7 +120,8 @@ impl Participant for Resource {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let (account, stock) = (Resource::with(100), Resource::with(2));
-    // `WalLog` stores the decisions on a disk, and `ConclaveLog` stores them on a cluster.
+    // This example keeps the decisions in memory. Use `WalLog` to store them on a disk, or
+    // `ConclaveLog` to store them on a cluster.
     let manager = TransactionManager::start(Arc::new(MemoryLog::default()), Options::of("shop"));
     manager.register(ACCOUNT, Arc::clone(&account) as _);
     manager.register(STOCK, Arc::clone(&stock) as _);

@@ -11,9 +11,9 @@ use tokio::{
 
 use crate::dispatch::{Dispatcher, Forgotten, Phase};
 
-/// Maximum number of batches of finished transactions that are queued for removal from the log. If
-/// the queue is full, a new batch is dropped. The transactions of that batch stay in the log, and
-/// recovery finds them there later.
+/// Maximum number of batches in the queue of the `forget` task. A batch lists finished transactions
+/// that the log can remove. If the queue is full, a new batch is dropped. The transactions of that
+/// batch stay in the log, and recovery finds them there later.
 pub(crate) const FORGOTTEN_MAX: usize = 256;
 
 /// Passes the current time to the coordinator at each of the coordinator's deadlines. Sleeps while
@@ -38,8 +38,9 @@ pub(crate) async fn run_clock(dispatcher: Arc<Dispatcher>) {
 /// the unique name, two running managers with the same configured name would keep ending each
 /// other's epochs.
 ///
-/// No later manager uses the unique name, so this manager must itself end the epochs with that
-/// name. After a crash, the log ends them when their lease expires or when the log is reopened.
+/// No later manager opens an epoch with the unique name, so no later manager ends the epochs with
+/// that name. This manager must end them itself. If this manager crashes, the log ends these epochs
+/// when their lease expires or when the log is reopened.
 pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
     let (log, options) = (&dispatcher.log, &dispatcher.options);
     let (mut owner, mut first, mut last) = (options.owner.clone(), None, None);
@@ -60,9 +61,9 @@ pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
             continue;
         }
         if let Some(lost) = last {
-            // End the lost epoch in the log before opening the next one. When the coordinator gets
-            // a new epoch, it forgets the transactions of the lost epoch. By then, the log must
-            // refuse late requests to commit them.
+            // The coordinator has lost its epoch. End that epoch in the log before opening the next
+            // one. When the coordinator gets a new epoch, it forgets the transactions of the lost
+            // epoch. By then, the log must refuse late requests to commit them.
             if !matches!(timeout(options.call_timeout, log.end(lost)).await, Ok(Ok(()))) {
                 tracing::warn!(epoch = %lost, "the decision log did not end a lost epoch");
                 continue;
@@ -88,8 +89,8 @@ pub(crate) async fn open_epochs(dispatcher: Arc<Dispatcher>) {
     }
 }
 
-/// Tells the log which transactions it can forget, until the channel closes. All queued
-/// transactions go to the log in one call.
+/// Tells the log which transactions it can forget. All queued transactions go to the log in one
+/// call. Runs until the channel closes.
 pub(crate) async fn forget(dispatcher: Arc<Dispatcher>, mut forgotten: mpsc::Receiver<Forgotten>) {
     let mut batches = Vec::new();
     while forgotten.recv_many(&mut batches, FORGOTTEN_MAX).await > 0 {

@@ -26,8 +26,8 @@ use futures::future::join_all;
 /// call, the caller drops the instance that the previous call returned.
 pub type Boot<'a> = Box<dyn FnMut() -> BoxFuture<'a, Arc<dyn DecisionLog>> + 'a>;
 
-/// Checks that a log keeps the contract of [`DecisionLog`]. Each call of `fresh` starts with an
-/// empty log.
+/// Checks that a log keeps the contract of [`DecisionLog`]. Each call of `fresh` must return a
+/// `Boot` for a new, empty log.
 ///
 /// # Panics
 /// At the first violation.
@@ -239,8 +239,8 @@ async fn a_floor_is_never_lowered(mut boot: Boot<'_>) {
         let (low, aborted, high) =
             (txn(epoch, 3 * round + 1), txn(epoch, 3 * round + 2), txn(epoch, 3 * round + 3));
         assert_eq!(resolved(&*log, aborted).await, Outcome::Abort);
-        // Two concurrent requests set the *floor*: the log accepts no new commit of a transaction
-        // below the floor. The request with the lower floor arrives last.
+        // Two concurrent requests set the *floor*, and the request with the lower floor arrives
+        // last. The log accepts no new commit of a transaction whose id is below the floor.
         for forgotten in join_all([high, low].map(|floor| log.forget(Vec::new(), floor))).await {
             forgotten.expect("forgotten");
         }

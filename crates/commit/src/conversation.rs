@@ -42,8 +42,8 @@ enum About {
     CommitOnePhase(ParticipantId),
     Finish(ParticipantId),
     Decide,
-    /// Asks the log to record an abort. This request also ends an earlier `Decide` call that still
-    /// waits for locks in the log.
+    /// Asks the log to record an abort. If an earlier `Decide` call is still waiting for locks in
+    /// the log, this request also ends that call.
     RecordAbort,
 }
 
@@ -121,8 +121,8 @@ impl Future for Conversation {
 impl Drop for Conversation {
     fn drop(&mut self) {
         // Drop the calls first, because `leave` can complete the manager's shutdown, and no call
-        // may outlive the shutdown. A remaining call holds its participant, and the participant
-        // could keep the dispatcher alive.
+        // may outlive the shutdown. Each call holds an `Arc` of its participant, and the
+        // participant could keep the dispatcher alive.
         mem::take(&mut self.calls);
         self.dispatcher.leave(self.txn);
     }

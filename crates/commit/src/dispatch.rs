@@ -2,7 +2,8 @@
 //! effects. A lock protects the core.
 //!
 //! Each transaction has a *task*, which runs its [`Conversation`] until the transaction is over.
-//! This is the caller's task or a separate one. An effect reaches its task in one of two ways:
+//! This task is either the task that began the transaction, or a separate task. An effect reaches
+//! its task in one of two ways:
 //!
 //! - If the task itself has *stepped* the core (passed an input to it), the task receives its own
 //!   effects directly.
@@ -51,7 +52,7 @@ impl Drop for Registered {
 }
 
 /// A pair: the transactions that all participants have finished, and the epoch's *floor*. The log
-/// accepts no new commit of a transaction below the floor.
+/// accepts no new commit of a transaction whose id is below the floor.
 pub(crate) type Forgotten = (Vec<TxnId>, TxnId);
 
 pub(crate) struct Dispatcher {
@@ -60,12 +61,12 @@ pub(crate) struct Dispatcher {
     pub(crate) participants: RwLock<BTreeMap<ParticipantId, Registered>>,
     pub(crate) options: Options,
     pub(crate) metrics: Metrics,
-    /// Number of batches of finished transactions that were not removed from the log, because the
-    /// queue was full or the log did not answer.
+    /// Counts the failures to remove finished transactions from the log. A removal fails if the
+    /// queue of the `forget` task is full, or if the log does not answer.
     pub(crate) unforgotten: Counter,
     origin: Instant,
     state: Mutex<State>,
-    /// The [`Epoch`] of new transactions, which is a part of their ids.
+    /// The current [`Epoch`]. It becomes part of the id of each new transaction.
     epoch: watch::Sender<Option<Epoch>>,
     /// Signals that the manager needs a new [`Epoch`] from the log, or that the manager is closed.
     pub(crate) epoch_wanted: Notify,
@@ -80,8 +81,8 @@ struct State {
     core: Coordinator,
     /// The epoch that `Dispatcher.epoch` last sent to its receivers.
     epoch: Option<Epoch>,
-    /// The channel to the task that removes finished transactions from the log. `None` after the
-    /// last batch.
+    /// The channel to the task that removes finished transactions from the log. `None` after
+    /// `forget_the_last` has closed the channel.
     forget: Option<mpsc::Sender<Forgotten>>,
     effects: Vec<Effect>,
     links: HashMap<TxnId, TxnLink>,
@@ -324,8 +325,9 @@ impl Dispatcher {
 
     /// Sends each effect to the task that carries it out.
     ///
-    /// If a transaction's task is the caller, `own` contains its transaction id and its list of
-    /// effects. The effects of that transaction go directly into the list, not into a queue.
+    /// If the task of a transaction calls this function, `own` contains the transaction's id and
+    /// the task's list of effects. The effects of that transaction go directly into the list, not
+    /// into a queue.
     fn route(
         self: &Arc<Self>,
         now: Instant,

@@ -19,9 +19,9 @@
 //! | finished | each participant | a repeated request runs a transfer twice |
 //! | forgotten | the log | the log grows, and every commit is sent again for ever |
 //!
-//! An abort needs no record: a transaction without a recorded decision counts as aborted. The log
-//! first makes sure that the transaction can never commit, and only then reports the abort to a
-//! participant.
+//! An abort needs no record: a transaction without a recorded decision counts as aborted. Before
+//! the log reports such an abort to a participant, it makes sure that the transaction can never
+//! commit.
 //!
 //! The [`DecisionLog`](twopc::DecisionLog) determines what happens when a coordinator dies:
 //!

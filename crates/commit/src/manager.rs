@@ -51,7 +51,7 @@ pub enum CommitError {
     Closed,
     /// The manager cannot find out whether the transaction committed or aborted. The transaction is
     /// still atomic: all participants get the same outcome. To learn the outcome, read the data
-    /// that the transaction should change.
+    /// that the transaction tried to change.
     #[error(
         "it is not known whether the transaction committed: read the data that it should change"
     )]
@@ -72,8 +72,9 @@ pub struct TransactionManager {
 }
 
 impl CommitError {
-    /// Why a participant or the log refused its part. `None` if the transaction failed for another
-    /// reason. After [`Refusal::Conflict`], a new attempt can succeed.
+    /// Returns the reason why a participant or the log refused its part of the transaction. `None`
+    /// if the transaction failed for another reason. After [`Refusal::Conflict`], a new attempt can
+    /// succeed.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
@@ -127,9 +128,9 @@ impl TransactionManager {
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At
     /// that time, some participants might not have received the decision yet.
     ///
-    /// Dropping the future aborts the transaction if it is still undecided. The decision log can
-    /// have its own part in the transaction. If the log is waiting for locks for that part, it
-    /// stops waiting.
+    /// Dropping the future aborts the transaction if it is still undecided. If the decision log has
+    /// its own part in the transaction, the log may be waiting for locks. Dropping the future also
+    /// ends that wait.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -144,7 +145,8 @@ impl TransactionManager {
     /// the future of `commit` instead, you do not learn the outcome.
     ///
     /// # Errors
-    /// See [`CommitError`]. A cancelled transaction was aborted with [`Cause::Cancelled`].
+    /// See [`CommitError`]. If the cancellation aborts the transaction, the cause is
+    /// [`Cause::Cancelled`].
     pub async fn commit_within(
         &self,
         patience: Duration,
@@ -181,9 +183,9 @@ impl TransactionManager {
         self.dispatcher.is_running(txn)
     }
 
-    /// Whether this manager can still ask the log to commit `txn`. If it cannot, the outcome is
-    /// final. The log then either has the decision, or records an abort when someone asks for the
-    /// outcome.
+    /// Whether this manager can still ask the log to commit `txn`. If the manager cannot, the
+    /// outcome is final. In that case, either the log already has the decision, or the log will
+    /// record an abort when someone asks for the outcome.
     #[must_use]
     pub fn is_undecided(&self, txn: TxnId) -> bool {
         !self.dispatcher.without_undecided(vec![txn]).contains(&txn)
@@ -235,7 +237,7 @@ impl TransactionManager {
     ///
     /// 1. Refuses new transactions.
     /// 2. Waits up to `patience` until all participants have finished the running transactions.
-    /// 3. Ends the manager's epoch, so that the log accepts no further decisions from it.
+    /// 3. Ends the manager's epoch, so that the log accepts no further decisions from this manager.
     ///
     /// If transactions are still unfinished, other managers find them in the log and finish them,
     /// as after a crash.

@@ -85,7 +85,8 @@ pub struct MetricsSnapshot {
     pub aborted: u64,
     /// Number of transactions whose outcome the manager could not learn.
     pub unknown: u64,
-    /// Sum of the latencies of all transactions, each from its start to its answer.
+    /// Sum of the latencies of all transactions. A latency is the time from the start of a
+    /// transaction until the manager answers the caller.
     pub answered_within: Duration,
     /// Number of prepared transactions that recovery has committed at a participant.
     pub resolved_commits: u64,

@@ -28,8 +28,9 @@ pub struct Ongoing {
     dispatcher: Arc<Dispatcher>,
     runtime: Handle,
     txn: TxnId,
-    /// `None` if the transaction is over, or if it has its own task. The mutex is never
-    /// locked. It makes this type `Sync`, and with it the future of `TransactionManager::commit`.
+    /// `None` if the transaction is over, or if it has its own task. The mutex is never locked. It
+    /// is here only to make this type `Sync`, so that the future of `TransactionManager::commit` is
+    /// `Sync` too.
     conversation: Mutex<Option<Conversation>>,
     answered: oneshot::Receiver<Answer>,
     answer: Option<Answer>,
@@ -53,8 +54,8 @@ impl Ongoing {
     }
 
     /// Runs the transaction until its outcome is final. At that time, some participants might not
-    /// have received the outcome yet. Dropping the future pauses the transaction, and the next call
-    /// continues it.
+    /// have received the outcome yet. If you drop the future, the transaction pauses until you
+    /// await `outcome` or `finish` again.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -102,8 +103,9 @@ impl Ongoing {
             return Poll::Ready(answer.clone());
         }
         let answer = if self.poll_conversation(context).is_pending() {
-            // The dispatcher wakes the conversation when it sends the answer. If the channel also
-            // had a waker, this task would wake itself with each answer.
+            // Use `try_recv`, which registers no waker. When the dispatcher sends the answer, it
+            // already wakes the conversation. If the channel also had a waker, this task would wake
+            // itself with each answer.
             match self.answered.try_recv() {
                 Err(TryRecvError::Empty) => return Poll::Pending,
                 received => received.ok(),

@@ -41,8 +41,8 @@ pub struct Options {
     /// prepared but have no outcome yet. At the same interval, the manager asks the log for commits
     /// of dead coordinators. Default 1 s.
     pub recover_every: Duration,
-    /// Whether the manager runs recovery: it looks for transactions in doubt and for commits of
-    /// dead coordinators. Default `true`.
+    /// Whether the manager runs recovery. Recovery looks for transactions that are in doubt, and
+    /// for commits of dead coordinators. Default `true`.
     ///
     /// With `false`, an idle manager does no work, and a registered participant costs only a little
     /// memory. This suits a process with many managers and participants. But the process must then

@@ -19,10 +19,10 @@
 //!
 //! # The floor
 //!
-//! Each epoch numbers its transactions in sequence, and has a *floor*, which is such a sequence
-//! number. The log accepts no new commit of a transaction whose sequence number is below the floor.
-//! While the epoch is live, the log deletes only records below the floor. So a late commit request
-//! cannot recreate a deleted record.
+//! Each transaction has a sequence number within its epoch. Each epoch has a *floor*, which is a
+//! lower limit for these numbers. The log accepts no new commit of a transaction whose sequence
+//! number is below the floor. While the epoch is live, the log deletes only records below the
+//! floor. So a late commit request cannot recreate a deleted record.
 //!
 //! # The last agent
 //!
@@ -84,9 +84,9 @@ struct Own {
     /// The lease of the epoch's key. The client renews the lease until this value is dropped.
     lease: Lease,
     floor: u64,
-    /// Sequence numbers of the commits that all participants have carried out. Each record stays
-    /// until its number is below the floor. From then on, the floor stops a late request from
-    /// repeating the commit.
+    /// Sequence numbers of the commits that all participants have carried out. The record of such a
+    /// commit stays on the cluster until its sequence number is below the floor. From then on, the
+    /// floor stops a late request from repeating the commit.
     finished: BTreeSet<u64>,
 }
 
@@ -114,9 +114,9 @@ enum TxnState {
 impl ConclaveLog {
     /// Creates a log whose keys begin with `prefix`.
     ///
-    /// `ttl` is the time after which the epoch of a dead coordinator ends, rounded up to whole
-    /// seconds. An epoch is a session in which one coordinator may record decisions. Participants
-    /// do not have to wait for `ttl`, because other managers can abort the dead coordinator's
+    /// An epoch is a session in which one coordinator may record decisions. If the coordinator
+    /// dies, its epoch ends after `ttl`. The log rounds `ttl` up to whole seconds. Participants do
+    /// not have to wait for `ttl`, because other managers can abort the dead coordinator's
     /// transactions earlier.
     pub fn new(client: Client, prefix: impl Into<String>, ttl: Duration) -> Self {
         // Read linearizably. A stale read could miss a commit, and the log would then wrongly
@@ -176,7 +176,7 @@ impl ConclaveLog {
     }
 
     /// Records a commit if the transaction is not decided yet. If the log has its own part in the
-    /// transaction, applies the changes of that part atomically with the record.
+    /// transaction, one atomic step writes the commit record and applies the changes of that part.
     async fn commit(
         &self,
         txn: TxnId,
@@ -214,8 +214,8 @@ impl ConclaveLog {
             record = record.then(Put::new(commit, value));
         }
         let has_own = changes.is_some();
-        // Add the transaction that writes the commit record as the first part. The code below
-        // expects the results of that part's reads at the start of the answer.
+        // `record` must be the first part of the `MultiTxn`, because the code below looks for its
+        // read results in the first part of the answer.
         let record = MultiTxn::new().part(&self.client, record);
         let whole = changes.map_or(record.clone(), |changes| changes.add_to(record));
         let answer = match whole.run().await {

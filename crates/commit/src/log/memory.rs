@@ -8,8 +8,8 @@ use conclave_twopc::{
 };
 use parking_lot::Mutex;
 
-/// A decision log in memory, which is lost when this value is dropped. Use this log for tests, and
-/// for participants that also lose their data when the process ends.
+/// A decision log in memory. Its decisions are lost when this value is dropped. Use this log for
+/// tests, and for participants that also lose their data when the process ends.
 #[derive(Debug)]
 pub struct MemoryLog {
     decisions: Mutex<Decisions>,

@@ -1,5 +1,5 @@
 //! The encoding of decisions, both in a file and in a Conclave cluster. The encoding is protobuf,
-//! so that new fields can be added while coordinators of two versions run.
+//! so that a new version can add fields even if old and new coordinators run at the same time.
 
 use bytes::Bytes;
 use conclave_twopc::{Decision, DecisionRecord, Epoch, Listener, Outcome, ParticipantId, TxnId};

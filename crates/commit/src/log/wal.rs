@@ -15,8 +15,8 @@
 //! deleted. At startup, a copy without an end marker is removed.
 //!
 //! An *epoch* is a session in which one coordinator may record decisions. When the log opens, it
-//! ends all epochs that it finds on the disk. Their coordinators must be dead, because only one
-//! process at a time uses the log.
+//! ends all epochs that it finds on the disk. The coordinators of these epochs are certainly dead,
+//! because only one process at a time uses the log.
 
 use std::{
     fmt,
@@ -280,8 +280,8 @@ fn size_bytes(proposal: &Proposal) -> usize {
 }
 
 impl Shared {
-    /// Runs the loop of the writer thread. The thread first writes a copy of the state, so that
-    /// frequent restarts do not make the log grow.
+    /// Runs the loop of the writer thread. The thread first writes a copy of the state, which
+    /// replaces all older entries. So frequent restarts do not make the log grow.
     fn write(&self, mut next: Slot) {
         let (mut since_copy, mut copied) = (0, None);
         loop {

@@ -26,8 +26,8 @@ const NUMBER: &str = "SELECT pg_current_xact_id()::text";
 ///
 /// 1. Check the deferred constraints while the branch still runs under the PostgreSQL role that the
 ///    caller set.
-/// 2. Reset the role, so that the login user prepares the transaction. Only the same user can
-///    finish it later, and the connections that finish transactions run as the login user.
+/// 2. Reset the role, so that the login user prepares the transaction. The connections that finish
+///    transactions run as the login user, and they can only finish what this user has prepared.
 /// 3. Turn warnings on. The server sends a warning if its wait for a standby is cancelled.
 const BEFORE_END: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE; SET LOCAL client_min_messages = warning";
@@ -139,7 +139,7 @@ impl Branch {
         Self { session, number, postgres }
     }
 
-    /// Identifies this branch to the transaction manager. Put this value into
+    /// Returns the id of this branch, for use with the transaction manager. Put this value into
     /// [`Transaction::parts`](conclave_twopc::Transaction::parts).
     #[must_use]
     pub fn part(&self) -> Bytes {

@@ -1,8 +1,8 @@
 //! The name under which PostgreSQL keeps a prepared transaction.
 //!
 //! The format is `conclave:<domain>:<participant>:<epoch>:<sequence>`. A name must be unique in a
-//! whole PostgreSQL server, not only in a database. So the name contains the participant, which
-//! distinguishes two databases on one server. The domain distinguishes the transactions of
+//! whole PostgreSQL server, not only in a database. So the name contains the participant's id,
+//! which distinguishes two databases on one server. The domain distinguishes the transactions of
 //! different decision logs.
 
 use conclave_twopc::{Epoch, ParticipantId, TxnId};
@@ -13,14 +13,15 @@ use super::PostgresError;
 /// prepared transaction. PostgreSQL limits the whole name to 199 bytes.
 const DOMAIN_BYTES_MAX: usize = 64;
 
-/// The common prefix of the names of one participant's prepared transactions.
+/// The prefix with which one participant starts the name of each prepared transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Naming(String);
 
 impl Naming {
     /// # Errors
-    /// [`PostgresError::Domain`]. The domain becomes part of SQL statements, so only characters
-    /// that need no quoting are allowed.
+    /// [`PostgresError::Domain`] if the domain is empty, is too long, or contains a forbidden
+    /// character. The domain becomes part of SQL statements, so only characters that need no
+    /// quoting are allowed.
     pub(super) fn new(domain: &str, participant: ParticipantId) -> Result<Self, PostgresError> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
         if domain.is_empty() || domain.len() > DOMAIN_BYTES_MAX || !domain.bytes().all(is_plain) {

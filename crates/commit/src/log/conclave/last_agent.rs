@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 use super::ConclaveLog;
 
 /// When this many finished commits have accumulated, the log deletes their records without being
-/// asked. The reason is that the coordinator never asks the log to forget a commit that no
-/// participant had to carry out.
+/// asked. This is needed for commits that no participant has to carry out. The coordinator never
+/// asks the log to forget such a commit.
 const FINISHED_MAX: usize = 100;
 
-/// Changes in stores of a Conclave cluster. [`ConclaveLog::own_part`] makes them part of a
-/// transaction.
+/// A set of changes to the stores of a Conclave cluster. [`ConclaveLog::own_part`] makes them part
+/// of a transaction.
 ///
 /// For each store, pass a handle from [`Client::in_store`]. All handles must belong to the client
 /// that the log uses.
@@ -90,7 +90,7 @@ impl fmt::Debug for OwnPart {
 }
 
 impl OwnPart {
-    /// Identifies these changes to the decision log. Put this value into
+    /// Returns the id under which the decision log knows these changes. Put this value into
     /// [`Transaction::own`](conclave_twopc::Transaction::own).
     #[must_use]
     pub fn part(&self) -> Bytes {
@@ -105,13 +105,14 @@ impl Drop for OwnPart {
 }
 
 impl ConclaveLog {
-    /// Makes changes in stores of the cluster a part of a transaction. If the transaction commits,
-    /// all these changes happen at the same moment as the decision. If the transaction is aborted,
-    /// none of them happens. The stores lock nothing while the participants prepare.
+    /// Turns `changes` into the log's own part of a transaction. The changes affect stores of the
+    /// log's cluster. If the transaction commits, all these changes happen at the same moment as
+    /// the decision. If the transaction is aborted, none of them happens. The stores lock nothing
+    /// while the participants prepare.
     ///
-    /// The transaction commits if all participants have prepared and all conditions hold, so a
-    /// custom [`Rule`](conclave_twopc::Rule) is not possible. If a condition does not hold, the
-    /// transaction is aborted with the cause [`LogRefusal::OwnPart`].
+    /// Such a transaction cannot use a custom [`Rule`](conclave_twopc::Rule). It commits if all
+    /// participants have prepared and all conditions in `changes` hold. If a condition does not
+    /// hold, the transaction is aborted with the cause [`LogRefusal::OwnPart`].
     ///
     /// ```no_run
     /// use conclave_client::{Client, Compare, Is, Put, Revision};
