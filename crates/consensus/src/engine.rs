@@ -1,9 +1,9 @@
 //! The contract between a consensus core and its driver.
 //!
-//! A core is the consensus state of one replica. The *driver* is the code that runs the core: it
-//! passes [`Input`]s to the core (*steps* it), and collects (*drains*) the resulting [`Effect`]s.
-//! The same inputs always give the same effects, bit for bit. A core reads no clock, uses no
-//! randomness except its seed, and never blocks.
+//! A core is the consensus state of one replica. The *driver* is the code that runs the core. To
+//! *step* the core means to pass [`Input`]s to it. To *drain* the core means to collect the
+//! resulting [`Effect`]s. The same inputs always give the same effects, bit for bit. A core reads
+//! no clock, uses no randomness except its seed, and never blocks.
 
 use std::{fmt, time::Duration};
 
@@ -139,8 +139,8 @@ pub enum Input {
     Propose {
         /// The commands.
         batch: Vec<Proposal>,
-        /// If set, the core proposes the commands only if it is the leader in this ballot. If it is
-        /// not that leader, the core reports the commands as `Lost`.
+        /// If set, this replica must be the leader in the given ballot. If the replica is not that
+        /// leader, the core does not propose the commands, and reports them as `Lost`.
         only_in: Option<Ballot>,
     },
     /// Asks which slot this replica must have applied before it can serve a linearizable read.
@@ -195,8 +195,8 @@ pub enum Input {
 /// What the core knows about a proposal that it reports in an `Effect::Lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// The proposal never had a slot, or another entry was chosen at its slot. It can be proposed
-    /// again.
+    /// The proposal never had a slot, or another entry was chosen at its slot. The caller can
+    /// submit the proposal again.
     Dropped,
     /// The proposal might be chosen already, or might be chosen later. So a later `Commit` can
     /// still contain it. To find out whether it was chosen, read the data that the proposal should
@@ -207,7 +207,8 @@ pub enum Outcome {
 /// The reason why a read barrier failed. The caller can retry in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReadError {
-    /// No leader is known, or this replica does not lead and the read mode requires the leader.
+    /// Either no leader is known, or the read mode works only on the leader and this replica does
+    /// not lead.
     #[error("no leader can confirm the read: try again later")]
     NoLeader,
     /// Leadership changed before the read was confirmed.
@@ -292,7 +293,8 @@ pub enum Effect {
     /// A new membership has taken effect, or the current membership is now committed.
     ///
     /// If a committed membership [has removed](Membership::has_removed) this replica, the driver
-    /// can destroy the replica. Its pending proposals then have the outcome [`Outcome::Unknown`].
+    /// can destroy the replica. The replica's pending proposals then have the outcome
+    /// [`Outcome::Unknown`].
     Membership {
         /// The membership.
         config: Box<Membership>,
@@ -407,7 +409,7 @@ pub struct Status {
     pub committed: Slot,
     /// The last applied slot.
     pub applied: Slot,
-    /// The membership in force.
+    /// The membership that this replica currently uses.
     pub config: Membership,
     /// The other replicas' progress, if this replica leads.
     pub progress: Vec<Progress>,
@@ -417,20 +419,20 @@ pub struct Status {
 ///
 /// # The driver's duties
 ///
-/// 1. **Durability.** An [`Effect::Persist`] contains a write and, in the field `then`, the
+/// 1. **Durability.** An [`Effect::Persist`] contains a write. Its field `then` contains the
 ///    messages that depend on this write. The driver sends these messages only after the sync.
 /// 2. **Order.** The `Write` and `Persist` effects of one group reach the log in the order in which
 ///    they were drained. The log applies each of them atomically.
 /// 3. **Completions**, such as [`Input::Persisted`], carry the [`Mark`] of their effect. The driver
 ///    reports completions in the order of their effects.
-/// 4. **Time.** The driver reads the clock *after* the input arrived. The time never goes backwards
-///    within a boot.
+/// 4. **Time.** For each input, the driver reads the clock *after* the input has arrived. The time
+///    never goes backwards, except across a restart.
 /// 5. **Application.** The driver applies the entries of each `Commit` in order and reports this
 ///    with [`Input::Applied`]. The core guarantees that the entries of successive `Commit`s are
-///    contiguous and durable on this replica. The core also limits how many of these entries are
-///    not applied yet.
-/// 6. **After a failed write or sync** the driver stops stepping the core, because the disk's state
-///    is unknown.
+///    contiguous and durable on this replica. The core also limits the number of entries that are
+///    delivered but not yet applied.
+/// 6. **Disk errors.** If a write or a sync fails, the driver passes no more inputs to the core,
+///    because the disk's state is unknown.
 pub trait Consensus: Send + fmt::Debug {
     /// Handles one input. The core keeps the resulting effects until the driver calls
     /// [`drain`](Self::drain).
@@ -458,13 +460,13 @@ pub trait Consensus: Send + fmt::Debug {
     /// This replica's id.
     fn replica(&self) -> ReplicaId;
 
-    /// The leader, as far as this replica knows. Like [`status`](Self::status), but without
-    /// allocations.
+    /// The leader, as far as this replica knows. [`status`](Self::status) also reports the leader,
+    /// but this method does not allocate.
     fn leader(&self) -> Option<ReplicaId>;
 
-    /// Recovers a group that has permanently lost its quorum: this replica, on this node, becomes
-    /// the only member. Every entry in this replica's log up to the first gap counts as chosen,
-    /// even if it was never acknowledged.
+    /// Recovers a group that has permanently lost its quorum: this replica becomes the only member.
+    /// The argument is the node on which this replica runs. Every entry in this replica's log up to
+    /// the first gap counts as chosen, even if it was never acknowledged.
     ///
     /// The driver must follow these steps:
     ///
@@ -498,8 +500,9 @@ pub trait Consensus: Send + fmt::Debug {
         Err(StepError::Unsupported("learners with assigned ids"))
     }
 
-    /// Returns the rule that tells the leader's host whether a proposal from before the leader's
-    /// ballot is *lost*: it can never be chosen. Only a lost proposal is safe to send again.
+    /// Returns the rule by which the leader's host decides whether a proposal of an earlier ballot
+    /// is lost. A proposal is *lost* if it can never be chosen. Only a lost proposal is safe to
+    /// send again.
     ///
     /// Returns `None` if this replica does not lead, or if the engine has no such rule. The default
     /// is `None`.
@@ -530,7 +533,8 @@ pub trait Consensus: Send + fmt::Debug {
     fn cut_log(&mut self, _below: Slot) {}
 }
 
-/// How a host finds out that a proposal from before the current leader's ballot is lost.
+/// How a host finds out that a proposal is lost. The rule covers proposals that were made in an
+/// earlier ballot than the current leader's ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossRule {
     /// A proposal of an earlier ballot can be chosen only at this slot or below. So the proposal is
@@ -538,7 +542,8 @@ pub enum LossRule {
     /// leader's ballot is current.
     At(Slot),
     /// A proposal of an earlier ballot can be chosen as long as its slot is undecided. So the host
-    /// must check each slot up to the given one, which is the last slot in the leader's log.
+    /// must check each slot up to the end of the leader's log. The value is the last slot in that
+    /// log.
     SlotBySlot(Slot),
 }
 
@@ -583,9 +588,9 @@ pub struct Timing {
 impl Timing {
     /// Duration of a leader's lease on the leader's clock: `election * (1 - drift) / (1 + drift)`.
     ///
-    /// After a follower has confirmed the leader, it votes for no other replica for one election
-    /// timeout on its own clock. The lease must end before this timeout ends, even if each clock is
-    /// fast or slow by `drift_ppm` parts per million.
+    /// After a follower has confirmed the leader, the follower does not vote for another replica
+    /// until one election timeout has passed on the follower's clock. The lease must end before
+    /// this timeout ends, even if each clock is fast or slow by `drift_ppm` parts per million.
     #[must_use]
     pub fn lease_span(&self, drift_ppm: u32) -> Duration {
         let drift = u128::from(drift_ppm.min(1_000_000));

@@ -41,8 +41,9 @@ pub struct Entry {
     /// The ballot in which the entry was proposed (Raft), or in which this replica accepted it
     /// (Paxos).
     ///
-    /// In Paxos, replicas can accept the same entry in different ballots. So Paxos keeps the ballot
-    /// only in the log, and delivers entries with `Ballot::default()`.
+    /// In Paxos, replicas can accept the same entry in different ballots. Paxos keeps the ballot
+    /// only in the log, and delivers entries with `Ballot::default()`. As a result, all replicas
+    /// deliver identical entries.
     pub ballot: Ballot,
     /// The entry's purpose.
     pub kind: Kind,
@@ -58,7 +59,7 @@ pub struct Entry {
 const FRAME_BYTES: usize = 64;
 
 impl Entry {
-    /// The size of the entry when a byte limit is checked: its payload plus a fixed overhead.
+    /// The size of the entry, for byte limits: the length of the payload plus a fixed overhead.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.payload.len() + FRAME_BYTES
@@ -90,7 +91,7 @@ pub struct SnapshotMeta {
     pub slot: Slot,
     /// The ballot of the entry at `slot`.
     pub ballot: Ballot,
-    /// The membership in force at `slot`.
+    /// The group's membership at `slot`.
     pub config: Membership,
     /// The number of the directory that holds the state on this node. Each node numbers its own
     /// directories, so the same state can have different numbers on different nodes.
@@ -114,9 +115,9 @@ pub enum LogOp {
     Meta(Bytes),
     /// Writes entries. Paxos can write slots out of order, and can overwrite entries.
     Put(Entries),
-    /// Writes entries that were all accepted in one ballot. The state machine must not see a ballot
-    /// in its entries. So the ballot is a separate field, and the log can share the entries with
-    /// the state machine.
+    /// Writes entries that were all accepted in one ballot. The log must store this ballot, but the
+    /// state machine must not see it. Because the ballot is a separate field, the log and the state
+    /// machine can still share one copy of the entries.
     Accept {
         /// The ballot of the entries in the log.
         ballot: Ballot,

@@ -17,7 +17,7 @@ pub enum Head {
 }
 
 impl Head {
-    /// The size of the head, as it counts towards limits on bytes.
+    /// The size of the head, for byte limits.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         match self {

@@ -1,8 +1,8 @@
 //! Identifiers and other numbers, each with its own type.
 //!
 //! A *replica* is a voter or learner of one group. Its id is assigned once and never reused. A
-//! *node* is a process with an address that can host replicas of many groups. Consensus knows only
-//! replicas, and hosts map them to nodes.
+//! *node* is a process that has an address and can run replicas of many groups. A consensus engine
+//! knows only replicas. The host maps each replica to its node.
 
 use std::fmt;
 
@@ -41,8 +41,8 @@ number! {
     Slot
 }
 number! {
-    /// The number of times that a node has booted. The count is durable, so it distinguishes the
-    /// node's restarts.
+    /// The number of times that a node has booted. The count is durable, so each boot of the node
+    /// has a different epoch.
     Epoch
 }
 number! {
@@ -64,8 +64,8 @@ impl Slot {
     /// The slot after this slot.
     ///
     /// # Panics
-    /// At the last possible slot. A log that grows by a billion entries per second reaches it after
-    /// 500 years.
+    /// If this is the last possible slot. Even at a billion entries per second, a log needs more
+    /// than 500 years to reach that slot.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("slots never wrap"))
@@ -83,7 +83,7 @@ impl Slot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ProposalId {
-    /// The node that made the proposal. The client waits on this node for the result.
+    /// The node that made the proposal. The client expects the result from this node.
     pub node: NodeId,
     /// The upper 24 bits are the node's boot count, and the lower 40 bits are a counter.
     pub sequence: u64,
@@ -94,8 +94,8 @@ impl ProposalId {
     pub const NONE: Self = Self { node: NodeId(0), sequence: 0 };
     const COUNTER_BITS: u32 = 40;
 
-    /// The id of a proposal that `node` makes in its boot `epoch`. `counter` distinguishes the
-    /// proposals of one boot.
+    /// The id of a proposal that `node` makes. `epoch` is the node's boot count. `counter`
+    /// distinguishes the proposals of one boot.
     ///
     /// # Panics
     /// If `epoch` is 2^24 or more, or `counter` is 2^40 or more.
@@ -106,7 +106,7 @@ impl ProposalId {
         Self { node, sequence: epoch.0 << Self::COUNTER_BITS | counter }
     }
 
-    /// The boot of `node` in which this id was created.
+    /// The boot count that `node` had when it created this id.
     #[must_use]
     pub fn epoch(self) -> Epoch {
         Epoch(self.sequence >> Self::COUNTER_BITS)
@@ -119,8 +119,9 @@ impl ProposalId {
     }
 }
 
-/// A point on the host's monotonic clock (CLOCK_BOOTTIME, which also counts suspended time), in
-/// nanoseconds since an arbitrary origin. Times of different hosts are never compared.
+/// A point on the host's monotonic clock, in nanoseconds since an arbitrary origin. The clock is
+/// `CLOCK_BOOTTIME`, which also advances while the machine is suspended. Times of different hosts
+/// are never compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Time(pub u64);
@@ -162,8 +163,8 @@ impl Ballot {
 }
 
 /// Identifies a request from the core to the driver. The driver reports the request's completion
-/// with the same mark. The core ignores the report of a write if a later write has replaced that
-/// write.
+/// with the same mark. If a later write has replaced an earlier write, the core ignores the
+/// completion of the earlier write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Mark {

@@ -1,14 +1,14 @@
 //! The members of a group, and the sets of replicas that can decide.
 //!
 //! There are two kinds of quorums. An *elect* quorum elects a leader (by votes in Raft, by promises
-//! in Paxos). A *commit* quorum chooses an entry. For safety every elect quorum must intersect
+//! in Paxos). A *commit* quorum chooses an entry. For safety, every elect quorum must intersect
 //! every commit quorum. If the quorums are majorities, both kinds are the same. Other sizes
 //! ([`Quorums`]) make the quorums of one kind smaller, and the quorums of the other kind larger
 //! (Howard, Malkhi and Spiegelman, *Flexible Paxos*, 2016).
 //!
-//! In a joint configuration (Ongaro's thesis, section 4.3) a quorum of either kind contains a
-//! quorum of the incoming voters and a quorum of the outgoing voters. A read barrier needs answers
-//! from a set of replicas that intersects every elect quorum.
+//! In a joint configuration, a quorum must contain a quorum of the incoming voters and a quorum of
+//! the outgoing voters (Ongaro's thesis, section 4.3). This rule applies to both kinds of quorums.
+//! A read barrier needs answers from a set of replicas that intersects every elect quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,8 +145,8 @@ pub struct Membership {
     pub nodes: BTreeMap<ReplicaId, NodeId>,
     /// The next replica id to assign. Ids are never reused.
     pub next_replica: ReplicaId,
-    /// In Paxos, the sequence number of this configuration, which is a part of its ballots. Zero in
-    /// Raft.
+    /// In Paxos, the sequence number of this configuration. Each ballot of this configuration
+    /// contains the number. Zero in Raft.
     pub number: u64,
     /// The quorum sizes of the voters. `None` for majorities.
     pub quorums: Option<Quorums>,
@@ -274,8 +274,8 @@ impl Membership {
         self.reached(at, |side| side.commit())
     }
 
-    /// Returns the latest time `t` such that the leader has heard from at least one replica of
-    /// every elect quorum at `t` or later.
+    /// Returns the latest time `t` that meets this condition: every elect quorum contains a replica
+    /// from which the leader has heard at `t` or later.
     ///
     /// `at` gives the time of the leader's last contact with each replica. Returns `None` if the
     /// leader has never heard from enough replicas.

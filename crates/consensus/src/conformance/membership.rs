@@ -113,7 +113,7 @@ pub fn impossible_and_concurrent_changes_are_refused(engine: Engine) {
     assert_eq!(refused, Err(StepError::NotLeader { leader: None }), "no change during a transfer");
 }
 
-/// Runs until the configuration in force has a learner.
+/// Runs the cluster until the current membership of replica 1 has a learner.
 fn until_there_are_learners(cluster: &mut Cluster) {
     while cluster.status(replica(1)).config.learners.is_empty() {
         assert!(cluster.sync_all() | cluster.deliver_at(0));

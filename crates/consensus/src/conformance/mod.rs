@@ -36,7 +36,8 @@ use proptest::{
     test_runner::{Config, TestRunner},
 };
 
-/// Runs the tests of [`conformance`](self) for an engine. The tests of one file form one module.
+/// Runs the tests of [`conformance`](self) for an engine. The macro creates one module for each
+/// source file of these tests.
 ///
 /// With the word `optional` before the engine, the macro runs only the optional tests, in the
 /// module `optional`. These tests cover the optional methods of [`Consensus`](crate::Consensus),

@@ -50,7 +50,7 @@ fn run(engine: Engine, seed: u64) {
     play(Cluster::with(engine, voters, 0, seed, settings), seed, &acts);
 }
 
-/// Checks that random schedules find these bugs.
+/// Checks that random schedules find each bug in `mutants`.
 pub fn are_caught_by_chance(engine: Engine, mutants: &[Mutant]) {
     let mut survived = Vec::new();
     for mutant in mutants {
@@ -64,8 +64,9 @@ pub fn are_caught_by_chance(engine: Engine, mutants: &[Mutant]) {
     assert!(survived.is_empty(), "survived {SEEDS} schedules: {survived:?}");
 }
 
-/// Checks that each mutant makes its test fail. The function contains the (mutant, test) pairs that
-/// apply to every engine. `own` adds the pairs that are specific to this engine.
+/// Checks that each mutant makes a specific test fail. The pairs of mutant and test that apply to
+/// every engine are built into this function. `own` adds the pairs that are specific to this
+/// engine.
 pub fn are_caught_by_tests(engine: Engine, own: &[(Mutant, fn())]) {
     let common: &[(Mutant, Test)] = &[
         (Mutant::AcknowledgedBeforeDurable, wounds::nothing_is_acknowledged_before_it_is_durable),

@@ -22,8 +22,8 @@ fn commands(cluster: &Cluster, id: u64) -> BTreeSet<Slot> {
         .collect()
 }
 
-/// Checks that the survivor, the only remaining member, serves requests, delivers every command on
-/// its disk, and can add two members.
+/// Makes replica `id` the only member. Then checks that this survivor serves requests, delivers
+/// every command that is on its disk, and can add two members.
 fn check_sole_member(cluster: &mut Cluster, id: u64) {
     let held = commands(cluster, id);
     serves_alone(cluster, id);
@@ -83,8 +83,8 @@ pub fn a_learner_or_a_member_of_a_joint_configuration_can_recover_alone(engine: 
     cluster.run(HEARTBEAT * 2);
     check_sole_member(&mut cluster, 3);
 
-    // Replica 1 starts to change the voters. The cluster runs for the given number of `steps`, and
-    // then loses all replicas except replica 3.
+    // Replica 1 starts to change the voters. The cluster runs for a different number of steps in
+    // each iteration, and then loses all replicas except replica 3.
     for steps in 0..40 {
         let mut cluster = led_by_one(engine, 3);
         cluster.propose(replica(1), 5).unwrap();

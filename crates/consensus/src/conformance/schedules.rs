@@ -60,8 +60,8 @@ pub fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Generates the steps of [`act`] and membership changes. A change can be impossible, for example
-/// because it names a removed replica.
+/// Generates either a membership change or one of the steps that [`act`] generates. A change can be
+/// impossible, for example because it names a removed replica.
 pub fn act_or_change(engine: Engine) -> impl Strategy<Value = Act> {
     // There are five kinds of changes, numbered 0 to 4. Kind 4 changes the quorum sizes. Only
     // engines with `Agreement::Slots`, such as Paxos, support kind 4.
@@ -235,8 +235,8 @@ pub fn five_replicas_agree_under_random_schedules(engine: Engine) {
     explore(engine, 5);
 }
 
-/// The leases in this test have no margin for clock drift, so no clock may drift. The replicas can
-/// have different priorities.
+/// The leader leases in this test have no margin for clock drift, so the clocks must not drift. The
+/// replicas can have different priorities.
 pub fn replicas_with_leases_and_priorities_agree_under_random_schedules(engine: Engine) {
     let acts = prop::collection::vec(act_or_change(engine), 1..120);
     check((any::<u64>(), any::<bool>(), acts), |(seed, tight, acts)| {

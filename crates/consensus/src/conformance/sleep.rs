@@ -1,5 +1,5 @@
-//! Tests sleeping groups, whose replicas send no messages: when a group falls asleep, what wakes
-//! it, and how it notices that its leader is lost.
+//! Tests sleeping groups, whose replicas send no messages. The tests check when a group falls
+//! asleep, what wakes the group, and how the group notices the loss of its leader.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -37,7 +37,7 @@ pub fn asleep(engine: Engine, voters: u64) -> Cluster {
     cluster
 }
 
-/// Whether a replica sleeps or is down.
+/// Whether a replica sleeps. A replica that is down also counts as sleeping.
 #[must_use]
 pub fn sleeps(cluster: &Cluster, id: ReplicaId) -> bool {
     cluster.nodes[&id].core.as_ref().is_none_or(|core| core.next_deadline().is_none())
@@ -186,7 +186,7 @@ pub fn a_sleeping_leader_without_a_quorum_wakes_and_steps_down(engine: Engine) {
     assert!(cluster.serving().is_some_and(|leader| leader != replica(1)));
 }
 
-/// Lets half a heartbeat interval pass. Drops the requests to sleep whose receiver is `to`.
+/// Lets half a heartbeat interval pass. Drops the messages that ask the replica `to` to sleep.
 fn tick_without_requests(cluster: &mut Cluster, engine: Engine, to: ReplicaId) {
     cluster.tick_at(cluster.now.after(HEARTBEAT / 2));
     let lost = |message: &Message| message.to == to && (engine.describe)(message).contains("sleep");
@@ -301,8 +301,8 @@ pub fn a_node_that_returns_from_silence_wakes_the_leader(engine: Engine) {
     assert!(sleeps(&cluster, replica(1)), "the other nodes are a quorum");
     cluster.input(replica(1), word(back)).unwrap();
     assert!(!sleeps(&cluster, replica(1)), "the returning replica may lack entries");
-    // The leader must stay the leader. The last heartbeats that the host reported to the leader
-    // have expired, but the host has not reported any node as silent.
+    // The last heartbeats that the host reported for nodes 2, 3 and 5 have expired. But the host
+    // has not reported these nodes as silent, so the leader must not step down.
     cluster.now = cluster.now.after(ELECTION / 2);
     cluster.run_until_idle();
     cluster.input(replica(1), Input::Tick).unwrap();

@@ -10,7 +10,7 @@ fn tight() -> Settings {
 }
 
 /// A cluster whose leader has offered a snapshot to replica 3. Replica 3 was down while the other
-/// replicas *cut* their logs (removed old entries).
+/// replicas cut their logs. To *cut* a log means to remove its old entries.
 #[must_use]
 pub fn with_laggard(engine: Engine) -> Cluster {
     let mut cluster = Cluster::with(engine, 3, 0, 1, tight());

@@ -102,7 +102,7 @@ pub fn a_new_leader_serves_no_read_before_it_knows_all_chosen_entries(engine: En
         cluster.sync_all();
         assert!(cluster.deliver_at(0));
     }
-    // Only replica 1 knows that the entries up to this slot are chosen.
+    // Only replica 1 knows that the entries up to the slot `chosen` are chosen.
     let chosen = cluster.last_chosen();
     cluster.network.clear();
     cluster.crash(replica(1));
@@ -239,8 +239,8 @@ pub fn a_sole_voter_with_a_hanging_disk_still_serves_reads(engine: Engine) {
     assert!(cluster.answered[&read].is_some());
 }
 
-/// After a reboot, the sole voter must be able to lead even if its disk is full. So it must not
-/// write its entries again.
+/// After a reboot, the sole voter must be able to lead even if its disk is full. So the voter must
+/// not rewrite the entries that are already in its log.
 pub fn a_rebooted_sole_voter_leads_without_writing_its_entries_again(engine: Engine) {
     let mut cluster = Cluster::new(engine, 1, 1);
     cluster.run(Duration::ZERO);
