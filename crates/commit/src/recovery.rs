@@ -40,8 +40,8 @@ pub(crate) async fn adopt(dispatcher: Arc<Dispatcher>) {
         // Take over commits even if this manager has no epoch. A full log assigns no new epoch
         // until some of its commits are finished. So waiting for an epoch could block for ever.
         let own = status.epoch.unwrap_or_default();
-        // The coordinator normally finishes the commits of its own epoch itself. Recovery takes
-        // over these commits only in two cases:
+        // Normally, this manager's coordinator finishes the commits of the epoch `own`. Recovery
+        // takes over these commits only in two cases:
         //
         // - The coordinator has given up on a participant.
         // - A request to remove finished transactions from the log has failed.

@@ -7,10 +7,10 @@
 //!   (Ongaro's thesis, section 4.3).
 //! - A change that affects only learners takes one step, to a *simple* (not joint) configuration.
 //!
-//! This module assigns replica ids in ascending order and never reuses them. So a non-member with
-//! an id below [`Membership::next_replica`] was removed, or never existed. In Raft, a later leader
-//! can truncate the entry that added a replica. That leader must not reuse the replica's id. To
-//! prevent this, each term has its own range of ids: see [`Membership::changed`].
+//! This module assigns replica ids in ascending order and never reuses them. So if an id below
+//! [`Membership::next_replica`] belongs to no member, that replica was removed or never existed. In
+//! Raft, a later leader can truncate the entry that added a replica. That leader must not reuse the
+//! replica's id. For this reason, each term has its own range of ids: see [`Membership::changed`].
 //!
 //! Alternatively, the caller can assign the ids, so that a replica knows its id before the group
 //! adds it. See [`Membership::with_learner`].
@@ -31,7 +31,8 @@ pub enum MembershipChange {
     /// Removes a replica, which can be a voter or a learner.
     Remove(ReplicaId),
     /// Sets the quorum sizes. `None` means majorities. Explicit sizes stay in force until the next
-    /// `SetQuorums`. The sizes must be valid for the number of voters after each change.
+    /// `SetQuorums`. After each request, the sizes must be valid for the resulting number of
+    /// voters.
     SetQuorums(Option<Quorums>),
 }
 
@@ -51,8 +52,8 @@ pub enum ChangeError {
     /// Only a learner can be promoted.
     #[error("replica {0} cannot be promoted, because it is not a learner")]
     NotLearner(ReplicaId),
-    /// The node already has a replica of the group. A replica that is being removed stays until the
-    /// change is complete.
+    /// The node already has a replica of the group. A replica that is being removed still counts,
+    /// until its removal is complete.
     #[error("node {0} already has a replica of the group")]
     NodeTaken(NodeId),
     /// The change would remove every voter.
@@ -79,8 +80,8 @@ impl Membership {
     ///
     /// The ids of new replicas start at `max(first, next_replica)`.
     ///
-    /// - Raft derives `first` from the term. This stops a later leader from reusing an id after it
-    ///   has truncated the entry that added the replica.
+    /// - Raft derives `first` from the term. So a later leader cannot reuse a replica's id, even if
+    ///   that leader has truncated the entry that added the replica.
     /// - Paxos passes 0 as `first`. Paxos adds a replica only when the entry is chosen, and chosen
     ///   entries are never truncated.
     ///

@@ -35,9 +35,9 @@
 //!
 //! If `COMMIT PREPARED` finds no transaction with the given name, there are three possible reasons:
 //! the transaction was committed and the answer was lost, it was never prepared, or an operator
-//! rolled it back by hand. To tell these cases apart, the vote contains PostgreSQL's transaction
-//! id. The log stores this id with the decision, and returns it with the outcome. `pg_xact_status`
-//! then reports the state of the transaction with this id.
+//! rolled it back by hand. To tell these cases apart, the participant puts PostgreSQL's transaction
+//! id into its vote. The decision log stores this id with the decision, and returns the id with the
+//! outcome. `pg_xact_status` then reports the state of the transaction with this id.
 //!
 //! If the server replicates synchronously (`synchronous_standby_names`), a transaction counts as
 //! prepared or committed only after the standby has it. This is also true if the wait for the
@@ -45,11 +45,11 @@
 //!
 //! # Session state
 //!
-//! Connections are reused. When a branch has ended, the changes that it made to the session are
-//! reset: settings, the role, temporary tables, advisory locks, cursors, `LISTEN`, and statements
-//! that it prepared in SQL. The reset keeps what [`Connect`] has set on a new connection: the
-//! settings, the role and the session user. Custom settings such as `app.tenant` stay only if
-//! [`Connect::after_reset`] sets them again.
+//! Connections are reused. When a branch has ended, its changes to the session are reset. The reset
+//! covers settings, the role, temporary tables, advisory locks, cursors, `LISTEN`, and statements
+//! created with SQL's `PREPARE`. The reset keeps what [`Connect`] has set on a new connection: the
+//! settings, the role and the session user. Custom settings such as `app.tenant` are an exception:
+//! they stay only if [`Connect::after_reset`] sets them again.
 
 mod branch;
 mod gid;
@@ -93,7 +93,8 @@ const FINISHERS_MAX: usize = 8;
 /// Settings of the connections that commit or roll back prepared transactions.
 ///
 /// - No statement timeout, because it could cancel the server's wait for a synchronous standby.
-/// - Warnings are on, because only a warning shows that something else has cancelled that wait.
+/// - Warnings are on. If the wait for the standby is canceled for another reason, the server
+///   reports this only in a warning.
 /// - The role is reset, because only the user that prepared a transaction can finish it.
 const FINISHER_SETTINGS: &str =
     "SET statement_timeout = 0; SET client_min_messages = warning; RESET ROLE; ";
@@ -135,8 +136,8 @@ pub enum PostgresError {
         "the database cannot prepare transactions: set max_prepared_transactions above zero and restart it"
     )]
     Disabled,
-    /// The argument `domain` is not valid. This name identifies the decision log, and becomes part
-    /// of the names of prepared transactions.
+    /// The argument `domain` is not valid. The domain identifies the decision log, and becomes part
+    /// of each prepared transaction's name.
     #[error(
         "`{0}` is not a valid domain: use up to 64 letters, digits, dots, hyphens and underscores"
     )]

@@ -27,7 +27,7 @@ use super::{
 /// has everything that the server wrote before this commit.
 const REPLICATED: &str = "SELECT pg_logical_emit_message(true, 'conclave', '') \
                           WHERE current_setting('synchronous_standby_names') <> ''";
-/// Pause between two queries that find out how a branch ended.
+/// Time between two attempts to find out how a branch ended.
 const POLL: Duration = Duration::from_millis(50);
 /// Maximum time to find out how a branch ended. After that, the result of the branch is reported as
 /// unknown.
@@ -121,9 +121,9 @@ impl Shared {
             (Ok(true), End::Prepare) => Fate::Prepared(xid),
             (Ok(true), End::Commit) => Fate::Committed,
             (Ok(false), _) => {
-                // The caller had ended the branch's transaction block and opened another one.
-                // `session.end` may have prepared that second block, so roll it back. If the
-                // rollback fails, recovery aborts the block later.
+                // The caller has already ended the branch's transaction block, and has opened a
+                // second block. `session.end` may have prepared the second block, so roll that
+                // block back. If the rollback fails, recovery aborts the block later.
                 let _ = self.roll_back(&gid).await;
                 Fate::Refused(Refusal::Rejected(Bytes::from_static(
                     b"the branch's transaction block was ended before",
@@ -139,9 +139,9 @@ impl Shared {
         }
     }
 
-    /// Whether the standby has everything that this connection wrote. Without synchronous
-    /// replication, a write counts as replicated. `canceled` is the value of `waits.canceled()`
-    /// before the write.
+    /// Whether the standby has everything that was written on the connection of `waits`. Without
+    /// synchronous replication, every write counts as replicated. `canceled` is the value that
+    /// `waits.canceled()` returned before the last write.
     async fn is_replicated(&self, waits: &Waits, canceled: u64) -> bool {
         if waits.is_heard() {
             waits.canceled() == canceled
@@ -235,8 +235,9 @@ impl Shared {
                     None => Status::Forgotten,
                 };
                 match (status, commits) {
-                    // A late abort for a committed transaction is harmless. It occurs if recovery
-                    // asks the log for the outcome after the log has forgotten the finished commit.
+                    // A late abort for a committed transaction is harmless. The decision log
+                    // forgets finished commits. If recovery asks for the outcome after that, the
+                    // log reports an abort.
                     (Status::Committed, _)
                     | (Status::Aborted | Status::Forgotten | Status::Lost, false) => {}
                     (Status::Aborted | Status::Lost, true) => {
@@ -377,8 +378,8 @@ impl Participant for Postgres {
         _: Patience,
     ) -> BoxFuture<'a, Result<OnePhase, ParticipantError>> {
         // Evaluate the rule before the commit, because the rule can decide to abort, and a commit
-        // cannot be undone. The rule needs the value of the vote. This value is known in advance:
-        // for a database, it is always empty.
+        // cannot be undone. The rule needs the value that this participant returns with its vote. A
+        // database always returns an empty value, so the value is known in advance.
         let value = Bytes::new();
         let outcome = rule.outcome(&terms, std::slice::from_ref(&value));
         if outcome == Outcome::Abort {
@@ -438,8 +439,7 @@ fn is_answer(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error))
 }
 
-/// The reason why the server rolled back the branch (this database's part of a transaction). `None`
-/// if the branch might still exist.
+/// The reason why the server rolled back the branch. `None` if the branch might still exist.
 fn refusal(error: &tokio_postgres::Error) -> Option<Refusal> {
     if !is_answer(error) {
         return None;

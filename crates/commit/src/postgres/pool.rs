@@ -21,11 +21,11 @@ use super::{
 /// Maximum time to wait for a free connection.
 ///
 /// The limit breaks a deadlock that no database can detect. For example, one caller holds the last
-/// connection to database A and waits for B, while another holds the last connection to B and waits
-/// for A.
+/// connection to database A, and waits for a connection to database B. Another caller holds the
+/// last connection to B, and waits for a connection to A.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// A query that reads the settings, the session user and the role of a new connection. It returns
-/// SQL that restores them later.
+/// A query that reads the settings, the session user and the role of a new connection. The query
+/// returns SQL statements that can restore these values later.
 ///
 /// - The generated SQL restores the settings first, because some settings need the rights of the
 ///   login user.
@@ -58,8 +58,8 @@ pub type Connected = (Client, BoxFuture<'static, Result<(), Error>>);
 ///
 /// A connection counts towards the pool's limit until the connection has ended. If the server has
 /// disappeared, only timeouts end the connection. So set `tcp_user_timeout`, `keepalives_idle` and
-/// `keepalives_interval`. If you use a [`Config`] directly, the default of each timeout is ten
-/// seconds.
+/// `keepalives_interval`. The implementation for [`Config`] uses ten seconds for each of these
+/// timeouts that you have not set.
 pub trait Connect: Send + Sync + fmt::Debug {
     /// Opens a connection.
     ///
@@ -117,7 +117,8 @@ struct Link {
     /// The task that resets the session, and returns whether the session can be reused. `None` if
     /// no reset is pending.
     reset: Option<JoinHandle<bool>>,
-    /// Keeps the connection's place in the pool occupied until the connection has ended.
+    /// When a `Connection` is dropped, it sends its place in the pool to this channel. The channel
+    /// holds the place until the connection has ended.
     until_ended: oneshot::Sender<OwnedSemaphorePermit>,
 }
 

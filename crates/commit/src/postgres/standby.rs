@@ -1,10 +1,10 @@
-//! Detects whether a *standby*, a server with a copy of the data, has the transactions that the
-//! main server reports as prepared or committed.
+//! Detects whether a standby has the transactions that the main server reports as prepared or
+//! committed. A *standby* is a server with a copy of the data.
 //!
 //! With synchronous replication, `pg_cancel_backend` and `statement_timeout` can cancel the wait
-//! for the standby. The server then reports the transaction as prepared or committed, although no
-//! standby has it, and sends a warning. Warnings are not part of a statement's answer:
-//! `tokio-postgres` delivers them only to the code that drives the connection.
+//! for the standby. The server then sends a warning. But it still reports the transaction as
+//! prepared or committed, although no standby has the transaction. Warnings are not part of a
+//! statement's answer: `tokio-postgres` delivers them only to the code that drives the connection.
 
 use std::{
     future::poll_fn,
@@ -19,9 +19,9 @@ use conclave_twopc::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{AsyncMessage, Connection, Error, error::DbError};
 
-/// The name of PostgreSQL's function that waits for a standby. The warning about a cancelled wait
-/// has this name as its source. This crate cannot recognize the warning by its text, because some
-/// servers translate the text.
+/// The name of PostgreSQL's function that waits for a standby. If a wait is canceled, the server's
+/// warning names this function as its source. This crate cannot recognize the warning by its text,
+/// because some servers translate the text.
 const WAITS: &str = "SyncRepWaitForLSN";
 
 /// Counts how often the server canceled a wait for a standby on one connection.
@@ -48,7 +48,8 @@ impl Waits {
         self.canceled.load(SeqCst)
     }
 
-    /// Runs a connection with this [`Waits`] in a task-local variable, where [`drive`] finds it.
+    /// Runs `connection`. During this time, a task-local variable holds this [`Waits`], so that
+    /// [`drive`] can find it.
     pub(super) async fn listen<T>(self: Arc<Self>, connection: impl Future<Output = T>) -> T {
         WAITS_OF_CONNECTION.scope(self, connection).await
     }

@@ -27,8 +27,8 @@ use tokio::{
 
 use crate::store::{Store, transaction, until};
 
-/// A decision log that also takes part in transactions. Its own parts in all transactions need the
-/// same lock. The log refuses a part with the content `no`.
+/// A decision log that also takes part in transactions. The log has a single lock, and needs this
+/// lock for its part of each transaction. The log refuses a part with the content `no`.
 struct Anchor {
     decisions: Mutex<Decisions>,
     is_free: watch::Sender<bool>,
@@ -171,7 +171,8 @@ async fn a_caller_that_waits_for_a_limited_time_learns_that_nothing_has_changed(
 }
 
 /// A process can have thousands of transaction managers. So an idle manager must send no requests
-/// to the log or the participants. It sends only one request when it starts, and one when it ends.
+/// to the log or the participants. The only exceptions are one request when the manager starts, and
+/// one when it shuts down.
 #[tokio::test(start_paused = true)]
 async fn a_manager_without_recovery_does_nothing_while_it_is_idle() {
     let (log, store) = (Anchor::new(true), Arc::<Store>::default());

@@ -38,7 +38,8 @@ async fn a_dropped_transaction_ends_at_once_in_every_phase() {
             Some(ms) => assert!(timeout(ms * MS, ongoing.finish()).await.is_err()),
             None => drop(ongoing),
         }
-        // The manager repeats a request only after 500 ms.
+        // The transaction must end without a repeated request. So wait less than the 500 ms after
+        // which the manager repeats a request.
         sleep(200 * MS).await;
         assert_eq!(manager.status().in_flight, 0, "{dropped_after:?}");
         for store in &setup.stores {
@@ -77,7 +78,8 @@ async fn the_end_of_the_manager_wakes_the_caller() {
 #[tokio::test(start_paused = true)]
 async fn a_panic_of_a_participant_reaches_the_caller_and_aborts_the_transaction() {
     let setup = Setup::of(2);
-    // Recovery would also call the participant, and could get the panic.
+    // Turn recovery off. Recovery also calls the participant, so the panic could occur in a call
+    // from recovery.
     let manager = setup.manager(Options { recovers: false, ..Options::of("m") });
     setup.stores[1].link.set(Fault::Panics);
     let ongoing = manager.begin(transaction(&["a", "b"])).await.unwrap();

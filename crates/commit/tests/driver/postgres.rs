@@ -22,7 +22,7 @@ use tokio_postgres::{Config, NoTls};
 /// The transaction id that the mock server reports for every transaction.
 const XID: u64 = 700;
 
-/// Time that the server hangs before it closes the connection.
+/// Time for which the server hangs before it closes the connection.
 const HANGS_FOR: Duration = Duration::from_secs(3_600);
 
 /// A server that hangs on one kind of statement: it executes the statement but sends no answer.

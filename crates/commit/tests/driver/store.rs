@@ -163,8 +163,8 @@ impl State {
 
     fn finish(&mut self, txn: TxnId, outcome: Outcome) -> Result<(), ParticipantError> {
         if outcome == Outcome::Abort && self.finished.contains_key(&txn) {
-            // Ignore a late abort for a committed transaction. It occurs if recovery asks the log
-            // for the outcome after the log has forgotten the finished commit.
+            // Ignore a late abort for a committed transaction. The decision log forgets finished
+            // commits. If recovery asks for the outcome after that, the log reports an abort.
             return Ok(());
         }
         let prepared = self.prepared.remove(&txn);
@@ -286,8 +286,8 @@ impl DecisionLog for FaultyLog {
     }
 }
 
-/// The participants of a test, with the ids 1, 2 and so on, and their log. All of them survive when
-/// the test drops a manager.
+/// The participants and the decision log of a test. They survive when the test drops a manager. The
+/// participants have the ids 1, 2 and so on.
 pub(crate) struct Setup {
     pub(crate) log: Arc<FaultyLog>,
     pub(crate) stores: Vec<Arc<Store>>,

@@ -145,7 +145,7 @@ impl Cluster {
         !self.stalled.contains(&id) && self.sync_some(id, usize::MAX)
     }
 
-    /// Syncs a replica's oldest writes, at most `count_max`, even if the replica's disk hangs.
+    /// Syncs up to `count_max` writes of a replica, oldest first, even if the replica's disk hangs.
     /// Returns whether it synced a write.
     pub fn sync_some(&mut self, id: ReplicaId, count_max: usize) -> bool {
         let node = self.node(id);

@@ -10,9 +10,10 @@ pub type Booted = Result<Box<dyn Consensus>, String>;
 pub struct Engine {
     /// Boots a replica.
     pub boot: fn(Boot, &Settings) -> Booted,
-    /// Describes a message in one line that names sender and receiver.
+    /// Describes a message in one line. The line includes the sender and the receiver.
     pub describe: fn(&Message) -> String,
-    /// Words by which tests recognise certain messages in the text that `describe` returns.
+    /// The words that `describe` uses for certain messages. Tests recognise the messages by these
+    /// words.
     pub words: Words,
     /// The ballot that the sender promises in this message, if the message contains a promise.
     /// After the promise, the sender takes part in no lower ballot.

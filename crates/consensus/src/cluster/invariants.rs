@@ -35,9 +35,10 @@ impl Cluster {
             .filter(|(_, node)| node.disk.holds(entry))
             .map(|(id, _)| *id)
             .collect();
-        // A quorum must hold the entry. Accept a quorum of the last configuration chosen before the
-        // entry, or of any later configuration. Later configurations count because a Raft leader
-        // uses a configuration as soon as the configuration is in the leader's log.
+        // A quorum must hold the entry. The quorum can be from the last configuration that was
+        // chosen before the entry, or from any later configuration. Later configurations count
+        // because a Raft leader uses a configuration as soon as the configuration is in the
+        // leader's log.
         let is_config =
             |(slot, entry): (&Slot, &Entry)| (entry.kind == Kind::Config).then_some(*slot);
         let governs = self.chosen.range(..entry.slot).rev().find_map(is_config).unwrap_or_default();

@@ -5,8 +5,8 @@
 //!
 //! After each step the cluster checks these invariants. If an invariant is violated, the cluster
 //! panics and prints the last lines of its transcript.
-//! 1. Only one entry is chosen at a slot. The entry is chosen only after a quorum of the
-//!    configuration in force has made it durable.
+//! 1. Only one entry is chosen at a slot. The entry is chosen only after a quorum has made it
+//!    durable. The configuration that is in force defines this quorum.
 //! 2. A replica *delivers* every slot in order: it passes the entries to its state machine. It
 //!    delivers only entries that its own disk holds durably.
 //! 3. A ballot has at most one leader. A leader serves requests only after it knows every entry
@@ -111,7 +111,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<ReplicaId, Node>,
     /// The messages in the network, oldest first.
     pub network: VecDeque<Message>,
-    /// Links that lose every message. Each link is a sender and a receiver.
+    /// Links that lose every message. Each link is a pair `(sender, receiver)`.
     pub cut: BTreeSet<(ReplicaId, ReplicaId)>,
     /// Replicas whose disks hang.
     pub stalled: BTreeSet<ReplicaId>,
@@ -257,8 +257,8 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no replica {id}"))
     }
 
-    /// The core of a running replica. If a caller passes inputs directly to this core, the cluster
-    /// does not check its invariants after these inputs.
+    /// The core of a running replica. The cluster does not check the invariants after inputs that a
+    /// caller passes directly to this core.
     pub fn core(&mut self, id: ReplicaId) -> &mut dyn Consensus {
         self.node(id).core.as_deref_mut().unwrap()
     }
@@ -596,8 +596,9 @@ impl Cluster {
         self.input(to, Input::Peer { node, epoch, alive_until }).unwrap();
     }
 
-    /// Cuts all links of a replica, including the links to replicas that are added later. To mark
-    /// the replica as isolated, this method also cuts the link from the replica to itself.
+    /// Cuts all links of a replica, including the links to replicas that are added later. This
+    /// method also cuts the link from the replica to itself. When the cluster adds a replica, it
+    /// recognises isolated replicas by this link.
     pub fn isolate(&mut self, id: ReplicaId) {
         for other in self.ids() {
             self.cut.extend([(id, other), (other, id)]);

@@ -152,7 +152,7 @@ pub fn messages_with_flipped_bits_cause_no_panic(engine: Engine) {
 }
 
 /// Returns the head with one bit flipped, in the byte with the index `byte`. In [`Head::Numbers`],
-/// the kind counts as the first byte, and the bytes of the numbers follow.
+/// byte 0 is the kind of the message. The other bytes belong to the numbers.
 fn flipped(head: Head, byte: usize, bit: u32) -> Head {
     match head {
         Head::Numbers(kind, mut numbers) => match (byte % (1 + numbers.len() * 8)).checked_sub(1) {

@@ -137,8 +137,8 @@ pub fn a_transfer_ends_the_lease_for_good(engine: Engine) {
     assert!(!at_once(&mut cluster, replica(1)));
 }
 
-/// Returns a cluster whose leader, replica 1, has a lease of two seconds and is isolated. The other
-/// replicas have an election timeout of half a second.
+/// Returns a cluster in which replica 1 is the leader. This leader is isolated, and has a lease of
+/// two seconds. The other replicas have an election timeout of half a second.
 fn patient_leader(engine: Engine) -> Cluster {
     let settings = |id| {
         let election = Duration::from_millis(if id == replica(1) { 2_000 } else { 500 });
