@@ -190,7 +190,8 @@ impl Arguments {
         self.text(flag).and_then(parse_bool).unwrap_or(false)
     }
 
-    /// The value of a flag as a number or another type, if it is given.
+    /// Parses the value of a flag as a number or another type. Returns `None` if the flag is not
+    /// given.
     ///
     /// # Errors
     /// Fails if the text is not a valid value of this type.

@@ -63,8 +63,8 @@ impl Connection {
         Self::to(arguments.text("endpoints").unwrap_or("127.0.0.1:2379"), arguments, "")
     }
 
-    /// Reads all connection flags except `--endpoints`. The names of the flags to read begin with
-    /// `prefix`.
+    /// Reads all connection flags except `--endpoints`. Puts `prefix` before the name of each flag:
+    /// with the prefix `from-`, it reads `--from-user` instead of `--user`.
     ///
     /// # Errors
     /// Fails if the flags give a certificate without its private key, a private key without its
@@ -119,8 +119,8 @@ impl Connection {
         self.client_of(self.endpoints.clone(), REQUEST_TIMEOUT).await
     }
 
-    /// A client that uses only these endpoints of the cluster. The client starts with an endpoint
-    /// that answers.
+    /// A client that uses only these endpoints of the cluster. This function probes the endpoints,
+    /// so that the client's first request goes to an endpoint that answers.
     ///
     /// # Errors
     /// Fails if an endpoint or a file is invalid.
@@ -130,7 +130,7 @@ impl Connection {
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
         let defaults = Config::of(endpoints);
-        // Wait at least a third of the request's timeout for the answer of each member.
+        // Give each member at least a third of `request_timeout` to answer.
         let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
         let config = Config { request_timeout, attempt_timeout, ..defaults };
         let mut client = Client::secured(config, &self.tls)?;

@@ -164,7 +164,7 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
     }
 }
 
-/// Fills in missing `answers` by asking the endpoints given on the command line for their status. A
+/// Sends a status request to each endpoint from the command line, to fill in missing `answers`. A
 /// member may be reachable at such an endpoint even if its advertised URLs work only inside the
 /// cluster's network.
 async fn ask_endpoints(
@@ -204,8 +204,9 @@ pub(super) async fn ask_status(client: &Client) -> Result<Answer, Error> {
     answer.await
 }
 
-/// The active alarms, each with the id of its member. Empty if the cluster does not answer, for
-/// example because it runs etcd and has no leader. The command reports a missing leader separately.
+/// The active alarms, each with the id of its member. Empty if the cluster does not answer. For
+/// example, an etcd cluster without a leader does not answer this request. The command reports a
+/// missing leader separately.
 async fn alarms(client: &Client) -> Vec<(u64, String)> {
     let request = AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() };
     let client = client.with_timeout(MEMBER_TIMEOUT);

@@ -1,9 +1,9 @@
 //! The commands of the binary `conclave`, for operators. Each command queries a running cluster or
 //! works on files. Without a command, the binary runs a node.
 //!
-//! To add a command, write its file with a constant of type `Command`, and add it to `COMMANDS`.
-//! The parser and `--help` use that constant. A command writes its result with `print`, and returns
-//! an error for [`run`] to show.
+//! To add a command, define a constant of type `Command` in the command's own file, and add the
+//! constant to `COMMANDS`. The parser and `--help` use that constant. A command writes its result
+//! with `print`, and returns an error for [`run`] to show.
 //!
 //! Exit codes: 0 if all is well, 1 if the command failed or found a problem, and 2 if the command
 //! line is wrong.

@@ -1,4 +1,4 @@
-//! `conclave node`: lists the nodes of a cluster, and changes which of them get replicas of stores.
+//! `conclave node`: lists the nodes of a cluster, and controls which nodes get replicas of stores.
 
 use std::process::ExitCode;
 
@@ -201,8 +201,8 @@ fn set_moves(arguments: &Arguments, stopped: bool) -> Result<ExitCode, Failure> 
 fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let request = pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change };
-    // The warning about stores that lose replicas needs this preview. Request the preview before
-    // the change. If the request came afterwards and failed, the operator would think that the
+    // The command needs this preview to warn about stores that lose replicas. Request the preview
+    // before the change. If the preview failed after the change, the operator would think that the
     // change had failed.
     let preview = block_on(async {
         let ask =

@@ -70,7 +70,7 @@ pub(super) fn notice(text: &str) {
 /// Writes to standard output.
 ///
 /// # Errors
-/// The output cannot be written, for example because the process that reads it has ended.
+/// Fails if the output cannot be written, for example because the process that reads it has ended.
 pub(super) fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;

@@ -29,10 +29,12 @@ const SYNC_MAX: Duration = Duration::from_millis(10);
 const REMEDY: &str =
     "Use a local SSD that no other program keeps busy, or a separate one for the log (--wal-dir).";
 
-/// Syncs small writes in this directory, as the log of a node does.
+/// Measures how long the disk of `directory` needs to sync small writes. The log of a node uses the
+/// disk in the same way.
 ///
 /// # Errors
-/// Fails if the user interrupts the command. Even then, the files are removed.
+/// Fails if the user interrupts the command. Even then, this function removes the files that it has
+/// created.
 pub(super) async fn syncs(directory: &Path) -> Result<Finding, Failure> {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let (path, stop) = (directory.join(DIRECTORY), Arc::clone(&is_stopped));

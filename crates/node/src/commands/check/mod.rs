@@ -1,4 +1,5 @@
-//! `conclave check`: before a node joins a cluster, checks whether its machine is good enough.
+//! `conclave check`: checks whether this machine is good enough for a node. The operator runs this
+//! command before the node joins a cluster.
 
 mod disk;
 mod machine;

@@ -1,4 +1,4 @@
-//! Collects changes of keys that the import writes to the target in one transaction.
+//! Collects changes of keys, so that the import can write them to the target in one transaction.
 
 use std::collections::BTreeMap;
 

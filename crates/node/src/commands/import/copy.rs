@@ -1,11 +1,11 @@
 //! Compares all keys of the source with the target, and corrects the target where it differs.
 //!
-//! The import reads the keys in pages, each at the source's newest revision. So the pages have
-//! different revisions, and keys can change during the copy:
+//! The import reads the keys in pages, each at the source's newest revision. So the pages can have
+//! different revisions. If a key changes during the copy, there are two cases:
 //!
 //! - If the import has already compared the key, it gets the change from its watch on the source,
 //!   and applies the change between two pages.
-//! - If not, a later page contains the change.
+//! - If the import has not compared the key yet, a later page contains the change.
 //!
 //! The target is consistent as soon as it has all changes up to the revision of the last page.
 

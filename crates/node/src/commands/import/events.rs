@@ -8,14 +8,15 @@ use tokio::task::JoinSet;
 
 use super::pages::is_copied;
 
-/// Maximum number of batches that wait for the import. Usually a batch has less than 2 MiB. At this
-/// limit, the import reads no further changes from the source until it has applied a batch.
+/// Maximum number of batches that wait for the import. Usually a batch has less than 2 MiB. If the
+/// queue of batches is full, the import reads no further changes from the source until it has
+/// applied a batch.
 const BATCHES_MAX: usize = 32;
 
 /// All changes that the source makes after a revision.
 pub(super) struct Events {
     batches: mpsc::Receiver<Result<Batch, WatchError>>,
-    /// The task that reads the watch. It ends when this value is dropped.
+    /// The task that reads the watch. Dropping this field stops the task.
     _reading: JoinSet<()>,
     prefix: String,
 }

@@ -20,7 +20,7 @@ pub(super) struct Following {
 }
 
 impl Import {
-    /// Starts to read the source's changes after this revision.
+    /// Starts to read the changes that the source makes after the revision `position`.
     pub(super) fn follow_from(&self, position: Revision) -> Following {
         let events = Events::after(&self.source, position, &self.options.prefix);
         Following { events, position, consistent_at: position }

@@ -4,8 +4,8 @@
 //!    id and TTL.
 //! 2. If a lease ends at the source, its keys are deleted there, and the import applies these
 //!    deletions. The lease then has no keys at the target, and the import revokes it.
-//! 3. A watch does not show when a lease without keys is granted or ends. So the import regularly
-//!    reads the list of leases.
+//! 3. If a lease has no keys, a watch shows neither its creation nor its end. So the import
+//!    regularly reads the list of leases.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,8 +17,9 @@
 //!    to a twin, and applies each transaction separately (`start`).
 //! 5. *Leases.* The import renews the target's leases as long as the source has them (`leases`).
 //!
-//! Until the import has ended, no other client may write to the target. If the target changes in
-//! another way, for example because a lease expires, the import compares all keys again.
+//! Until the import has ended, no other client may write to the target. The target can also change
+//! without a write by a client, for example because a lease expires. The import then compares all
+//! keys again.
 //!
 //! After a failed attempt, the import makes another one. Each attempt begins like a new process: it
 //! reads the position from the target.
@@ -93,7 +94,8 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-/// The timeout of a request. This is enough for the election of a new leader and a slow answer.
+/// The timeout of a request. The timeout is long enough even if the cluster must elect a new leader
+/// and then answers slowly.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a small answer, such as the newest revision.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -206,8 +208,8 @@ impl Import {
             return Err("--from and --endpoints name the same cluster".into());
         }
         Ok(Self {
-            // All leases at the target belong to the import only if there is no prefix. If the
-            // import copies only a prefix, other clients can have their own leases at the target.
+            // Without a prefix, the import owns all leases at the target. If the import copies only
+            // a prefix, other clients can have their own leases at the target.
             leases: Leases::new(source.clone(), target.clone(), options.prefix.is_empty()),
             target: Target::new(target, source_id, &options.prefix),
             progress: Progress::new(options.format),

@@ -84,7 +84,7 @@ impl Progress {
         self.update(|line| line.changed_keys += keys);
     }
 
-    /// Records that the target has all changes up to this revision of the source.
+    /// Records that the target has all changes up to the source's revision `position`.
     pub(super) fn following(&self, position: Revision, target: Revision) {
         if self.line.get().state != State::Following {
             self.has_news.notify_one();
@@ -141,8 +141,8 @@ impl Progress {
 }
 
 impl Import {
-    /// Regularly compares the leases and shows the progress. Returns only if the import cannot
-    /// continue.
+    /// Regularly compares the leases of both clusters, and shows the progress. Returns only if the
+    /// import cannot continue.
     pub(super) async fn report(&self) -> Stop {
         loop {
             let _ = timeout(INTERVAL, self.progress.has_news.notified()).await;

@@ -72,10 +72,10 @@ impl Import {
         self.copy_or_follow(None).await
     }
 
-    /// Whether the target's data comes from another source. The cluster id is not enough to decide
-    /// this, because all clusters with default addresses have the same id. So this function
-    /// compares the data: the number of keys and the first page of keys. It reads the source at
-    /// `revision`.
+    /// Whether the target's data comes from a cluster other than the current source. The cluster id
+    /// is not enough to decide this, because all clusters with default addresses have the same id.
+    /// So this function compares the data: the number of keys and the first page of keys. It reads
+    /// the source at `revision`.
     async fn is_other_source(&self, revision: Revision) -> Result<bool, Stop> {
         let prefix = &self.options.prefix;
         let there = match Pages::all(&self.source, prefix, revision).next().await {
@@ -93,8 +93,8 @@ impl Import {
         let is_equal = |(a, b): (&KeyValue, &KeyValue)| {
             (&a.key, &a.value, a.lease) == (&b.key, &b.value, b.lease)
         };
-        // The counts may differ by one, because one cluster can have the key of the import's
-        // position record while the other does not.
+        // The counts may differ by one, because the import's position record is also a key. This
+        // key may exist in only one of the clusters.
         Ok(there.count.abs_diff(here.count) > 1 || !there.kvs.iter().zip(&here.kvs).all(is_equal))
     }
 

@@ -9,7 +9,7 @@ use crate::commands::output::first_cause;
 pub(super) const SOURCE: &str = "source";
 pub(super) const TARGET: &str = "target";
 
-/// The text at the end of an error message if the operator can resume the import.
+/// If the operator can resume the import, the error message ends with this text.
 pub(super) const CONTINUE: &str = "run the same command again to continue";
 
 /// Why an attempt stops. Contains one line for the operator.
@@ -27,8 +27,8 @@ impl Stop {
         let cause = first_cause(error);
         let user = if cluster == SOURCE { "--from-user" } else { "--user" };
         let remedy = match error {
-            // Another attempt can succeed if a lease has ended at the target, or if the source has
-            // compacted a revision.
+            // A lease has ended at the target, or the source has compacted a revision. In both
+            // cases, another attempt can succeed.
             Error::Refused(EtcdError::LeaseNotFound | EtcdError::Compacted) => {
                 return Self::Again(format!("the {cluster} refuses a request: {cause}"));
             }

@@ -4,9 +4,9 @@
 //! 1. Each transaction of the import also writes the record. So the record always has the exact
 //!    position.
 //! 2. Each transaction requires that the record is unchanged. So if two imports run, only one
-//!    continues. An import that has written the record stops when it finds a new record of another
-//!    process. An import that has not written the record yet tolerates up to `FOREIGN_RECORDS_MAX`
-//!    such records.
+//!    continues. After its own first write of the record, an import stops as soon as it finds a new
+//!    record of another process. Before that write, the import tolerates up to
+//!    `FOREIGN_RECORDS_MAX` such records.
 //! 3. The record also contains the revision that the import expects the target to have after the
 //!    transaction. If the target is at a different revision, a lease has expired there or a client
 //!    has written there.
@@ -32,8 +32,8 @@ use super::stop::{CONTINUE, Stop, TARGET, is_too_large};
 pub(super) const RECORD: &str = "conclave-import/position";
 
 /// Maximum number of new records from other processes that an import tolerates. A killed import can
-/// leave two records: the last one that it wrote, and one in a transaction that arrives late. More
-/// than two mean that another import is still running.
+/// leave two records: the last one that it wrote, and one in a transaction that arrives late. A
+/// third record means that another import is still running.
 const FOREIGN_RECORDS_MAX: u32 = 2;
 
 /// The position of an import, which the import writes to a key of the target. The value of this key
@@ -70,8 +70,8 @@ pub(super) struct Target {
     recorded: Cell<Option<i64>>,
     /// The revision at which the record was written; 0 if there is no record.
     record_revision: Cell<Revision>,
-    /// The target's newest revision, unless another client has written to the target in the
-    /// meantime.
+    /// The target's newest revision, as far as the import knows. The actual revision is higher if
+    /// another client has written to the target in the meantime.
     revision: Cell<Revision>,
     /// Whether this process has written the record.
     has_written: Cell<bool>,
@@ -102,8 +102,8 @@ impl Target {
         }
     }
 
-    /// Reads the import's record from the target, and the target's newest revision. The next writes
-    /// need both.
+    /// Reads the target's newest revision and the import's record. The import needs both values
+    /// before it can write.
     pub(super) async fn look(&self) -> Result<Seen, Stop> {
         let found = self.read(Get::new(RECORD)).await?;
         let record = match found.kvs.first() {
@@ -152,9 +152,9 @@ impl Target {
 
     /// Whether the target is unchanged since the import wrote this record.
     pub(super) fn is_untouched(&self, seen: &Seen, record: &Record, written: Revision) -> bool {
-        // Any revision after the record counts as a change by others, even if the record announces
-        // a transaction. The reason: this function cannot distinguish the announced transaction
-        // from the expiry of a lease.
+        // If the target has a revision newer than `written`, assume that the import did not create
+        // it, even if the record announces a transaction. The reason: this function cannot
+        // distinguish the announced transaction from the expiry of a lease.
         record.creates == written.0 && seen.revision == written
     }
 
@@ -206,7 +206,8 @@ impl Target {
         self.revision.get()
     }
 
-    /// Writes changes, and the import's position in the source, in one transaction.
+    /// Writes `changes` and the import's record in one transaction. `position` is a revision of the
+    /// source.
     pub(super) async fn commit(
         &self,
         changes: &Changes,
