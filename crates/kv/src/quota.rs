@@ -1,28 +1,29 @@
-//! The code with which the leader decides whether the store has reached its quota. If the store is
-//! full, the leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). The
-//! replicas never check the size themselves. They only check whether the alarm is active.
+//! Decides, on the leader, whether the store has reached its quota. If the store is full, the
+//! leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). The replicas never
+//! check the size themselves. They only check whether the alarm is active.
 //!
 //! # Which data the quota limits
 //!
 //! The *size* of a store is the space that its state takes in the engine, plus the changes since
-//! the last checkpoint. The log does not count, because it has its own limit. Replaced and removed
-//! data should not count either, but it takes space until the engine has merged its files. So the
-//! [`QuotaKeeper`] first requests a merge ([`QuotaDuty::Reclaim`]). It then compares the size after
-//! the merge (the *merged size*) with the quota.
+//! the last checkpoint. The log does not count, because it has its own limit. Data that was
+//! replaced or removed should not count either. But such data takes space until the engine has
+//! merged its files. So the [`QuotaKeeper`] first requests a merge ([`QuotaDuty::Reclaim`]). It
+//! then compares the size after the merge (the *merged size*) with the quota.
 //!
 //! # Rules
 //!
 //! 1. The alarm is raised if the merged size exceeds the quota.
 //! 2. The alarm ends if the merged size is at most 15/16 of the quota. Without this margin, a store
 //!    near its quota would raise and end the alarm repeatedly.
-//! 3. A merge of all data is expensive. So while there is no alarm, the store must grow by 1/16 of
-//!    the quota before the next merge.
+//! 3. A merge of all data is expensive. So while there is no alarm, the keeper repeats a merge only
+//!    after the store has grown by 1/16 of the quota.
 //! 4. While the alarm is active, the keeper repeats the merge, with longer and longer pauses. One
 //!    merge may not be enough: a snapshot may still read the old data, or the disk may be full.
 //! 5. During a removal or merge of data, the size may reach `max(initial size, quota) + quota / 4`.
 //!    The initial size is the size when the removal or merge began. Above this limit, the alarm is
 //!    raised immediately.
-//! 6. After a client has ended the alarm, the leader raises it again only after another write.
+//! 6. If a client ends the alarm, the leader waits for another write before it raises the alarm
+//!    again.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
 //!    Such a store comes from a version without quotas. Exception: the default quota applies if any
 //!    quota has ever raised an alarm in this store.
@@ -39,10 +40,11 @@ use conclave_api::etcdserverpb::AlarmType;
 
 use crate::reader::Reader;
 
-/// Maximum excess size while data is removed or merged: `quota / EXCESS_SHARE` (rule 5).
+/// During a removal or merge of data, the store may take `quota / EXCESS_SHARE` extra bytes (rule
+/// 5).
 const EXCESS_SHARE: u64 = 4;
-/// Minimum free space at which the alarm ends: `quota / ROOM_SHARE`. While there is no alarm, the
-/// store must grow by the same amount between two merges.
+/// The alarm ends when at least `quota / ROOM_SHARE` bytes of the quota are free. While there is no
+/// alarm, the store must grow by the same amount between two merges.
 const ROOM_SHARE: u64 = 16;
 /// Length of the first pause between two merges while the alarm is active, in calls of
 /// [`next`](QuotaKeeper::next). At ten calls a second, the pause lasts five minutes. Each further
@@ -78,7 +80,7 @@ pub struct Usage {
     pub revision: i64,
     /// Whether the alarm `NOSPACE` is active.
     pub is_full: bool,
-    /// Whether the quota has raised this alarm.
+    /// Whether the active alarm `NOSPACE` was raised by the quota.
     pub is_full_by_quota: bool,
     /// Whether the quota has ever raised an alarm in this store.
     pub quota_in_force: bool,
@@ -124,7 +126,7 @@ pub struct QuotaKeeper {
     /// had no data then. In that case, the first call of `next` sets this value.
     began_above: Option<bool>,
     /// Whether the store exceeded 150% of the quota and had no alarm at the first call of `next`.
-    /// `None` before the first call. A store only grows so large under a leader that has no quota.
+    /// `None` before the first call. A store can grow so large only if its leader has no quota.
     began_unlimited: Option<bool>,
     is_exempt: bool,
     /// Whether the keeper has requested a merge of all data and this merge has not ended yet.
@@ -190,9 +192,9 @@ impl QuotaKeeper {
             self.full_at = Some(usage.revision);
         }
         if !std::mem::replace(&mut self.was_full, usage.is_full) && usage.is_full {
-            // The alarm has just become active, so request a new merge. Writes during the last
-            // merge may have replaced data that still takes space. The replicas now refuse new
-            // data, so the new merge leaves no such data behind.
+            // The alarm has just become active, so request a new merge. During the last merge,
+            // clients may have overwritten values, and the old values still take space. The
+            // replicas now refuse new data, so this cannot happen during the new merge.
             (self.awaits_merge, self.merged_bytes) = (false, None);
         }
         // If a client has raised the alarm, only a client can end it. The quota does not matter in

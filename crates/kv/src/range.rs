@@ -107,12 +107,13 @@ fn sort(kvs: &mut [KeyValue], target: SortTarget, order: SortOrder) {
 /// Maximum number of keys in a chunk of a [`RangeStream`].
 const CHUNK_KEYS_MAX: usize = 1024;
 
-/// The answer to a range request in chunks. All chunks have the same revision, and each is read
-/// when it is requested. Only the last chunk has the header, `more` and `count`.
+/// The answer to a range request in chunks. All chunks have the same revision. The stream reads a
+/// chunk only when the caller requests that chunk. Only the last chunk has the header, `more` and
+/// `count`.
 ///
-/// If the request has a sort target but no order, each chunk is sorted separately. So the keys can
-/// have another order than in the answer to an ordinary range request. etcd behaves in the same
-/// way.
+/// If the request has a sort target but no sort order, each chunk is sorted separately. So the
+/// stream and an ordinary range request can return the keys in different orders. etcd behaves in
+/// the same way.
 ///
 /// The store continues to change between two chunks. If a compaction makes the stream's revision
 /// unreadable, the stream ends with `Compacted`.
@@ -190,7 +191,7 @@ impl RangeStream {
                 return Ok(response);
             }
         }
-        // This is the last chunk. Count the keys that follow, but do not read them.
+        // This is the last chunk. Count the remaining keys of the range, but do not read them.
         self.done = true;
         let uncounted = self.shared.count(&self.interval, self.view)?;
         response.header = header(self.newest_revision);

@@ -4,8 +4,8 @@
 //! atomic step, the store chooses the newest revision and checks that this revision is recent
 //! enough for the read.
 //!
-//! A read-only transaction needs no entry in the log. A reader evaluates it with the same code as a
-//! transaction from the log, so the answer is the same.
+//! A read-only transaction needs no entry in the log. The same code evaluates read-only
+//! transactions and transactions from the log, so both get the same answer.
 
 use conclave_api::{
     conclave::kv::v1::command::Operation,

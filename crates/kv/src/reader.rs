@@ -21,8 +21,8 @@ use crate::{
 /// Maximum number of attempts to read at the newest revision. A read starts again if a compaction
 /// has meanwhile made its revision unreadable.
 const ATTEMPTS_MAX: usize = 8;
-/// Maximum number of leases, or of keys of a lease, that a reader copies before it releases the
-/// lock.
+/// A reader copies at most this many leases before it releases the lock. The same limit applies
+/// when it copies the keys of a lease.
 const LEASES_PAGE: usize = 4096;
 
 /// Reads a store while its state machine continues to apply commands. A reader is cheap to clone,
@@ -48,11 +48,11 @@ pub struct Stats {
     pub leases: usize,
     /// Bytes of memory taken by the changes since the last completed checkpoint.
     pub pending_bytes: usize,
-    /// Size in bytes of the cached values that a checkpoint has already written.
+    /// Size of the cached values in bytes. A value counts only after a checkpoint has written it.
     pub cached_value_bytes: usize,
     /// Bytes that the state engine uses.
     pub engine_bytes: u64,
-    /// Number of versions of keys that were read from the state engine since startup.
+    /// How many versions of keys the store has read from the state engine since startup.
     pub engine_reads: u64,
 }
 
@@ -67,8 +67,8 @@ impl Reader {
         for _ in 1..ATTEMPTS_MAX {
             let newest = self.shared.view();
             match range::execute(&self.shared, request, newest) {
-                // During the read, the newest revision was compacted or the state was replaced. The
-                // client did not cause this, so retry.
+                // During the read, a compaction has made the revision in `newest` unreadable, or a
+                // snapshot has replaced the state. The client did not cause this, so retry.
                 Err(KvError::Etcd(EtcdError::Compacted))
                     if request.revision <= 0
                         || self.shared.view().incarnation != newest.incarnation => {}
@@ -96,9 +96,10 @@ impl Reader {
 
     /// The highest applied revision.
     ///
-    /// Currently it always equals `revision`, because a command raises both numbers in one step.
-    /// Checkpoints and snapshots store the two numbers separately. The numbers could differ only
-    /// if the store loaded different values from there, but Conclave always writes equal values.
+    /// Currently the result always equals the result of `revision`, because a command raises both
+    /// numbers in one step. Checkpoints and snapshots store the two numbers separately. So the
+    /// numbers could differ only after the store has loaded a checkpoint or snapshot with unequal
+    /// values. But Conclave always writes equal values.
     #[must_use]
     pub fn top_revision(&self) -> i64 {
         self.shared.state.peek().top
@@ -209,9 +210,9 @@ impl Reader {
         }
     }
 
-    /// Returns how many leases from the start of `leases` together have at most `keys_max` keys and
-    /// at most `bytes_max` bytes of keys. The first lease is always included, even if it exceeds
-    /// the limits.
+    /// Returns the length of the longest prefix of `leases` that fits two limits. Together, the
+    /// leases of the prefix may have at most `keys_max` keys and at most `bytes_max` bytes of keys.
+    /// The first lease is always included, even if it exceeds the limits.
     #[must_use]
     pub fn leases_within(&self, leases: &[Granted], keys_max: usize, bytes_max: usize) -> usize {
         let state = self.shared.state.read();
@@ -236,8 +237,8 @@ impl Reader {
         Ok(HashResponse { header: header(hashed.newest_revision), hash: hasher.finalize() })
     }
 
-    /// A checksum of the history up to a revision; 0 means the newest. All members that are
-    /// compacted to the same revision return the same checksum. The answer contains the compaction
+    /// A checksum of the history up to `revision`, where 0 means the newest revision. Members with
+    /// the same compaction revision return the same checksum. The answer contains the compaction
     /// revision. Reads the whole history.
     ///
     /// # Errors

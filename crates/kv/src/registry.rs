@@ -1,8 +1,8 @@
 //! Keeps the list of the group's registered nodes, with the URLs at which their peers reach them.
 //!
 //! The list is not stored as keys: it has no revision and no history. All replicas have the same
-//! list, and checkpoints and snapshots contain it. So a new node, or a node that was offline,
-//! learns from the state which nodes to contact.
+//! list, and checkpoints and snapshots contain it. So the replicated state tells a node which peers
+//! to contact, even if the node is new or was offline.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -32,12 +32,12 @@ pub trait StoreObserver: Send + Sync + fmt::Debug {
     /// snapshot. The default implementation does nothing.
     fn stores_changed(&self) {}
 
-    /// Reports that the store has pending data of transactions across stores: a [prepared
-    /// part](crate::Reader::prepared) or a [commit](crate::Reader::commits). The store calls this
-    /// method:
+    /// Reports that a transaction across stores has pending data in this store. Pending data is a
+    /// [prepared part](crate::Reader::prepared) or a [commit](crate::Reader::commits). The store
+    /// calls this method:
     ///
     /// - when it goes from no pending data to some pending data,
-    /// - when it is opened or has received a snapshot, if it then has pending data.
+    /// - when it has pending data right after it was opened or has received a snapshot.
     ///
     /// The default implementation does nothing.
     fn transactions_pending(&self) {}
@@ -88,8 +88,8 @@ impl Registry {
         }
     }
 
-    /// Makes the change counter (`version`) continue from the value that it has in `old`. Call this
-    /// method when `self` replaces `old`.
+    /// Copies the change counter `version` from `old`, and adds 1 if the two lists of nodes differ.
+    /// Call this method when `self` replaces `old`.
     pub(crate) fn succeed(&mut self, old: &Self) {
         self.version = old.version + u64::from(self.nodes != old.nodes);
     }

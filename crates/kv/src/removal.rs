@@ -1,13 +1,13 @@
 //! Removes compacted data from the engine: old *generations* (versions of keys), and blocks of the
 //! [`history`].
 //!
-//! Each checkpoint removes only a limited part of the compacted data. So a large compaction does
-//! not make a checkpoint slower or use more memory. Until all compacted data is gone, the state
+//! Each checkpoint removes only a limited part of the compacted data. So a checkpoint does not need
+//! more time or more memory after a large compaction. Until all compacted data is gone, the state
 //! machine asks for further checkpoints, even if no command is applied.
 //!
 //! A removal scans all generations once, in the order of their keys. Each checkpoint records the
-//! position of the scan (the *cursor*). So the removal continues after a restart, and also on a
-//! replica that fetches the checkpoint as a snapshot.
+//! position of the scan (the *cursor*). So the removal continues after a restart. A replica that
+//! fetches the checkpoint as a snapshot also continues the removal.
 //!
 //! The scan uses the compaction revision of the *last completed* checkpoint. That checkpoint has
 //! written all generations up to this revision to the engine, where the scan can find them.
@@ -32,8 +32,8 @@ use crate::{
 };
 
 /// Lower bound of [`cost_max`], the budget for one checkpoint's scan. Each scanned pair costs
-/// `1 + size / COST_BYTES` (see [`COST_BYTES`]). So this budget is enough for at most 128 Ki pairs
-/// or 32 MiB.
+/// `1 + size / COST_BYTES` (see [`COST_BYTES`]). So with a budget of `COST_MIN`, a scan reads at
+/// most 128 Ki pairs or 32 MiB.
 const COST_MIN: usize = 128 << 10;
 const COST_BYTES: usize = 256;
 /// Threshold for a merge of the whole engine: the removed pairs must take at least
@@ -54,8 +54,9 @@ pub(crate) struct Removed {
     pub(crate) bytes: u64,
 }
 
-/// A generation (version) of the current key that the scan may keep. Of the generations at or below
-/// the compaction revision, it is the newest that the scan has found so far.
+/// A generation that the scan may keep. The scan considers the current key's generations at or
+/// below the compaction revision. The candidate is the newest such generation that the scan has
+/// found so far.
 struct Candidate {
     key: Bytes,
     bytes: usize,
@@ -116,9 +117,9 @@ pub(crate) fn next_part(
 }
 
 impl Removed {
-    /// Scans the generations from `cursor` on, and finds the generations that a compaction to
-    /// `target` removes. Returns the cursor of the next scan, which is empty after the last
-    /// generation.
+    /// Finds the generations that a compaction to the revision `target` removes. The scan starts at
+    /// `cursor`. Returns the cursor for the next scan, or an empty cursor if this scan has passed
+    /// the last generation.
     fn scan(
         &mut self,
         store: &dyn StateStore,
@@ -159,9 +160,10 @@ impl Removed {
         Ok(Bytes::new())
     }
 
-    /// Keeps or removes `newest`, a key's newest generation at or below the compaction revision. A
-    /// value is kept. A deletion is removed, because readers treat a key without generations as
-    /// missing anyway. The blocks of the history still contain the deletion.
+    /// Keeps or removes `newest`, a key's newest generation at or below the compaction revision. If
+    /// this generation has a value, it is kept. If it records a deletion, it is removed: a key
+    /// without generations also counts as missing for readers. The blocks of the history still
+    /// contain the deletion.
     fn keep(&mut self, newest: Option<Candidate>) {
         if let Some(deletion) = newest.filter(|newest| newest.is_deletion) {
             self.remove(&deletion);

@@ -21,8 +21,8 @@ use crate::{
 /// cannot overflow later.
 const REVISION_MAX: i64 = 1 << 62;
 
-/// Prepares to send the checkpoint of a view. Returns `None` if the view has no checkpoint. Also
-/// returns `None` for a checkpoint at slot 0, because no replica needs it.
+/// Prepares to send the checkpoint that `view` contains. Returns `None` if the view has no
+/// checkpoint. Also returns `None` for a checkpoint at slot 0, because no replica needs it.
 pub(crate) fn source(view: Arc<dyn StateView>) -> Option<PieceSource> {
     let record = exported_record(&view.checkpoint()?.record);
     let pairs = exported(&*view);

@@ -108,9 +108,9 @@ impl Reader {
             let Generation { key, numbers, index, value } = generation?;
             let is_newest = !matches!(history.peek(), Some(Ok(next)) if next.key == key);
             if is_newest && !numbers.is_deletion() && numbers.lease != 0 {
-                // This key's lease may have just ended, because the store first removes a lease and
-                // then deletes its keys. In that case, export the lease with one second left.
-                // Without the lease, a restored store would keep the keys forever.
+                // When a lease ends, the store first removes the lease and then deletes its keys.
+                // So this key's lease may already be gone. In that case, export the lease with one
+                // second left. Without the lease, a restored store would keep the keys forever.
                 let id = numbers.lease;
                 let ending = StoredLease { id, ttl_seconds: 1, remaining_seconds: 0 };
                 leases.entry(id.cast_unsigned()).or_insert(ending);
@@ -246,7 +246,8 @@ mod tests {
             payload: commands[slot as usize - 1].clone(),
         });
         machine.apply(&entries, &|_| false, &mut Vec::new());
-        // Do only the first step of a revocation. The second step would delete the keys.
+        // Remove the lease, which is only the first step of a revocation. The second step would
+        // delete the lease's keys.
         reader.shared.state.write().leases.end(7, None).unwrap();
 
         let mut scratch = || Ok(Box::new(Cursor::new(Vec::new())) as Box<dyn Scratch>);

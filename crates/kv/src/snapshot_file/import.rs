@@ -33,7 +33,7 @@ use crate::{
     validate::KEY_BYTES_MAX,
 };
 
-/// Size of the changes that the import collects before it writes them to the store, in bytes.
+/// The import collects this many bytes of changes before it writes them to the store.
 const PART_BYTES: usize = 32 << 20;
 /// The estimated memory that a change takes in addition to its key and value.
 const CHANGE_COST_BYTES: usize = 128;
@@ -99,11 +99,11 @@ pub struct Imported {
 /// slot in `meta` must be above 0.
 ///
 /// If `revision_bump` is not 0, it is added to the store's revision, and all revisions below this
-/// sum are compacted. A large enough bump protects clients that resume a watch from before the
-/// restore. They get an error instead of an incomplete history.
+/// sum are compacted. A large enough bump protects clients that began a watch before the restore.
+/// When such a client resumes its watch, it gets an error instead of an incomplete history.
 ///
-/// The import uses a bounded amount of memory, except for the leases, the users, and the changes of
-/// a single revision.
+/// The import keeps all leases, all users and all changes of one revision in memory. Apart from
+/// these, it uses a bounded amount of memory.
 ///
 /// # Errors
 /// See [`ImportError`]. After an error, the store has only a part of the data and must be deleted.
@@ -116,7 +116,8 @@ pub fn import<R: Read + Seek>(
     import_at_level(database, store, meta, revision_bump, LEVEL_FIRST)
 }
 
-/// [Fills](import) a new store, which gets at least this [feature level](crate::feature).
+/// [Fills](import) a new store. The store's [feature level](crate::feature) is at least
+/// `feature_level`.
 ///
 /// # Errors
 /// The same errors as [`import`].

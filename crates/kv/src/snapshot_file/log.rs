@@ -1,15 +1,16 @@
 //! Reads the entries that are in etcd's log but not in its database.
 //!
-//! etcd writes its database up to a tenth of a second after it has answered a client. If etcd is
-//! killed, only the log has the last changes. So an import of etcd's data directory needs the
-//! database and the log.
+//! etcd answers a client before the change is in the database. The write to the database can follow
+//! up to a tenth of a second later. If etcd is killed, only the log has the last changes. So an
+//! import of etcd's data directory needs the database and the log.
 //!
 //! # The format
 //!
 //! A log consists of files, and each file consists of *frames*. A frame contains the length of a
 //! record, the record, and zeros up to a multiple of eight bytes. The rest of a file is zero. Each
-//! record has a checksum that continues the checksum of the previous record. A new entry replaces
-//! all earlier entries that have the same index or a higher one.
+//! record has a checksum, whose calculation starts from the checksum of the previous record. A
+//! record can contain a log entry. Such an entry replaces all previously written entries that have
+//! the same index or a higher one.
 
 use std::{
     io::{self, Read},
@@ -205,11 +206,11 @@ struct RequestHeader {
 #[derive(Clone, PartialEq, prost::Message)]
 struct Other {}
 
-/// The protobuf numbers of those request fields that do not change the store:
+/// The protobuf field numbers for the parts of a request that do not change the store:
 ///
 /// - the request's id and header,
 /// - reads and logins,
-/// - the remaining times to live of leases,
+/// - the remaining time of each lease,
 /// - the version and the members of the cluster.
 const WITHOUT_EFFECT: [u32; 14] =
     [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
@@ -432,8 +433,9 @@ fn has_empty_sector(frame: &[u8], offset: usize) -> bool {
     parts.any(|part| !part.is_empty() && part.iter().all(|byte| *byte == 0))
 }
 
-/// Whether etcd could also fail with `error` when it applies a log entry. Other errors are
-/// unexpected, because etcd checks for them before it writes a request to its log.
+/// Whether `error` is one of the errors that etcd itself can return when it applies a log entry.
+/// All other errors are unexpected, because etcd checks for them before it writes a request to its
+/// log.
 fn is_refused_by_etcd(error: &KvError) -> bool {
     use EtcdError::{
         Compacted, FutureRev, KeyNotFound, LeaseExist, LeaseNotFound, LeaseTtlTooLarge,
@@ -588,8 +590,8 @@ mod tests {
             tail.entries.iter().map(text).collect::<String>()
         };
         assert_eq!([(6, "a"), (7, "b")].map(|(index, data)| left_after(index, data)), ["a", "ab"]);
-        // A new entry 5 discards all entries after index 5. Entry 5 is already in the database, so
-        // the tail is now empty.
+        // When the log contains a new entry with index 5, the tail discards all entries after
+        // index 5. Entry 5 is already in the database, so the tail is now empty.
         assert_eq!(left_after(5, "c"), "");
         assert_eq!(left_after(6, "d"), "d");
     }

@@ -1,9 +1,9 @@
 //! Writes a store as an etcd snapshot, and reads etcd snapshots.
 //!
 //! A snapshot is etcd's database, which is a [bbolt](conclave_bolt) file. Its buckets contain the
-//! history of the keys since the last compaction, the leases, and the users with their roles. So
-//! operators can move from etcd to Conclave and back. If a store was created from a snapshot, a new
-//! snapshot of the store has the same data.
+//! history of the keys since the last compaction, the leases, and the users with their roles. With
+//! such snapshots, operators can move from etcd to Conclave and back. If a snapshot is imported and
+//! then exported again, the new snapshot has the same data.
 //!
 //! [`Reader::export`](crate::Reader::export) reads a store at one moment, and [`Export::write_to`]
 //! writes the database. [`import`] fills a new store. In a snapshot file, a SHA-256 hash follows
@@ -12,7 +12,7 @@
 //! # What is not in a snapshot
 //!
 //! - The members of the cluster: a restored cluster has new members.
-//! - The outcomes of requests with an id, and the alarms.
+//! - The alarms, and the recorded outcomes of requests that have a request id.
 
 mod crc32c;
 mod export;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The name of the bucket with all changes of keys, by revision.
+/// The name of the bucket that contains all changes of keys, sorted by revision.
 pub(super) const KEY: &str = "key";
 pub(super) const ALARM: &str = "alarm";
 pub(super) const LEASE: &str = "lease";

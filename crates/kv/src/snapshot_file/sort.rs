@@ -1,8 +1,8 @@
 //! Sorts any amount of data with bounded memory.
 //!
 //! An export must sort all changes, because Conclave stores them by key and etcd stores them by
-//! revision. If the changes do not fit into memory, the sorter writes sorted runs to the disk, and
-//! then merges the runs.
+//! revision. If the changes do not fit into memory, the sorter writes them to the disk in sorted
+//! batches, called *runs*. It then merges the runs.
 
 use std::{
     cmp::Reverse,
@@ -20,7 +20,7 @@ impl<T: Read + Write + Seek + Send> Scratch for T {}
 /// Maximum size of the data in memory, in bytes. If there is more data, the sorter writes sorted
 /// runs to the disk.
 const MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Number of bytes for each read from a run.
+/// The sorter reads a sorted run from the disk in blocks of this many bytes.
 const READ_BYTES: usize = 64 << 10;
 /// The length of a record's header in a sorted run. The header contains the key and the length of
 /// the value.
@@ -57,7 +57,8 @@ impl<'a> Sorter<'a> {
         Self { memory_bytes_max: MEMORY_BYTES_MAX, create, sorted: Sorted::default() }
     }
 
-    /// Adds an entry. `write` appends the value of the entry.
+    /// Adds an entry. The closure `write` must append the entry's value to the buffer that it
+    /// receives.
     pub(super) fn add(
         &mut self,
         key: ChangeKey,
