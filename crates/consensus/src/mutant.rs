@@ -4,8 +4,8 @@
 //! [`Mutant::is_on`], in one line that is marked with `#[cfg(feature = "mutants")]`.
 //!
 //! A simulator switches a bug on for its own thread, so that several seeds can run in parallel. A
-//! process with real threads switches the bug on for all its threads. A bug that is selected for a
-//! thread takes precedence over the bug of the process.
+//! process with real threads switches the bug on for all its threads. If a thread and its process
+//! have both selected a bug, the thread uses its own selection.
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -68,7 +68,8 @@ mutants! {
     /// A leader that has lost its quorum does not step down. In Raft's terms, the group has
     /// pre-vote but no check-quorum.
     PreVoteWithoutCheckQuorum = "pre-vote-without-check-quorum",
-    /// Replicas do not tell a leader or candidate of an earlier term that its term has ended.
+    /// A leader or candidate still uses an old term, and the other replicas do not tell it that
+    /// this term has ended.
     StaleTermNotTold = "stale-term-not-told",
     /// When a replica grants a pre-vote, it treats the pre-vote as contact with a leader.
     PreVoteRefreshesContact = "pre-vote-refreshes-contact",
@@ -118,8 +119,8 @@ mutants! {
 
     // Bugs of the consensus engines: reads.
 
-    /// A leader's lease lasts as long as the promises of its followers. The lease must be shorter,
-    /// because clocks drift.
+    /// Followers promise not to elect another leader for some time, and the leader's lease lasts
+    /// for all of this time. The lease must be shorter, because clocks drift.
     LeaseIgnoresDrift = "lease-ignores-drift",
     /// A leader keeps its lease although it has told a transfer target to start an election.
     LeaseKeptInTransfer = "lease-kept-in-transfer",
@@ -129,9 +130,9 @@ mutants! {
     LateHeirBreaksLease = "late-heir-breaks-lease",
     /// A leader confirms reads before it has committed an entry of its term.
     ReadBeforeCommitInTerm = "read-before-commit-in-term",
-    /// A follower asks the leader for the slot at which reads are safe, and uses the same id for
-    /// all these requests. So the follower mistakes a late answer to an old request for the answer
-    /// to a newer one.
+    /// A follower uses the same request id each time that it asks the leader at which slot reads
+    /// are safe. So the follower mistakes a late answer to an old request for the answer to a newer
+    /// one.
     ReadIdReused = "read-id-reused",
 
     // Bugs of the storage.
@@ -153,21 +154,24 @@ mutants! {
     NewNameNotSynced = "new-name-not-synced",
     /// A segment is deleted before the record of its deletion is durable.
     ReclaimedBeforeFloor = "reclaimed-before-floor-is-durable",
-    /// The log is cut at a checkpoint, although this checkpoint was never written to disk.
+    /// The log drops entries that a checkpoint covers, although this checkpoint was never written
+    /// to disk.
     LogCutBeforeState = "log-cut-before-state-is-persisted",
     /// A checkpoint's log position is not written atomically with its data.
     AppliedIndexNotAtomic = "applied-index-not-atomic",
     /// A snapshot that arrives late replaces entries that the replica has already acknowledged.
     DelayedSnapshotForgets = "delayed-snapshot-forgets",
     /// A replica accepts the pieces of a snapshot without checking that they belong together. It
-    /// also ignores the snapshot's trailer. So it can mix pieces of two snapshots.
+    /// also ignores the count and the hash in the last piece. So the replica can mix pieces of two
+    /// snapshots.
     SnapshotsMixed = "snapshots-mixed",
     /// After the first quota alarm, a replica refuses new data whenever its own state is too large,
     /// even if the alarm is no longer active.
     OwnSizeRefuses = "own-size-refuses",
     /// A snapshot does not contain the alarms of the group.
     AlarmLostInSnapshot = "alarm-lost-in-snapshot",
-    /// A snapshot replaces the state before the log has recorded the snapshot's `LogOp::Reset`.
+    /// A replica replaces its state with a snapshot although the snapshot's `LogOp::Reset` is not
+    /// yet durable in the log.
     SwitchedBeforeReset = "switched-before-reset",
     /// After a boot, the store continues from the highest revision of its keys. But compaction may
     /// have removed keys with higher revisions.
@@ -202,7 +206,7 @@ mutants! {
     /// After a restart, a node forgets that it has destroyed a replica, although its copy of the
     /// catalog has not caught up yet.
     TraceForgottenUnconfirmed = "trace-forgotten-unconfirmed",
-    /// The leader of a store trusts a membership that is not committed yet.
+    /// The leader of a store bases its next step on a membership that is not committed yet.
     StepFromUnsettled = "step-from-unsettled",
     /// The deletion of a store is acknowledged before the store's own log contains the seal. The
     /// seal is the command after which the store refuses requests.
@@ -217,8 +221,9 @@ mutants! {
     /// A transaction's id does not include its anchor (the store that decides the outcome). So two
     /// transactions with different anchors can have the same id.
     IdsWithoutAnchor = "ids-without-anchor",
-    /// Two transactions over the same stores choose different anchors, so they can deadlock. The
-    /// anchor is the store that decides the outcome.
+    /// The anchor is not always the store with the highest id. So two transactions over the same
+    /// stores can choose different anchors and deadlock. The anchor is the store that decides the
+    /// outcome.
     AnchorOfAnyOrder = "anchor-of-any-order",
     /// A checkpoint omits the prepared parts of transactions. It also omits the commands that wait
     /// for locks.
@@ -240,10 +245,10 @@ mutants! {
     OneBranchLocked = "one-branch-locked",
     /// A part of a transaction does not lock the keys of nested transactions.
     NestedNotLocked = "nested-not-locked",
-    /// A store votes on a transaction without checking whether it can run the operations of its
-    /// part.
+    /// A store votes on a transaction without checking whether the operations of the store's part
+    /// would fail.
     BranchNotTried = "branch-not-tried",
-    /// When a store is deleted, it forgets the transactions that it has promised or decided.
+    /// When a store is deleted, it forgets its prepared parts and the outcomes that it has decided.
     SealEndsParts = "seal-ends-parts",
     /// If the coordinator of a transaction does not answer, a store aborts its prepared part
     /// without asking for the outcome.
@@ -264,8 +269,8 @@ mutants! {
     /// A watch stream reports progress up to revision R, although some of its watches have not
     /// delivered all events up to R.
     ProgressAheadOfEvents = "progress-ahead-of-events",
-    /// A watch stream reports progress with revision 0 if the report had to wait until events were
-    /// delivered.
+    /// If a progress report of a watch stream has to wait for the delivery of events, the report
+    /// contains revision 0.
     ProgressOfRevisionZero = "progress-of-revision-0",
     /// A waiting client gets the lock when it is next in the queue, even if the client's lease has
     /// expired.
@@ -275,8 +280,8 @@ mutants! {
     TurnOfAnyAge = "turn-of-any-age",
     /// An operation with a fencing token is executed even if another client already owns the lock.
     LockWithoutFencing = "lock-without-fencing",
-    /// A new leader lets each lease expire after one election timeout instead of the lease's
-    /// remaining time.
+    /// A new leader ignores the remaining time of each lease, and lets the lease expire after one
+    /// election timeout.
     LeaseShortened = "lease-shortened-by-new-leader",
     /// A new leader doubles the remaining time of each lease.
     LeaseProlonged = "lease-prolonged-by-new-leader",
@@ -360,7 +365,7 @@ impl Mutant {
         )
     }
 
-    /// Whether only Raft can have the bug. Such a bug is correct behaviour in Paxos. In Paxos, a
+    /// Whether only Raft can have the bug. The same behaviour is correct in Paxos. In Paxos, a
     /// configuration takes effect only after it is chosen, and a new leader can accept a membership
     /// change immediately.
     #[must_use]

@@ -14,9 +14,9 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Checks whether the leader can accept another batch of proposals. The limits apply only while
-    /// some entries are not committed or not applied yet. If the whole log is committed and
-    /// applied, the leader accepts a batch of any size.
+    /// Checks whether the leader can accept another batch of proposals. The method checks the
+    /// limits only while the log has uncommitted or unapplied entries. If the whole log is
+    /// committed and applied, the leader accepts a batch of any size.
     ///
     /// # Errors
     /// [`StepError::Busy`] if the batch would exceed a limit of the settings.

@@ -8,8 +8,8 @@ use crate::{Settings, Time};
 pub struct Contact {
     /// The time at which the follower last answered.
     pub heard: Time,
-    /// The start of the follower's last [lease promise](Lease). This is the time at which the
-    /// leader sent the heartbeat that the follower answered.
+    /// The start of the follower's last [lease promise](Lease). A follower makes this promise when
+    /// it answers a heartbeat. The value is the time at which the leader sent this heartbeat.
     pub vouches_from: Option<Time>,
     /// The number of the heartbeat round in which the follower last reported that it
     /// [sleeps](super::Sleep). `None` if the follower's last answer says that it is awake.

@@ -22,8 +22,8 @@ pub struct Delivery {
     delivered: Slot,
     /// The last applied slot.
     applied: Slot,
-    /// The last slot and the size of each [`Effect::Commit`](crate::Effect::Commit) that is not
-    /// applied yet.
+    /// One element for each [`Effect::Commit`](crate::Effect::Commit) that is not applied yet: its
+    /// last slot and its size in bytes.
     open: VecDeque<(Slot, usize)>,
     open_bytes: usize,
     /// The pending log read, which returns the next entries to deliver.
@@ -49,8 +49,8 @@ impl Delivery {
         self.applied
     }
 
-    /// The last slot that the core can deliver now. Its entry must be committed, and also durable
-    /// on this replica (`persisted`).
+    /// The last slot that the core can deliver now. The entry in this slot must be committed, and
+    /// also durable on this replica. `persisted` is the last durable slot.
     fn last_deliverable(&self, committed: Slot, persisted: Slot, settings: &Settings) -> Slot {
         let window_end = Slot(self.applied.0.saturating_add(settings.apply_window_entries));
         #[cfg(feature = "mutants")]
@@ -58,9 +58,9 @@ impl Delivery {
         committed.min(persisted).min(window_end)
     }
 
-    /// Returns the first and the last slot that the core can deliver now, and the maximum size of
-    /// these entries in bytes. Returns `None` if there is nothing to deliver, or if the state
-    /// machine must apply some entries first.
+    /// Returns the first and the last slot that the core can deliver now, and a byte limit for this
+    /// delivery. Returns `None` if there is nothing to deliver, or if the state machine must apply
+    /// some entries first.
     ///
     /// `cached_from` is the first slot in memory. If the next entries are no longer in memory, this
     /// method requests them from the log and returns `None`.

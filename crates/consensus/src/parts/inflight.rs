@@ -14,8 +14,8 @@ pub struct Inflight {
 }
 
 impl Inflight {
-    /// Whether the leader can send another message. The byte limit counts only the messages that
-    /// are already sent, so the new message can exceed the limit.
+    /// Whether the leader can send another message. The check ignores the size of the new message,
+    /// so the total size can exceed the byte limit after this message is sent.
     #[must_use]
     pub fn has_room(&self, settings: &Settings) -> bool {
         self.messages.len() < settings.inflight_messages_max
@@ -34,7 +34,7 @@ impl Inflight {
         self.bytes += bytes;
     }
 
-    /// Removes messages, oldest first, until it reaches an unacknowledged message.
+    /// Removes acknowledged messages, oldest first. Stops at the first unacknowledged message.
     /// `is_held(first, last)` returns whether the follower holds all entries in this range of
     /// slots.
     pub fn acknowledge(&mut self, is_held: impl Fn(Slot, Slot) -> bool) {

@@ -21,15 +21,16 @@ const SENT_MAX: usize = 64;
 /// ([`Settings::lease_promise`]), and the replica uses this duration instead of its own election
 /// timeout. The promise does not apply if the leader itself transfers its leadership.
 ///
-/// Assume that the replicas that answered recent heartbeats intersect every elect quorum. Then no
-/// other leader can be elected before the shortest of their promises ends. Until then, this leader
-/// knows every chosen entry.
+/// An *elect quorum* is a set of voters that can elect a leader. Assume that every elect quorum
+/// contains a replica that has answered a recent heartbeat. Then no other leader can be elected
+/// while the promises of all these replicas hold. During this time, the current leader knows every
+/// chosen entry.
 ///
 /// # The clocks
 ///
-/// The leader counts its lease from the *sending* of a heartbeat, and a follower counts its promise
-/// from the arrival. Each clock can run too fast or too slow by up to a fraction *d*, so the lease
-/// must be shorter than the promise *E*. The lease lasts *E* (1 − *d*) / (1 + *d*)
+/// The leader's lease starts when the leader *sends* a heartbeat. A follower's promise starts when
+/// this heartbeat arrives. Each clock can run too fast or too slow by up to a fraction *d*, so the
+/// lease must be shorter than the promise *E*. The lease lasts *E* (1 − *d*) / (1 + *d*)
 /// ([`Settings::lease_span`]). The operator states *d* in [`Settings::lease_drift_ppm`]. If the
 /// real drift is higher, reads can be stale, but nothing else breaks.
 ///
@@ -39,11 +40,12 @@ const SENT_MAX: usize = 64;
 ///    way.
 /// 2. The leader [gives up](Self::give_up) the lease before it tells a transfer target to start an
 ///    election. The message can be late, so the target can start the election at any later time.
-/// 3. Before a replica makes a longer promise than ever before, it stores the new duration durably.
-///    After a reboot, the replica acts as if it had just made a promise of the stored duration.
-/// 4. A promise holds even if the replica enters another ballot. It also holds if the replica
-///    becomes the only voter, because the old leader, which removed the other voters, can still use
-///    its lease.
+/// 3. If a new promise is longer than all earlier promises of the replica, the replica first stores
+///    the new duration durably. After a reboot, the replica acts as if it had just made a promise
+///    of the stored duration.
+/// 4. A promise holds even if the replica enters another ballot. The promise also holds if the
+///    leader removes all other voters, so that the replica becomes the only voter. The reason is
+///    that this old leader can still use its lease.
 /// 5. A replica starts an election only after its promises have ended, or when the leader tells it
 ///    to. So a candidate's own promises never block its election.
 #[derive(Clone, Debug, Default)]
@@ -65,8 +67,8 @@ impl Lease {
     /// Returns the start of the promise that a follower made when it answered the heartbeat of
     /// `round`. With each answer, a follower promises to elect no other leader for some time.
     ///
-    /// The promise starts when the heartbeat was sent. If this heartbeat is not recorded, the
-    /// method uses the latest recorded heartbeat before it.
+    /// The leader counts the promise from the time at which it sent the heartbeat. If this
+    /// heartbeat is not recorded, the method uses the latest recorded heartbeat before it.
     #[must_use]
     pub fn promised_since(&self, round: u64) -> Option<Time> {
         self.sent.iter().rev().find(|(number, _)| *number <= round).map(|(_, at)| *at)

@@ -1,4 +1,4 @@
-//! Parts from which engines are built. Their rules are the same in every engine.
+//! Parts from which engines are built. Each part follows the same rules in every engine.
 //!
 //! [`Reads`] contains all rules for reads. The functions [`preferred_voter`], [`due_promotions`]
 //! and [`check_promotions`] help a leader to choose the next leader and the learners to promote.

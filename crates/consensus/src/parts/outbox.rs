@@ -20,10 +20,11 @@ const WRITES_MAX: usize = 4_096;
 /// Collects the effects of a core until the driver takes them.
 ///
 /// The outbox collects writes in a *batch* until the engine calls [`flush`](Self::flush). The batch
-/// then becomes one [`Effect::Persist`] with one mark.
+/// then becomes one [`Effect::Persist`], with a mark that identifies the batch.
 ///
-/// Some messages must not be sent before a write is durable. If the write is not durable yet, the
-/// message goes into the batch. The driver sends the messages of a batch only after the sync.
+/// Some messages must wait until an earlier write is durable. If that write is not durable yet, the
+/// outbox adds the message to the batch. The driver sends the messages of a batch only after the
+/// sync.
 ///
 /// Batches are numbered from 1. The number of a batch is also the sequence number of its [`Mark`].
 #[derive(Clone, Debug)]
@@ -121,7 +122,8 @@ impl Outbox {
         }
     }
 
-    /// Sends the message as soon as the last record of [`write_meta`](Self::write_meta) is durable.
+    /// Sends the message as soon as the record from the last call of
+    /// [`write_meta`](Self::write_meta) is durable.
     pub fn send_after_meta(&mut self, message: Message) {
         #[cfg(feature = "mutants")]
         if Mutant::VoteBeforeDurable.is_on() {
@@ -139,8 +141,9 @@ impl Outbox {
         self.meta_in
     }
 
-    /// Like `write_meta`, but no message waits for the record (term, vote, promises) to become
-    /// durable. Does nothing if the batch already has such a record.
+    /// Like `write_meta`, adds the record with the term, the vote and the promises to the batch.
+    /// But `send_after_meta` does not wait for this record. Does nothing if the batch already has
+    /// such a record.
     pub fn write_hint(&mut self, meta: impl FnOnce() -> Bytes) {
         self.meta.get_or_insert_with(meta);
     }

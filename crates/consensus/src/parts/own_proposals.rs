@@ -13,7 +13,8 @@ use crate::{Entry, ProposalId, Slot};
 /// `OwnProposals` stores the id only if the entry leaves memory before its delivery.
 #[derive(Clone, Debug, Default)]
 pub struct OwnProposals {
-    /// The ranges of slots with open proposals, each as its first and last slot, in order.
+    /// The ranges of slots that have open proposals, in slot order. Each pair is the first and the
+    /// last slot of a range.
     runs: VecDeque<(Slot, Slot)>,
     /// The proposals whose entries left memory before their delivery, in slot order.
     released: VecDeque<(Slot, ProposalId)>,

@@ -24,7 +24,7 @@ pub struct Question {
 }
 
 /// A follower's reads that wait for a read slot from the leader. The follower must apply the log up
-/// to this slot before it serves the reads. The follower asks for the slot with one `Question` for
+/// to this slot before it serves the reads. To get the slot, the follower sends one `Question` for
 /// all waiting reads.
 #[derive(Clone, Debug)]
 pub struct ReadQuestions {
@@ -102,8 +102,9 @@ impl ReadQuestions {
         .collect()
     }
 
-    /// Handles the leader's answer. Serves the question's reads at the slot `at`, or fails them if
-    /// the leader refused (`None`). Does nothing if the question is not open.
+    /// Handles the leader's answer. Serves the question's reads at the slot `at`. If `at` is
+    /// `None`, the leader has refused the question, and the reads fail. Does nothing if the
+    /// question is not open.
     pub(super) fn answered(
         &mut self,
         question: Question,

@@ -26,9 +26,9 @@ pub(super) enum Reader {
 /// (ReadIndex, Ongaro's thesis, section 6.4).
 ///
 /// For each *round*, the leader stores its last committed slot and sends heartbeats. It waits until
-/// at least one replica of every elect quorum has answered. These answers prove that no newer
-/// leader existed at the start of the round. So all reads that arrived before the round can be
-/// served at the stored slot.
+/// at least one replica has answered in every quorum that could elect a leader. These answers prove
+/// that no newer leader existed at the start of the round. So all reads that arrived before the
+/// round can be served at the stored slot.
 ///
 /// All reads that arrive before a round begins share this round. A follower's answer to the
 /// heartbeat of one round also counts for all earlier rounds.
@@ -105,8 +105,8 @@ impl ReadRounds {
     }
 
     /// Begins a round of heartbeats that confirms all waiting reads. `at` is the last committed
-    /// slot. Returns false if no read is waiting, or if [`Settings::read_rounds_max`] rounds with
-    /// reads are open.
+    /// slot. Returns false if no read is waiting, or if the number of unconfirmed rounds with reads
+    /// has reached [`Settings::read_rounds_max`].
     pub(super) fn begin_for_reads(&mut self, at: Slot, settings: &Settings) -> bool {
         if self.waiting.is_empty() || self.open.len() >= settings.read_rounds_max {
             return false;

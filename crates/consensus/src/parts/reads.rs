@@ -1,13 +1,15 @@
 //! Linearizable reads without a log entry: ReadIndex (Ongaro's thesis, section 6.4), in batches.
 //!
 //! To confirm reads, the leader sends a heartbeat to every follower and waits for the answers of a
-//! quorum. This is a *round* ([`ReadRounds`]). A new leader might not know every chosen entry, so
-//! it begins no round for reads until it knows all of them. From then on, the leader is *serving*.
+//! quorum. This is a *round* ([`ReadRounds`]). A new leader might not know every chosen entry yet.
+//! Once it knows all of them, the leader is *serving*. Only a serving leader begins rounds for
+//! reads.
 //!
 //! A follower asks its leader for the slot at which reads are safe. It sends one such *question*
-//! for all waiting reads ([`ReadQuestions`]). The question also proves that the follower supported
-//! no newer leader when it sent the question. If the leader and this follower together intersect
-//! every elect quorum, as in a group of three, the leader answers without a round.
+//! for all waiting reads ([`ReadQuestions`]). The question also proves that, at the time of
+//! sending, the follower supported no newer leader. So the leader answers without a round if every
+//! election needs a vote from the leader or from this follower. This is the case in a group of
+//! three.
 
 use super::{Outbox, Question, ReadQuestions, ReadRounds, read_rounds::Reader};
 #[cfg(feature = "mutants")]
@@ -170,7 +172,7 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
     }
 
     fn send_questions(&mut self, questions: impl IntoIterator<Item = Question>) {
-        // Without a leader, `questions` is empty, so returning here loses nothing.
+        // If no leader is known, `questions` is empty, so the early return loses no question.
         let Some(leader) = self.leader else { return };
         for question in questions {
             self.outbox.send_after_meta((self.encode)(leader, ReadMessage::Ask(question)));
