@@ -91,9 +91,10 @@ pub fn unregister_node(id: NodeId) -> Bytes {
     encode(Revision::Next, 7, &UnregisterNode { id: id.0 })
 }
 
-/// Encodes a command that allows the group to use all features up to a level. The command creates
-/// no revision. Propose the command only after members that run older versions of Conclave can no
-/// longer take part in the group; see [`feature`](crate::feature).
+/// Encodes a command that raises the group's feature level to `level`. The group can then use all
+/// features of this level and of lower levels. The command creates no revision. Propose the command
+/// only after members that run older versions of Conclave can no longer take part in the group; see
+/// [`feature`](crate::feature).
 #[must_use]
 pub fn raise_feature_level(level: u32) -> Bytes {
     encode(Revision::Next, 13, &RaiseFeatureLevel { level })
@@ -222,13 +223,13 @@ fn extended(command: &[u8], fields: &Command) -> Bytes {
 
 /// Whether the command is an ordinary write of a client: a put, a deletion, a transaction in one
 /// store, or the grant or revocation of a lease. The check is cheap, because it reads only the
-/// first bytes. A function of this crate must have encoded the command.
+/// first bytes. Pass only commands that were encoded by this crate.
 #[must_use]
 pub fn is_ordinary_write(mut command: &[u8]) -> bool {
     use field::{DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, REVISION, TXN};
 
     let mut key = decode_key(&mut command);
-    // If the caller has chosen a revision, the field of this revision precedes the operation.
+    // A command with `Revision::At` begins with the revision field. The operation comes next.
     if matches!(key, Ok((REVISION, _))) && decode_varint(&mut command).is_ok() {
         key = decode_key(&mut command);
     }
@@ -400,8 +401,8 @@ const ERROR_ANSWER_NOT_KEPT: u16 = 0xff06;
 const ERROR_TOO_MANY_LEASES: u16 = 0xff07;
 
 impl Reply {
-    /// Encodes the outcome of a command: a tag byte, then the response, or the error's number and
-    /// data.
+    /// Encodes the outcome of a command. The first byte is a tag. For a success, the response
+    /// follows. For an error, the error's number and data follow.
     pub(crate) fn encode(outcome: &Result<Self, KvError>) -> Bytes {
         match outcome {
             Ok(Self::Put(response)) => tagged(TAG_PUT, response),

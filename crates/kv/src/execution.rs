@@ -132,8 +132,8 @@ impl Execution<'_> {
                     // Do not keep this outcome: the command had no effect, and the proposer will
                     // repeat the request with a higher revision.
                     Err(KvError::RevisionPassed) => return Ok(answer),
-                    // Do not keep this outcome, because the same request can succeed after the
-                    // client has authenticated again, the alarm has ended, or the store was
+                    // Do not keep this outcome, because the same request can succeed later: the
+                    // client may authenticate again, the alarm may end, or the store may be
                     // restored.
                     Err(KvError::Etcd(error))
                         if auth::is_refusal(error)
@@ -341,8 +341,8 @@ impl State {
     }
 }
 
-/// Whether a put can write its value directly, because it needs neither the previous value nor a
-/// lease.
+/// Whether a put can write its value directly. This is possible if the put needs neither the
+/// previous value nor a lease.
 fn is_plain(request: &PutRequest, answers: bool) -> bool {
     let reads_before = request.ignore_value || request.ignore_lease || (request.prev_kv && answers);
     request.lease == 0 && !reads_before

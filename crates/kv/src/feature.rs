@@ -1,5 +1,5 @@
-//! Defines the features that add commands to the log, and the level from which a group can use each
-//! feature.
+//! Defines the features that add new commands to the log. For each feature, this module also
+//! defines the level that a group needs to use it.
 //!
 //! A replica skips commands that it does not know. If only some replicas know a command, the states
 //! of the replicas diverge. So a group has a replicated *feature level*, and a feature's commands
@@ -10,15 +10,16 @@
 //! # To add a feature
 //!
 //! 1. Add the feature to [`Feature`], with the next level, and raise [`LEVEL`]. Also raise the
-//!    version of the peer protocol (`VERSION_MAX` in `conclave-transport`). The format of the data
-//!    directory follows from the level.
+//!    version of the peer protocol (`VERSION_MAX` in `conclave-transport`). The format number of
+//!    the data directory is computed from the level.
 //! 2. Add the feature's commands to `feature_operation` in `kv.proto`, and to `needed_level` in
 //!    this file.
 //! 3. Below the feature's level, a replica must treat every entry as the older version does. That
-//!    version skips unknown commands, but it *ignores* unknown fields of known commands. So a new
-//!    field of an old command must have no effect below the level.
-//! 4. If the feature needs another layout of the stored state, write this layout only at the
-//!    feature's level.
+//!    version skips an unknown command. But it *runs* a known command that has unknown fields, and
+//!    ignores only these fields. So a new field of an old command must have no effect below the
+//!    level.
+//! 4. If the feature needs a new layout of the stored state, write this layout only after the group
+//!    has reached the feature's level.
 //!
 //! [`command::raise_feature_level`]: crate::command::raise_feature_level
 
@@ -74,7 +75,8 @@ fn needed_level(operation: &FeatureOperation) -> u32 {
 }
 
 /// Refuses a command if the group's feature level is too low for it. Replicas that run an older
-/// version skip the command, so it has no effect on any replica.
+/// version skip the command, and the newer replicas refuse it here. So the command has no effect on
+/// any replica.
 pub(crate) fn check(operation: &AnyOperation, level: u32) -> Result<(), KvError> {
     match operation {
         AnyOperation::Feature(operation) if needed_level(operation) > level => {

@@ -2,12 +2,13 @@
 //! does not have to know where a generation is stored.
 //!
 //! Usually each generation is a separate key-value pair in the engine. In addition, the *index*
-//! contains the newest generation of each key. So a small value is written twice. In return, a
-//! range read does not have to skip older generations.
+//! contains the newest generation of each key. If the value is small, the index entry includes it,
+//! so the value is written twice. In return, a range read does not have to skip older generations.
 //!
-//! A large store writes the first generation of a key *only* to the index. This avoids the second
-//! copy for most keys, because most keys of a large store are never written again. If a later
-//! checkpoint replaces the index entry, it writes the old generation as a separate pair.
+//! A large store writes the first generation of a key *only* to the index, if the value is small.
+//! This avoids the second copy for most keys, because most keys of a large store are never written
+//! again. If a later checkpoint replaces the index entry, it writes the old generation as a
+//! separate pair.
 //!
 //! A lookup that reads both the index and the separate pair must read the separate pair last.
 //! Checkpoints move generations from the index to separate pairs, never back. So the lookup finds a
@@ -199,8 +200,9 @@ impl Iterator for Generations {
 
     fn next(&mut self) -> Option<Self::Item> {
         // Merge two scans: `index` reads the index, and `own` reads the generations that are
-        // separate pairs. Advance `index` only up to the next key of `own`. Index-only generations
-        // may be rare, so a search for the next index-only generation could read the whole index.
+        // separate pairs. Advance `index` only up to the next key of `own`. Without this limit, one
+        // call could read the whole index, because generations that are only in the index may be
+        // rare.
         loop {
             let order = match (self.index.peek(), self.own.peek()) {
                 // Skip the first byte, which only says whether a pair belongs to the index. Without

@@ -77,17 +77,17 @@ pub(crate) struct Hashing {
     pending: Peekable<vec::IntoIter<HeadEntry>>,
     engine: Engine,
     counted: Counted,
-    /// A clone of [`State::pages`], which tells the state that `pending` still shares payloads with
-    /// the state.
+    /// A clone of [`State::pages`]. While this clone exists, the state knows that `pending` may
+    /// still share payloads with the head.
     ///
     /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     _pages: Arc<()>,
 }
 
 impl Hashing {
-    /// Begins a checksum of the current state. The checksum covers about `part_bytes` bytes of
-    /// keys, starting after the key `after`. `choose` returns the last revision to include, or the
-    /// reason why the checksum is not possible.
+    /// Begins a checksum of the current state. The checksum starts after the key `after`, and
+    /// covers about `part_bytes` bytes of keys and values. `choose` returns the last revision to
+    /// include, or the reason why the checksum is not possible.
     pub(crate) fn begin(
         shared: &Shared,
         after: &[u8],
@@ -163,13 +163,13 @@ impl Hashing {
     }
 }
 
-/// Hashes the part of the history that readers can observe. See [`observable`].
+/// Hashes only those generations that readers can observe. See [`observable`].
 struct Counted {
     hasher: Hasher,
     compacted: i64,
     revision: i64,
-    /// Of the current key's generations at or below the compaction revision, the newest one found
-    /// so far. The checksum ignores all older generations of the key.
+    /// The current key's newest generation at or below the compaction revision. The scan may still
+    /// find a newer such generation. The checksum ignores all older generations of the key.
     candidate: Option<(Bytes, Numbers, Bytes)>,
     /// The number of bytes left until the current part (range of keys) is full.
     bytes_left: usize,

@@ -4,8 +4,8 @@
 //! The *position* of a generation is the number of generations that were added to the head before
 //! it. Each entry stores the position of the previous generation of the same key. The map of keys
 //! stores the position of each key's newest generation. From there, a reader finds all older
-//! generations of the key that are in memory. If a position is no longer in memory, the generation
-//! is in the engine.
+//! generations of the key that are in memory. If the head no longer has the generation at some
+//! position, that generation is in the engine.
 //!
 //! ```text
 //!   positions →   retiring            frozen                 active
@@ -13,8 +13,8 @@
 //!                 being removed       a checkpoint's job     last freeze
 //! ```
 //!
-//! After a checkpoint, its entries are removed from the head in small batches. So a reader never
-//! has to wait for the removal of all these entries.
+//! When a checkpoint is complete, the entries that it has written are removed from the head in
+//! small batches. So a reader never has to wait for the removal of all these entries.
 
 use std::{collections::VecDeque, sync::Arc, vec};
 
@@ -163,7 +163,7 @@ impl Head {
     }
 
     /// The position of the first entry in [`pending`](Self::pending) whose revision is at least
-    /// `revision`. These entries are in revision order.
+    /// `revision`. The pending entries are ordered by revision.
     pub(crate) fn position_of(&self, revision: i64) -> u64 {
         let frozen = self.frozen.as_ref().map_or(&[][..], |frozen| frozen.as_slice());
         let of_frozen = frozen.partition_point(|entry| entry.numbers.modified < revision);

@@ -2,7 +2,8 @@
 //!
 //! The state engine stores the *generations* (the versions of the keys) ordered by key. So each
 //! checkpoint also writes *blocks*: lists of the changed keys in the order of the changes. A reader
-//! scans the blocks from a revision on and looks up only the generations that it needs.
+//! scans the blocks, starting at a given revision. It then looks up only the generations that it
+//! needs.
 //!
 //! ```text
 //! key    `h`, revision (8 bytes, big-endian) and operation index (4 bytes, big-endian) of the first change
@@ -188,9 +189,9 @@ impl Names {
 /// Reads the changes of the revisions `from..to`, in order. Also returns the last revision that the
 /// result covers.
 ///
-/// The result contains only whole revisions. It ends with the revision in which it reaches
-/// `bytes_max` bytes of memory. After the call, the caller must check that no compaction has
-/// removed changes during the read.
+/// The result contains only whole revisions. Once the result takes `bytes_max` bytes of memory, the
+/// function finishes the current revision and stops. After the call, the caller must check that no
+/// compaction has removed changes during the read.
 pub(crate) fn names(
     store: &dyn StateStore,
     from: i64,
@@ -248,8 +249,9 @@ pub(crate) fn superfluous(
     for pair in store.scan(Bound::Included(&first), Bound::Excluded(&end), false) {
         let (key, _) = pair?;
         let (revision, _) = split_block_key(&key)?;
-        // Remove the previous block. The current block starts at or before the revision
-        // `compacted`, so all changes in the previous block are older than `compacted`.
+        // Remove the previous block. The current block starts no later than the first operation of
+        // the revision `compacted`. So all changes in the previous block are older than
+        // `compacted`.
         removed.extend(last.replace((key, revision)).map(|(key, _)| key));
         if removed.len() == REMOVED_MAX {
             break;

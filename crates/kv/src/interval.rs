@@ -25,9 +25,10 @@ enum End {
 }
 
 impl Interval {
-    /// An empty `range_end` selects only `key`. One zero byte selects all keys from `key` on. Any
-    /// other value is the exclusive end. In etcd, a `key` of one zero byte means "from the first
-    /// key on". This needs no special rule, because one zero byte is the smallest possible key.
+    /// An empty `range_end` selects only `key`. A `range_end` of one zero byte selects `key` and
+    /// all greater keys. Any other `range_end` is the exclusive end of the range. In etcd, a `key`
+    /// of one zero byte means "start at the first key". This needs no special rule, because one
+    /// zero byte is the smallest possible key.
     pub(crate) fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let to = match range_end.as_ref() {
             [] => End::Single,
@@ -47,7 +48,7 @@ impl Interval {
         (self.to == End::Single).then_some(&self.from)
     }
 
-    /// The part of the range from `key` on.
+    /// The rest of the range, starting at `key`.
     pub(crate) fn rest(&self, key: Bytes) -> Self {
         let to = match &self.to {
             // The range is a single key, and `key` is past it. So the rest is an empty range.

@@ -55,7 +55,7 @@ const EXPIRED_BYTES_MAX: usize = 64 << 10;
 const REST: u32 = 2;
 /// Maximum pause after a command that ended leases.
 const REST_MAX: Duration = Duration::from_millis(500);
-/// Maximum number of leases whose remaining time one command records.
+/// Maximum number of leases in one command that records their remaining time.
 const CHECKPOINTED_MAX: usize = 1_000;
 /// Pause after a read barrier or a proposal has failed.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -66,8 +66,8 @@ pub enum Duty {
     /// Wait until a lease changes, a client requests a renewal, or the given time is reached.
     /// `None` means no time limit.
     Rest(Option<Time>),
-    /// Start a read barrier now. Report to [`Keeper::confirmed`] whether the barrier was confirmed
-    /// and this member still leads in its ballot.
+    /// Start a read barrier now. Report the result to [`Keeper::confirmed`]. The result is true if
+    /// the barrier was confirmed and this member still leads in the keeper's ballot.
     Confirm,
     /// Create a lessor with [`Lessor::new`] from all current leases, and pass it to
     /// [`Keeper::take_over`].
@@ -97,8 +97,8 @@ enum Doing {
     Confirmed(Time),
     TakingOver,
     Checkpointing(Vec<(Granted, i64)>),
-    /// The leader has proposed the command that ends these leases. The time says when the preceding
-    /// read barrier started.
+    /// The leader has proposed the command that ends these leases. The second field is the start
+    /// time of the read barrier that preceded the proposal.
     Ending(Vec<Granted>, Time),
 }
 
@@ -123,8 +123,8 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Creates a keeper for a leader that starts to serve. `patience` limits the wait for the
-    /// outcome of a proposal. After that, the outcome is treated as unknown.
+    /// Creates a keeper for a leader that starts to serve. `patience` is the maximum time to wait
+    /// for the outcome of a proposal. After this time, the outcome is treated as unknown.
     #[must_use]
     pub fn new(election_timeout: Duration, patience: Duration) -> Self {
         Self {

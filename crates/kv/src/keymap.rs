@@ -1,10 +1,10 @@
 //! An ordered map of byte strings that is fast to search even if it is large.
 //!
 //! A search in a large ordered map mostly waits for memory, because each key that it compares is in
-//! a different part of the memory. So each node of this map keeps eight bytes of each key in one
-//! array. These are the bytes that follow the common prefix of the node's keys. A search compares
-//! whole keys only if these eight bytes are equal. In a map of a million keys, a search reads three
-//! or four whole keys.
+//! a different part of the memory. To reduce this wait, each tree node of this map has one array
+//! with eight bytes from each of its keys. These are the bytes that follow the common prefix of the
+//! node's keys. A search compares whole keys only if these eight bytes are equal. In a map of a
+//! million keys, a search reads three or four whole keys.
 //!
 //! The tree has three levels of the same structure: the root contains branches, a branch contains
 //! leaves, and a leaf contains values. Nodes are filled and split like those of a B+-tree. If keys
@@ -22,8 +22,8 @@ const LEAF_MAX: usize = 64;
 /// Maximum number of leaves in a branch.
 const BRANCH_MAX: usize = 512;
 
-/// Ordered keys, each with an item. In an inner node, each key is a lower bound of the keys in its
-/// child.
+/// Ordered keys, each with an item. In an inner node, each item is a child node, and the item's key
+/// is a lower bound of all keys in that child.
 #[derive(Clone, Debug)]
 struct Node<T> {
     /// Length of a prefix that all keys share.
@@ -136,7 +136,8 @@ impl<T> Node<T> {
         self.items.remove(at)
     }
 
-    /// Moves everything from `at` on into a new node. Returns the new node and its first key.
+    /// Moves the item at index `at` and all later items into a new node, together with their keys.
+    /// Returns the new node and its first key.
     fn split(&mut self, at: usize) -> (Box<[u8]>, Self) {
         let keys = self.keys.split_off(at);
         let items = self.items.split_off(at);

@@ -23,8 +23,8 @@ use super::Hashing;
 use crate::{command::KvError, reader::Reader, state::State};
 
 /// Version of the checksum calculation. Replicas must not compare their checksums if this number
-/// differs between them. Increase this number whenever new code gives the same state a different
-/// checksum.
+/// differs between them. Increase this number whenever a code change results in a different
+/// checksum for the same state.
 pub const CHECKSUM_FORMAT: u32 = 2;
 
 /// The checksum of a part of the keys, and of all data outside the key space.
@@ -109,10 +109,10 @@ impl Reader {
     }
 
     /// Begins to calculate the checksum of the state at the last *mark*. A mark is a command at
-    /// which all replicas compare their states, and `last_mark` is its log position.
+    /// which all replicas compare their states. `last_mark` is the log position of the last mark.
     ///
-    /// The checksum covers about `part_bytes` bytes of keys, starting after the key `after`. If
-    /// `after` is empty, the checksum starts at the first key.
+    /// The checksum starts after the key `after`, and covers about `part_bytes` bytes of keys and
+    /// values. If `after` is empty, the checksum starts at the first key.
     ///
     /// # Errors
     /// `Compacted` if the replica has applied another mark or a compaction since `last_mark`. Also
