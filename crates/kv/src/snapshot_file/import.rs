@@ -117,7 +117,7 @@ pub fn import<R: Read + Seek>(
 }
 
 /// [Fills](import) a new store. The store's [feature level](crate::feature) is at least
-/// `feature_level`.
+/// `first_level`.
 ///
 /// # Errors
 /// The same errors as [`import`].
