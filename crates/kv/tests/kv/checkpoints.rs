@@ -66,8 +66,8 @@ fn all(start_revision: i64, prev_kv: bool) -> WatchCreateRequest {
     }
 }
 
-/// What a watch has received: its events, and the oldest available revision if a compaction ended
-/// the watch.
+/// The events that a watch has received. If a compaction ended the watch, this struct also has the
+/// oldest available revision.
 #[derive(Debug, Default, PartialEq)]
 struct Told {
     events: Vec<Event>,

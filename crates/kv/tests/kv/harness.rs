@@ -39,8 +39,8 @@ impl Replica {
     }
 
     /// Creates a replica with a value cache of `value_cache_bytes`. While the store has fewer than
-    /// three keys, the state engine stores each small value twice. With three or more keys, it
-    /// stores the value of a new key only once.
+    /// three keys, the state engine stores each small value twice. When the store has three or more
+    /// keys, the engine stores the value of a new key only once.
     pub(crate) fn with_cache(value_cache_bytes: usize) -> Self {
         Self::storing_once_from(3, value_cache_bytes)
     }

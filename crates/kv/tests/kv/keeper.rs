@@ -83,8 +83,8 @@ fn a_lease_ends_only_after_a_barrier_that_began_after_its_deadline() {
     assert_eq!(keeper.next(until, &replica.reader), Duty::Rest(None));
 }
 
-/// The store does not end a lease that a transaction across stores uses. See the tests of
-/// [`across`](crate::across).
+/// If a transaction across stores uses a lease, the command that ends expired leases skips this
+/// lease. See the tests of [`across`](crate::across).
 #[test]
 fn a_lease_that_the_store_has_skipped_is_due_again_and_can_be_renewed() {
     let (replica, mut keeper, lease) = taken_over();

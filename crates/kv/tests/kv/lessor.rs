@@ -121,8 +121,9 @@ fn a_checkpointed_lease_is_renewed_only_after_its_remaining_time_is_reset() {
     assert_eq!(lessor.checkpoints_due(at(every - 1), 9), []);
     let told = lessor.checkpoints_due(at(every), 9);
     assert_eq!(told, [(lease(1, 1000).granted, 701)]);
-    // The log may already contain a lease checkpoint, which records a shorter remaining time. So
-    // the renewal must wait until a new lease checkpoint resets the remaining time.
+    // The log may already contain a lease checkpoint. A new leader would use the remaining time in
+    // this checkpoint, and could end the renewed lease too early. So the renewal must wait until a
+    // new lease checkpoint resets the remaining time.
     assert_eq!(lessor.renew(at(every + 1), 1), Renewal::Later);
     lessor.checkpointed(&told);
     assert_eq!(lessor.renew(at(every + 2), 1), Renewal::Later);
@@ -334,7 +335,8 @@ fn run(steps: Vec<Step>) {
         assert_eq!(due.len(), world.leases.len(), "every lease expires");
         for (id, lease) in &world.leases {
             if world.now >= world.latest[id] {
-                // The end of the lease is proposed again within five seconds.
+                // If the expiry is already proposed, the lease becomes due again within five
+                // seconds.
                 let soon = world.now.after(Duration::from_secs(5));
                 assert!(
                     lessor.due(soon, usize::MAX).contains(&lease.granted),

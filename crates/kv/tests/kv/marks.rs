@@ -23,7 +23,8 @@ pub(crate) fn checksum(replica: &Replica) -> Result<u64, KvError> {
     Ok(value)
 }
 
-/// Calculates the checksum of some keys in small steps, at the log position of the last `Mark`.
+/// The checksum of the keys after `after`, at the log position of the last `Mark`. The checksum
+/// covers about `bytes` bytes, and is calculated in small steps.
 fn checksum_of_part(replica: &Replica, after: &[u8], bytes: usize) -> Result<Checksum, KvError> {
     let mark = replica.reader.last_mark().expect("there is a mark");
     let mut running = replica.reader.checksum(mark, after, bytes)?;
@@ -144,8 +145,8 @@ fn every_changed_pair_of_the_engine_changes_the_checksum() {
         replica.checkpoint();
         let pairs = replica.store.scan(Bound::Unbounded, Bound::Unbounded, false);
         // Select the versions of keys (`g`), the newest version of each key (`n`), and the leases
-        // (`t`). Leave out deletions: their values contain only the position of the change within
-        // its revision, which is not part of the state.
+        // (`t`). Leave out deletions. The value of a deletion contains only its position among the
+        // changes of one revision. This position is not part of the state.
         let mut pairs = pairs.map(Result::unwrap).filter(|(key, value)| {
             matches!(key.first(), Some(b'g' | b'n' | b't')) && value.len() > 2
         });

@@ -187,8 +187,8 @@ fn check_stream(
         }
         Ok(merged)
     });
-    // The answers can differ if the request has a sort target and a limit, because a range request
-    // then sorts one more key than a stream.
+    // The answers can differ if the request has a sort target and a limit. In this case, a range
+    // request sorts one key more than a stream does.
     if request.sort_target == 0 || request.limit == 0 {
         assert_eq!(&etcd(merged), expected, "stream of {request:?}");
     }
@@ -200,7 +200,7 @@ fn run(steps: Vec<Step>, value_cache_bytes: usize) {
     // stores the values of most new keys only once.
     let mut follower = Replica::storing_once_from(u64::MAX, 1 << 20);
     let mut model = Model::new();
-    // All grants so far, in order. The model numbers the grants from 1 on.
+    // All grants so far, in order. In the model, the first grant has the number 1.
     let mut grants: Vec<Granted> = Vec::new();
     let back = |grants: &[Granted], back: u64| (grants.len() as u64).checked_sub(back);
     for step in steps {

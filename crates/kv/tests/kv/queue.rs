@@ -1,12 +1,12 @@
 //! Tests the queues of locks. Each client has a key in the queue of the lock. The client with the
-//! oldest key owns the lock. Each other client waits until the key before its own is deleted. A
-//! client whose key was deleted does not own the lock.
+//! oldest key owns the lock. Every other client waits until the previous key in the queue is
+//! deleted. A client whose key was deleted does not own the lock.
 
 use conclave_kv::queue::{Turn, Waiter, deletion, withdrawal, withdrawal_of_waiter};
 
 use crate::harness::{Replica, bytes};
 
-/// A store with a queue of these keys, and a waiter for each key.
+/// Creates a store in which `keys` form a queue. Also returns a waiter for each key.
 fn queue(keys: &[&str]) -> (Replica, Vec<Waiter>) {
     let mut replica = Replica::new();
     replica.set("lock", "not in the folder");

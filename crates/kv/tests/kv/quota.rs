@@ -12,8 +12,8 @@ const ROOMY: u64 = 1500;
 struct Store {
     /// Number of bytes that users can read.
     live_bytes: u64,
-    /// The size of the garbage in bytes. Garbage is replaced or removed data, which a merge can
-    /// free.
+    /// The size of the garbage in bytes. Garbage is data that was replaced or removed. A merge can
+    /// free its space.
     garbage_bytes: u64,
     /// The number of compacted bytes that are not removed yet, and the number of steps until their
     /// removal.
@@ -216,11 +216,12 @@ fn the_default_quota_does_not_apply_to_a_store_that_was_larger_before() {
         // The store was within the quota when this member started, so the quota applies.
         (true, false, Some(QUOTA), above, QuotaDuty::Raise),
         // This member started without data and later received the store from other members. In this
-        // case, the keeper uses the size that the store has when the member becomes leader.
+        // case, the keeper checks whether the store is within the quota when the member becomes
+        // leader.
         (true, false, None, above, QuotaDuty::Exempt),
         (true, false, None, QUOTA, QuotaDuty::Raise),
-        // The store is much larger than the quota, but has no alarm. So it grew under another
-        // leader, which had no quota.
+        // The store is much larger than the quota, but has no alarm. So the store must have grown
+        // under an earlier leader that had no quota.
         (true, false, Some(1), 2 * QUOTA, QuotaDuty::Exempt),
         (true, true, Some(1), 2 * QUOTA, QuotaDuty::Exempt),
         (false, true, Some(1), 2 * QUOTA, QuotaDuty::Raise),

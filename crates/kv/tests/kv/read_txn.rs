@@ -62,7 +62,8 @@ proptest! {
     ) {
         let mut store = Replica::with_cache(cache);
         for (write, read, upkeep) in steps {
-            // Ignore an error. Some random transactions are invalid, and then change nothing.
+            // Ignore errors. Some random transactions are invalid, and an invalid transaction
+            // changes nothing.
             let _ = store.txn(&write);
             let newest = store.reader.revision();
             match upkeep {

@@ -70,7 +70,8 @@ fn registrations_beyond_the_limits_have_no_effect() {
         (store.reader.nodes(), store.reader.nodes_version()),
         (full.clone(), NODES_MAX as u64)
     );
-    // The maximum number of nodes with the longest URLs must fit into a checkpoint and a snapshot.
+    // The registry is full, and all URLs have the maximum length. Even this registry must fit into
+    // a checkpoint and a snapshot.
     store.checkpoint();
     let mut other = Replica::new();
     other.install_from(&store, 1 << 10);
@@ -104,7 +105,7 @@ fn nodes_survive_checkpoints_replay_and_snapshots() {
     assert_eq!(other.reader.nodes(), expected, "from the snapshot's generation");
 }
 
-/// Records which registered nodes a reader sees at each notification of the store.
+/// An observer of the registry. At each notification, it records which nodes a reader sees.
 #[derive(Debug, Default)]
 struct Witness {
     reader: OnceLock<Reader>,

@@ -37,8 +37,8 @@ fn text(outcome: &Result<Reply, KvError>) -> String {
     format!("{outcome:?}")
 }
 
-/// A command that reads a key, writes it, and returns the previous value. If the command has no
-/// request id, a replica computes this answer only if a caller waits for it.
+/// A command that reads a key, writes it, and returns the previous value. A replica computes this
+/// answer only if the command has a request id or a caller waits for the answer.
 fn read_and_write(key: &str, value: &str) -> Bytes {
     let ops = [
         Request::RequestRange(range("a", "z")),

@@ -1,6 +1,6 @@
 //! Tests an optimization for large stores. The engine usually stores each small value twice. In a
-//! large store, it stores the value of a new key only once. Readers and other replicas must see no
-//! difference.
+//! large store, the engine keeps only one copy of a new key's value. Readers and other replicas
+//! must see no difference.
 
 use std::ops::Bound;
 

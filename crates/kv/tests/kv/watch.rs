@@ -50,7 +50,7 @@ pub(crate) fn nested(write: Write) -> RequestOp {
     RequestOp { request: Some(Request::RequestTxn(txn)) }
 }
 
-/// A store, a simple model of it, the hub that serves its watches, and clients.
+/// A store with its model, its hub and its clients. The hub serves the watches of the clients.
 struct World {
     replica: Replica,
     twin: Twin,
@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// Replaces the hub, which serves the watches, as after a restart. All clients get new streams.
+    /// Simulates a restart: a new hub serves the watches. All clients get new streams.
     fn restart(&mut self, options: Options) {
         self.pending = None;
         self.hub = Hub::new(options, self.replica.reader.revision());

@@ -22,18 +22,17 @@ use tokio::time::sleep;
 
 use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_MAX};
 
-/// A transaction manager ends after it has had no transaction for this time.
+/// A transaction manager ends if no transaction uses it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Before an idle transaction manager ends, it waits at most this long for the stores to apply all
-/// outcomes. After this time, the leader of the anchor (the store that decided the outcomes)
-/// finishes the remaining transactions.
+/// outcomes. After this time, the anchor's leader finishes the remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of transactions that one transaction manager runs at the same time. At this
 /// limit, the manager refuses further transactions.
 const IN_FLIGHT_MAX: usize = 10_000;
 
-/// The transaction managers of this node, by the id of their anchor (the store that decides the
-/// outcome).
+/// The transaction managers of this node, one for each anchor. An anchor is a store that decides
+/// the outcome of transactions.
 pub(super) struct Anchors {
     pub(super) route: Arc<dyn Route>,
     pub(super) answers: Arc<Answers>,
@@ -70,16 +69,15 @@ impl Anchors {
             call_timeout: 2 * self.request_timeout,
             epoch_timeout: self.request_timeout / 2,
             recovers: false,
-            // The anchors (the stores that decide transactions) record this node's decisions under
-            // this name.
+            // The node's id is the name under which the anchors record the node's decisions.
             ..Options::of(Bytes::copy_from_slice(&self.node.0.to_be_bytes()))
         }
     }
 
     pub(super) fn store(&self, id: u64) -> Store {
         let (route, answers) = (Arc::clone(&self.route), Arc::clone(&self.answers));
-        // `decide_max` gives the store enough time to elect a leader. If a request for a decision
-        // waits for locks longer than `decide_max`, the manager repeats this request.
+        // `decide_max` gives the store enough time to elect a leader. A request for a decision can
+        // also wait for locks. If this wait exceeds `decide_max`, the manager repeats the request.
         let decide_max = self.request_timeout / 3;
         Store { id, coordinator: self.node, decide_max, route, answers }
     }

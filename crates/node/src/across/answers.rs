@@ -1,4 +1,4 @@
-//! Hands the answers of the stores in a transaction to the client's request that waits for them.
+//! Collects the answers of a transaction's stores, and passes them to the waiting client request.
 //!
 //! A store has an answer for the client only after it has carried out the outcome. A transaction
 //! manager cannot return these answers, so this module keeps them for the request.
@@ -10,8 +10,8 @@ use conclave_commit::twopc::TxnId;
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// The response of a store that has applied its part. An error means that the member that serves
-/// the store has refused the part, so the part did not reach the store.
+/// The response of a store that has applied its part. An error comes from the member that serves
+/// the store. In that case, the member has refused the part, so the part did not reach the store.
 type Answer = Result<TxnResponse, Status>;
 
 /// For each transaction whose request still waits: the ids of the stores that have answered, and
@@ -20,7 +20,7 @@ type Answer = Result<TxnResponse, Status>;
 pub(super) struct Answers(Mutex<BTreeMap<TxnId, Vec<(u64, Answer)>>>);
 
 impl Answers {
-    /// Keeps the answers for a transaction until the result is dropped.
+    /// Keeps the answers for a transaction until the returned `Expected` is dropped.
     pub(super) fn expect(&self, txn: TxnId) -> Expected<'_> {
         self.0.lock().insert(txn, Vec::new());
         Expected { all: self, txn }
@@ -46,7 +46,7 @@ impl Expected<'_> {
         self.take(store, Result::is_ok)?.ok()
     }
 
-    /// Takes the error with which the serving member refused the part of a store.
+    /// Takes the error for `store`, if the member that serves this store has refused the part.
     pub(super) fn refusal(&self, store: u64) -> Option<Status> {
         self.take(store, Result::is_err)?.err()
     }

@@ -70,8 +70,9 @@ pub(crate) trait Route: Send + Sync {
     /// prepares the store for its first transaction.
     ///
     /// Do not use this method for a command that both decides a transaction and applies the
-    /// deciding store's own part. The reason is that several members can receive a copy of the
-    /// command. Even if the last member refuses its copy, an earlier copy can still take effect.
+    /// anchor's own part. This method can send copies of the command to several members. So a
+    /// refusal is not final: even if the last member refuses its copy, an earlier copy can still
+    /// take effect.
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
@@ -112,7 +113,7 @@ pub(crate) struct Running {
     pub(crate) decided: Vec<TxnId>,
 }
 
-/// The part of one store in a client's transaction.
+/// What one store does in a client's transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     /// The id of the store.
@@ -275,17 +276,18 @@ impl Across {
             let voters: Vec<u64> = others.chain([anchor]).collect();
             judge(error, &voters, attempt, |store| expected?.refusal(store))
         };
-        // The manager stays in use, and so keeps running, until this function returns.
+        // This reference keeps the manager running until the function returns.
         let manager = self.anchors.find_or_start(anchor);
         let begun = timeout_at(end, manager.begin(&self.anchors, transaction)).await;
         let begun = begun.unwrap_or(Err(CommitError::NotBegun(BeginError::NoEpoch)));
-        // The transaction runs in the task of the client's connection. With a task for each
-        // transaction, the connection would send each answer in a separate write.
+        // The transaction runs in the task of the client's connection. If each transaction had its
+        // own task, the connection would send each answer in a separate write.
         let mut ongoing = begun.map_err(|error| failure(error, None))?;
         let expected = self.anchors.answers.expect(ongoing.txn());
         let outcome = self.decide(&mut ongoing, end).await;
         let committed = outcome.map_err(|error| failure(error, Some(&expected)))?;
-        // After a timeout, the answer of a store is missing.
+        // Ignore a timeout here. If a store has not answered in time, the code below returns
+        // `Failure::AnswerLost`.
         let _ = timeout_at(end, ongoing.finish()).await;
         let response = |&Part { store, .. }: &Part| {
             let own = || TxnResponse::decode(committed.votes.last()?.clone()).ok();
@@ -307,8 +309,9 @@ impl Across {
     }
 }
 
-/// Whether a store refused a command because the permissions changed. Such a change happened after
-/// the member had identified the user, and before the store applied the command.
+/// Whether a store refused a command because the permissions changed. This happens if the
+/// permissions change after the member identifies the user, but before the store applies the
+/// command.
 fn has_new_permissions(why: &KvError) -> bool {
     matches!(why, KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty))
 }
@@ -316,7 +319,8 @@ fn has_new_permissions(why: &KvError) -> bool {
 /// Converts the error of an attempt to a [`Failure`].
 ///
 /// - `voters`: the stores, in the order of their votes.
-/// - `reason`: for a given store, returns the error with which the serving member refused the part.
+/// - `reason`: returns the error for a store, if the member that serves this store has refused the
+///   part.
 fn judge(
     error: CommitError,
     voters: &[u64],

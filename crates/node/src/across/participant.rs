@@ -197,8 +197,7 @@ fn log_error(answer: Result<across::Answer, Failure>) -> LogError {
     match answer {
         Ok(across::Answer::LogRefused(why)) => why.into(),
         Ok(answer) => open(unexpected(&answer)),
-        // Without its data, the anchor (the store that decides a transaction) can no longer commit
-        // transactions.
+        // The anchor's data is removed, so the anchor can no longer commit transactions.
         Err(Failure::Gone) => LogRefusal::EpochEnded.into(),
         Err(Failure::Refused(status) | Failure::Open(status)) => open(status),
     }
@@ -309,8 +308,8 @@ impl DecisionLog for Store {
     }
 }
 
-/// Converts the id of a deciding store (an anchor) to the log number that is part of each `TxnId`.
-/// Store ids fit into 32 bits, because the catalog assigns them consecutively.
+/// Converts the store id of an anchor to a log number. Each `TxnId` contains the log number of its
+/// anchor. Store ids fit into 32 bits, because the catalog assigns them consecutively.
 pub(super) fn log_of(store: u64) -> u32 {
     u32::try_from(store).unwrap_or(u32::MAX)
 }

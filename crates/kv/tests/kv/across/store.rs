@@ -26,7 +26,7 @@ use crate::harness::{Replica, bytes};
 pub(crate) struct Store {
     pub(crate) replica: Replica,
     replies: BTreeMap<ProposalId, Bytes>,
-    /// The proposals whose replies come later.
+    /// The proposals that the store has not answered yet.
     pub(crate) postponed: Vec<ProposalId>,
 }
 
@@ -74,8 +74,8 @@ impl Store {
         self.reply(id).map(|reply| Answer::decode(&reply).unwrap())
     }
 
-    /// The outcome of an ordinary command (one that does not belong to a transaction across
-    /// stores). `None` while the command waits.
+    /// The outcome of a command that does not belong to a transaction across stores. `None` while
+    /// the command waits.
     pub(crate) fn outcome(&mut self, id: ProposalId) -> Option<Result<Reply, KvError>> {
         self.reply(id).map(Reply::decode)
     }

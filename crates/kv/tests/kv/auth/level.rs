@@ -33,7 +33,7 @@ fn read_by_first_version(log: &[Entry]) -> Vec<Entry> {
     log.iter().map(read).collect()
 }
 
-/// Takes a checkpoint, and returns all data that it has stored.
+/// Takes a checkpoint. Returns the checkpoint's record and all key-value pairs of the state engine.
 fn stored(store: &mut Replica) -> (Bytes, Vec<(Bytes, Bytes)>) {
     store.checkpoint();
     let pairs = store.store.view().scan(Bound::Unbounded).map(Result::unwrap).collect();

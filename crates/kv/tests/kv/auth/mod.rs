@@ -91,7 +91,8 @@ impl Replica {
     }
 }
 
-/// A store with authentication and the users `root` and `ann`. Ann has these permissions.
+/// A store with authentication and the users `root` and `ann`. The user `ann` gets the given
+/// `permissions`.
 fn store_for_ann(permissions: &[(Type, &str, &str)]) -> Replica {
     let mut store = Replica::new();
     for change in [add_user("root"), grant_role("root", "root"), add_user("ann"), add_role("team")]

@@ -23,8 +23,8 @@ use crate::harness::{Replica, bytes, put, range};
 /// Each range in the test starts at one of `FIRSTS` and ends at one of `ENDS`.
 const FIRSTS: [&str; 6] = ["\0", "a", "b", "b\0", "c", "d"];
 const ENDS: [&str; 7] = ["", "\0", "a", "b", "b\0", "c", "d"];
-/// The only keys that the test checks. They are enough: a key between two neighbours in this list
-/// belongs to exactly the same ranges as the smaller neighbour.
+/// The only keys that the test checks. These keys are enough: any other key belongs to exactly the
+/// same ranges as the nearest smaller key in this list.
 const KEYS: [&str; 11] = ["\0", "\0\0", "a", "a\0", "b", "b\0", "b\0\0", "c", "c\0", "d", "d\0"];
 /// The id of the lease to which root attaches keys.
 const LEASE: i64 = 5;

@@ -1,5 +1,6 @@
-//! Checks that tokens reach the observers of every member, and that a user's tokens become invalid
-//! when the user gets a new password or is deleted, or when authentication is disabled.
+//! Checks that tokens reach the observers of every member. Also checks that a user's tokens become
+//! invalid in three cases: the user gets a new password, the user is deleted, or authentication is
+//! disabled.
 
 use std::sync::{Arc, Mutex};
 
