@@ -3,8 +3,9 @@
 //!
 //! Each node has many points on a circle of 2⁶⁴ positions. A key belongs to the first point at or
 //! after its hash. A new node takes only the keys directly before its points, and no other key
-//! moves (*monotonicity*, the paper's definition of consistency). With `v` points per node of
-//! average weight, loads differ by about `1/√v` of the mean (*balance*).
+//! moves. This property is *monotonicity*, the paper's definition of consistency. If a node of
+//! average weight has `v` points, loads differ by about `1/√v` of the mean. This property is
+//! *balance*.
 //!
 //! A lookup needs no binary search. The circle is divided into about as many equal arcs as there
 //! are points. A small table holds the first point of each arc, and the lookup checks a few points

@@ -11,7 +11,7 @@ use crate::{
     table::Table,
 };
 
-/// Serializes a weight as a number relative to a normal node, such as `1.5`.
+/// Serializes a weight as a number, such as `1.5`. A normal node has the weight 1.
 impl Serialize for Weight {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (f64::from(self.thousandths()) / 1_000.0).serialize(serializer)

@@ -1,5 +1,5 @@
-//! Rendezvous hashing through a tree, for many nodes (Yao & Ravishankar's hierarchy of virtual
-//! nodes above clusters of real nodes, with weights).
+//! Rendezvous hashing through a tree, for many nodes. The tree is Yao & Ravishankar's hierarchy,
+//! with weights: virtual nodes are above clusters of real nodes.
 //!
 //! The nodes are in clusters of about sixteen. Above the clusters is a tree of virtual nodes with
 //! eight children each. The tree never changes: each virtual node keeps the weight that its
@@ -12,8 +12,8 @@
 //! from its cluster. No other key ever moves. The disadvantage is that load spreads only within
 //! clusters: while one of sixteen nodes is gone, the other fifteen have one fifteenth more load. A
 //! new node joins the cluster that has lost the largest part of its weight. If no cluster has lost
-//! weight, do not add the node, but build a new tree with [`Skeleton::new`]. In a new tree, the
-//! shares match the weights again.
+//! weight, do not add the node, but build a new tree with [`Skeleton::new`]. In a new tree, each
+//! node's share of the keys matches its weight again.
 //!
 //! The cluster that a node joins depends on the order in which nodes were added and removed. So all
 //! programs must apply the same changes in the same order, or copy [`Skeleton::clusters`].
@@ -48,8 +48,8 @@ impl Cluster {
     }
 }
 
-/// A tree of virtual nodes over clusters of real nodes. Memory: about 19 bytes per node, 3 of them
-/// for the tree above the clusters.
+/// A tree of virtual nodes over clusters of real nodes. Memory: about 19 bytes per node. The tree
+/// above the clusters takes 3 of these bytes.
 #[derive(Clone, Debug)]
 pub struct Skeleton {
     clusters: Vec<Cluster>,

@@ -1,5 +1,5 @@
-//! A table with the nodes of each slot. The planner fills the table, programs store and send it,
-//! and every lookup reads it.
+//! A table with the nodes of each slot. The planner fills the table, and every lookup reads it.
+//! Programs can store the table and send it.
 //!
 //! A table has one row per slot, and each row has one or several distinct nodes (*replicas*). The
 //! first node is the slot's owner. A node does not have to be a single machine: one table can
@@ -7,8 +7,8 @@
 //!
 //! The *version* counts the changes of the table, so that readers can tell which table is newer.
 //! Each slot has an *epoch* that counts the changes of the slot. If a client sends the epoch with
-//! each request, the owner can tell whether the slot has changed since the client got its table. So
-//! the owner refuses only requests for changed slots.
+//! each request, the owner can tell whether the slot has changed since the client got its table.
+//! The owner then has to refuse the request only if this slot has changed.
 //!
 //! Only a [`Step`] changes a table. Each step names the version of the table to which it applies.
 
@@ -105,7 +105,8 @@ impl fmt::Display for TableError {
 impl std::error::Error for TableError {}
 
 impl Table {
-    /// Creates a table of version 0 in which every place is vacant.
+    /// Creates a table of version 0 in which every place is vacant. Each row has one *place* for
+    /// each replica.
     ///
     /// # Errors
     /// If the number of rows or replicas is zero or too large.

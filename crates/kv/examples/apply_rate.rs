@@ -5,8 +5,9 @@
 //! wait for a checkpoint).
 //!
 //! Each put has a value of 256 bytes. Puts are encoded and applied in batches of 512, like the
-//! entries of a log. A caller waits for the answer to every third put. The engine stores its data
-//! in memory or on disk. Checkpoints run in a separate thread whenever enough bytes are pending.
+//! entries of a log. Only every third put has a caller that waits for the answer. The engine stores
+//! its data in memory or on disk. Checkpoints run in a separate thread whenever enough bytes are
+//! pending.
 //!
 //! The mean durations of puts, gets and ranges are measured in one thread's CPU time, so other
 //! programs do not affect them. All other durations are wall-clock time.

@@ -4,7 +4,7 @@
 //! The example writes new keys of 24 bytes with incompressible values of 256 bytes. Puts are
 //! applied in batches, like the entries of a log. The memory limits are those of a node.
 //! Checkpoints run in a separate thread. The column `bytes` shows how many bytes the process wrote
-//! to the disk for each put. The example has no log, so a real node writes more.
+//! to the disk for each put. A real node writes more bytes, because it also writes a log.
 
 use std::{
     error::Error,
@@ -204,8 +204,8 @@ fn main() -> Outcome<()> {
     let total = keys + overwrites;
     for part in 0..PARTS {
         let (from, to) = (total * part / PARTS, total * (part + 1) / PARTS);
-        // The factor 999,999,937 is prime. So the loop writes every key once before it writes any
-        // key again.
+        // The factor 999,999,937 is prime, so the multiplication modulo `keys` only reorders the
+        // keys. The loop writes every key once before it writes any key again.
         let place =
             |at: u64| if is_ascending { at % keys } else { at.wrapping_mul(999_999_937) % keys };
         host.put((from..to).map(place), per_second)?;

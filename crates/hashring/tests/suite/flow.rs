@@ -1,10 +1,10 @@
-//! Computes the minimum number of places in a table that must change, as a minimum-cost flow. A row
-//! of the table has one place for each replica. This computation shares no code with the planner.
+//! Uses a minimum-cost flow to compute the minimum number of places that must change in a table. A
+//! row of the table has one *place* for each replica. This module shares no code with the planner.
 //!
 //! Rows that contain the same nodes share one vertex of the network. Each path through this network
 //! has the form `rows → (rows, zone) → node → end`. A place costs nothing if it keeps its node, and
-//! 1 if it gets a new node. The places that a node needs to reach its lower bound have a very large
-//! negative cost, so the flow fills these places first.
+//! 1 if it gets a new node. Until a node reaches the lower bound of its load, each place on this
+//! node has a very large negative cost. So the flow fills these places first.
 
 use std::collections::{BTreeMap, VecDeque};
 

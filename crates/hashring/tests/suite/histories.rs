@@ -96,7 +96,7 @@ fn change(rng: &mut Rng, shape: &Shape, cluster: &mut Cluster, next: &mut u64) {
     }
 }
 
-/// The lowest per-zone limit with which all replicas of a row can be placed.
+/// The lowest limit of replicas per zone that still leaves room for all replicas of a row.
 ///
 /// The function places the replicas in rounds: each zone with a free node gets one replica per
 /// round. The number of rounds is the limit. The planner computes the same number in another way.
@@ -263,8 +263,9 @@ pub(crate) fn run(seed: u64, tally: &mut Tally) {
     }
 }
 
-/// Checks that every move is necessary. If the old node could keep the slot, a move needs one of
-/// two reasons: the old node was above its upper bound, or the new node was below its lower bound.
+/// Checks that every move is necessary. If the old node can still hold slots, a move is allowed in
+/// only two cases: the old node's load was above its upper bound, or the new node's load was below
+/// its lower bound.
 fn nothing_moves_needlessly(before: &[Vec<u64>], takers: &[Taker], plan: &Plan, context: &str) {
     let loads = loads(before);
     let load = |taker: &Taker| loads.get(&taker.id).copied().unwrap_or(0);
@@ -345,9 +346,9 @@ fn fewest(
         let fewest = fewest_changes(before, usize::from(shape.replicas), takers, limit);
         return fewest.unwrap_or_else(|| panic!("{context}: the flow finds no placement"));
     }
-    // A lower limit for the number of changed places. Replicas above a node's upper bound must
-    // leave the node, and nodes below their lower bound must get replicas. The limit is the greater
-    // of these two numbers.
+    // Compute a lower limit for the number of changed places. Count the replicas that the nodes
+    // cannot keep within their upper bounds. Also count the replicas that the nodes must get to
+    // reach their lower bounds. The limit is the greater of the two counts.
     let loads = loads(before);
     let load = |id: u64| u64::from(loads.get(&id).copied().unwrap_or(0));
     let kept: u64 = takers.iter().map(|taker| load(taker.id).min(u64::from(taker.most))).sum();

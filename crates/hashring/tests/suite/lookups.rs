@@ -150,8 +150,8 @@ fn memory_matches_the_documentation() {
     }
 }
 
-/// A lookup for one node never returns a full node. A lookup for all replicas returns the full
-/// nodes last.
+/// A node is *full* if it has reached its maximum load. The method `node` never returns a full
+/// node. The method `replicas` returns the full nodes last.
 #[test]
 fn a_full_node_is_skipped() {
     let mut ring = BoundedRing::new(&Node::numbered(4), Excess::thousandths(1).unwrap()).unwrap();

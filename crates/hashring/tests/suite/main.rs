@@ -1,4 +1,5 @@
-//! Tests the guarantees of the algorithms' papers and of the planner with random inputs.
+//! Uses random inputs to test the planner's guarantees, and the guarantees that each algorithm's
+//! paper gives.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a test that fails")]
 
@@ -26,7 +27,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`, which must not be 0.
+    /// A number below `end`. The caller must not pass 0.
     fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.bits()) * u128::from(end)) >> 64) as u64
     }

@@ -16,7 +16,7 @@ fn loads(lookup: &dyn Lookup, count: u64) -> BTreeMap<NodeId, u64> {
     loads
 }
 
-/// Whether all moved keys moved to `node` or away from `node`.
+/// Whether keys move only to `node` or away from `node`.
 fn only_through(node: NodeId, before: &dyn Lookup, after: &dyn Lookup) -> bool {
     keys(3_000).all(|key| {
         let (was, is) = (before.node(key), after.node(key));
@@ -91,7 +91,7 @@ proptest! {
     }
 
     /// The skeleton of Yao and Ravishankar, with weights: when the tree is built, the share of each
-    /// node matches its weight. After that, a change moves only keys of the changed node.
+    /// node matches its weight. If a node later leaves or joins, only the keys of this node move.
     #[test]
     fn skeleton_matches_weights_and_moves_only_keys_of_the_changed_node(nodes in weighted(), gone in any::<prop::sample::Index>()) {
         let full = Skeleton::new(&nodes).unwrap();

@@ -100,8 +100,8 @@ fn pins_are_kept_with_few_extra_moves() {
     assert_eq!(pinned, 2);
     assert!(plan.moves().count() <= 4, "two slots are pinned, and two others may have to leave");
     assert!(rebalance(&mut table, &cluster).steps.is_empty());
-    // If the number of slots pinned to a node exceeds its share, the node holds these slots and few
-    // others. The remaining slots go to the other nodes.
+    // If a node has more pinned slots than its share, the node holds the pinned slots and only a
+    // few others. The remaining slots go to the other nodes.
     cluster.pins = (0..40).map(|slot| (Slot(slot), node)).collect();
     let plan = rebalance(&mut table, &cluster);
     assert_eq!(plan.bounds[&node], Bounds { least: 40, most: 42 });
@@ -182,7 +182,7 @@ fn steps_are_throttled() {
         assert!(parts.values().all(|moves| *moves <= 6), "{parts:?}");
     }
     assert_eq!(plan.bytes(), total);
-    // Even if all limits are 0, each step contains one move.
+    // Even if all limits in the `Throttle` are 0, each step contains one move.
     let least = Throttle { moves_max: 0, node_moves_max: 0, bytes_max: 0 };
     let plan = Plan::new(&table, &cluster, &sizes, &least).unwrap();
     assert!(plan.steps.iter().all(|step| step.moves.len() == 1));
@@ -240,9 +240,9 @@ fn impossible_plans_are_refused() {
 /// Checks that no two replicas of a slot are in one zone, and that no node's load exceeds
 /// `max(⌈share⌉, 1.05 · share)`.
 ///
-/// The function computes the shares from the weights alone. That is correct only if every zone is
-/// large enough for its share, so the load check is skipped otherwise. The test
-/// `a_zone_that_is_too_small_for_its_share_is_filled` covers zones that are too small.
+/// The function computes the shares from the weights alone. These shares are correct only if every
+/// zone is large enough for its share. If a zone is too small, the function skips the load check.
+/// The test `a_zone_that_is_too_small_for_its_share_is_filled` covers zones that are too small.
 fn balance_holds(count: usize, replicas: u8, skewed: bool) {
     const ZONES: usize = 8;
     let mut all = if replicas == 1 { members(count) } else { zoned(count, ZONES) };

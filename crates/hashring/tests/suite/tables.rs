@@ -125,7 +125,8 @@ fn the_encoding_never_changes() {
     );
 }
 
-/// Replaces the checksum with a correct one, to test damage that the checksum does not detect.
+/// Replaces the checksum with a correct one, so that damaged bytes pass the checksum test and reach
+/// the decoder's later checks.
 fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.len() - 8);
     let checksum = KeyHash::of(&bytes).0;

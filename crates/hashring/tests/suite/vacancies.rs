@@ -45,13 +45,14 @@ fn fewer_nodes_than_replicas_leave_places_vacant() {
     let change = three.moves().next().unwrap();
     let text = three.explain(change);
     assert_eq!(text, format!("slot {}: → c, because it has too few replicas", change.slot));
-    // The new replicas copy data, so the limits for one step of the plan apply to them.
+    // Each new replica must copy data. So the plan limits the number of new replicas per step.
     assert!(three.steps.iter().all(|step| step.moves.len() <= 8) && three.steps.len() == 2);
     carry_out(&mut table, &three);
     assert!((0..16).all(|slot| table.row(Slot(slot)).count() == 3));
 }
 
-/// If no other node can take a replica, the replica stays on its draining or removed node.
+/// If no other node can take a replica, the replica stays on its node, even if this node is
+/// draining or was removed.
 #[test]
 fn a_replica_without_another_node_stays() {
     let mut ring = HashRing::from_iter(["a", "b", "c"]);

@@ -30,9 +30,9 @@ impl Rule for Branch {
     }
 }
 
-/// Finds the first vote whose store cannot run the operations of the chosen path. Such a vote
-/// aborts the transaction. Returns the vote's index and its error, or `None` if there is no such
-/// vote.
+/// Finds the first vote that reports an error for the selected path, `success` or `failure`. The
+/// store that cast this vote cannot run its operations, so the transaction aborts. Returns the
+/// vote's index and its error, or `None` if there is no such vote.
 #[must_use]
 pub fn refusal_in(votes: &[Bytes]) -> Option<(usize, KvError)> {
     let succeeds = all_hold(votes);

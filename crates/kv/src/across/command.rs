@@ -125,9 +125,9 @@ pub fn resolve(txn: TxnId) -> Bytes {
 /// after every store has carried out these decisions. The answer is [`Done`](super::Answer::Done).
 ///
 /// The command also raises the *floor* of the epoch `floor.epoch` to `floor.sequence`. The floor is
-/// the lowest transaction of the epoch that may still need a decision: undecided transactions below
-/// it can no longer commit. The store deletes a decision only after the floor is above the
-/// transaction, or after the epoch has ended.
+/// the lowest sequence number that may still need a decision in this epoch. Undecided transactions
+/// below the floor can no longer commit. The store deletes a decision only after the floor is above
+/// the transaction, or after the epoch has ended.
 ///
 /// Only the epoch's coordinator may raise the floor. Other callers pass the sequence number 0,
 /// which has no effect, because the floor never falls.

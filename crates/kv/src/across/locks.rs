@@ -25,7 +25,8 @@ const KEYS: u8 = b'k';
 const AFTER_KEYS: &[u8] = b"l";
 const LEASES: u8 = b't';
 
-/// The keys that the command deletes by revoking a lease. Empty for all other commands.
+/// If the command revokes a lease, returns the keys that it deletes. For all other commands,
+/// returns an empty list.
 pub(super) fn revoked_keys(operation: &Operation, leases: &Leases) -> Vec<Bytes> {
     match operation {
         Operation::LeaseRevoke(revoke) => keys_of(leases, revoke.id),
@@ -37,18 +38,18 @@ pub(super) fn keys_of(leases: &Leases, id: i64) -> Vec<Bytes> {
     leases.attached(id).map(Bytes::copy_from_slice).collect()
 }
 
-/// The locks of an ordinary command, which is not a step of a transaction across stores. A command
-/// without locks never waits. The argument `revoked_keys` must be the result of the function
-/// [`revoked_keys`].
+/// The locks of an ordinary command. A command is *ordinary* unless it is a step of a transaction
+/// across stores. A command without locks never waits. The argument `revoked_keys` must be the
+/// result of the function [`revoked_keys`].
 pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec<Lock> {
     let mut locks = Vec::new();
     match operation {
         Operation::Put(put) => add_put(put, &mut locks),
         Operation::DeleteRange(delete) => add(&delete.key, &delete.range_end, true, &mut locks),
         Operation::Txn(txn) => add_txn(txn, &mut locks),
-        // A lease grant must wait for transactions that name the same lease id. This store may have
-        // voted on one of them with the error "lease not found". Granting the lease before the
-        // decision would make this vote wrong.
+        // A lease grant must wait for transactions that name the same lease id. In its vote for
+        // such a transaction, this store may have reported the error "lease not found". Granting
+        // the lease before the decision would make this vote wrong.
         Operation::LeaseGrant(grant) => locks.push(lease(grant.id, true)),
         Operation::LeaseRevoke(revoke) => locks = of_lease_and_keys(revoke.id, revoked_keys),
         #[cfg(feature = "mutants")]
@@ -86,7 +87,7 @@ pub(super) fn of_txn(txn: &TxnRequest) -> Vec<Lock> {
     locks
 }
 
-/// The locks that a command needs to end a lease with these keys.
+/// The locks for ending the lease `id`. `keys` are the keys that are attached to this lease.
 pub(super) fn of_lease_and_keys(id: i64, keys: &[Bytes]) -> Vec<Lock> {
     let keys = keys.iter().map(|key| Lock::exclusive(prefixed(KEYS, key)));
     std::iter::once(lease(id, true)).chain(keys).collect()

@@ -23,18 +23,20 @@
 //! write these records, because the log entry itself is already durable and replicated.
 //!
 //! # Rules
-//! 1. The anchor is the store with the highest id. So a transaction that waits for locks at its
-//!    anchor can wait only for transactions whose anchors have higher ids. Without this rule, two
-//!    transactions could wait for each other.
+//! 1. The anchor is the store with the highest id. So if a store holds the locks of a prepared
+//!    part, the anchor of this part has a higher id than the store. A transaction that waits for
+//!    locks at its anchor can therefore wait only for transactions whose anchors have higher ids.
+//!    Without this rule, two transactions could wait for each other.
 //! 2. The locks and the waiting commands are replicated state. They are in checkpoints and
 //!    snapshots, but not in the key-value history or its hashes. Without this rule, a replica would
-//!    forget the locks when it restarts. It would then apply a command that still waits on the
-//!    other replicas.
-//! 3. If an ordinary command needs a lock that is not free, it waits. Otherwise it could change
-//!    data that a part has compared. Waiting commands get their locks in order of arrival, and run
-//!    as soon as an entry releases the locks. Just before a command runs, the store checks again
-//!    the request id, the permissions, the quota, and whether the store is *sealed* (marked as
-//!    deleted). Without this check, the store could apply a repeated request twice.
+//!    forget the locks when it restarts. This replica would then run a command while the other
+//!    replicas still keep the command waiting.
+//! 3. If an ordinary command needs a lock that is not free, it waits. Without this rule, the
+//!    command could change data that a part has compared. Waiting commands get their locks in order
+//!    of arrival, and run as soon as an entry releases the locks. Just before a command runs, the
+//!    store checks again the request id, the permissions, the quota, and whether the store is
+//!    *sealed* (marked as deleted). Without this check, the store could apply a repeated request
+//!    twice.
 //! 4. The command that expires leases never waits for locks. It skips leases that a part uses, and
 //!    the leader later proposes the expiry of these leases again. If the command waited, it could
 //!    end a lease that a new leader has renewed in the meantime.

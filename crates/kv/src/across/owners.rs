@@ -37,9 +37,8 @@ const REMEMBERED_MAX: usize = 4_096;
 /// Maximum number of decisions that the store keeps. The stored results of these transactions take
 /// up to 16 MiB.
 const DECISIONS_MAX: usize = 4_096;
-/// Maximum number of coordinator epochs whose finished transactions the store remembers. The store
-/// counts the epochs of each decision log separately. A coordinator gets a new epoch each time it
-/// starts.
+/// Maximum number of coordinator epochs whose finished transactions the store remembers. The limit
+/// applies separately to each decision log. A coordinator gets a new epoch each time it starts.
 const EPOCHS_MAX: usize = 128;
 /// Maximum number of clients that wait for the answer to one command. If another client arrives,
 /// the store drops the oldest client, which must ask again.
@@ -49,7 +48,8 @@ const CLIENTS_MAX: usize = 32;
 /// advances, because replicated state must not depend on a clock.
 ///
 /// The state machines need the time only to decide when a participant has waited long enough to ask
-/// for an outcome. The leader's node measures that wait instead.
+/// for an outcome. In a store, the leader's node measures this waiting time, so the state machines
+/// need no clock.
 const NO_TIME: Duration = Duration::ZERO;
 
 /// The kind of command that holds locks or waits for them.
@@ -70,19 +70,20 @@ pub(super) enum Role {
 pub(super) struct Owner {
     pub(super) txn: TxnId,
     pub(super) role: Role,
-    /// The position of the command in the order in which the commands asked for their locks. Only
-    /// this order matters, so checkpoints do not store the numbers.
+    /// A sequence number that the command gets when it asks for its locks. Only the order of these
+    /// numbers matters, so checkpoints do not store the numbers themselves.
     pub(super) arrival: u64,
     /// The log position of the command.
     pub(super) slot: Slot,
     pub(super) command: Bytes,
-    /// If the command prepares a part of a transaction, the node that coordinates this transaction.
-    /// 0 if it is unknown.
+    /// The node that coordinates the transaction, or 0 if this node is unknown. Used only if the
+    /// command prepares a part of a transaction.
     pub(super) coordinator: NodeId,
     /// The vote of a prepared part. `None` while the command waits.
     pub(super) vote: Option<Vote>,
     pub(super) clients: Vec<ProposalId>,
-    /// If the command revokes a lease, the keys that this lease had when the command began to wait.
+    /// If the command revokes a lease, this field holds the keys that the lease had when the
+    /// command began to wait.
     pub(super) revoked_keys: Vec<Bytes>,
 }
 
@@ -121,8 +122,8 @@ impl Owner {
         }
     }
 
-    /// The id of an ordinary command in the lock table. The id has the epoch 0, which real
-    /// transactions never have, so the ids cannot collide.
+    /// The id of an ordinary command in the lock table. Real transactions never have the epoch 0,
+    /// so this id cannot collide with the id of a transaction.
     pub(super) fn id_of_command(slot: Slot) -> TxnId {
         TxnId { epoch: Epoch(0), sequence: slot.0 }
     }
@@ -151,7 +152,7 @@ pub(crate) struct Across {
     locks: LockTable,
     /// The commands that hold locks or wait for them.
     owners: FxHashMap<TxnId, Owner>,
-    /// The last number in [`Owner::arrival`].
+    /// The number that was most recently assigned to [`Owner::arrival`].
     arrivals: u64,
     /// A reusable buffer for the effects of `participant`.
     effects: Vec<Effect>,
@@ -269,8 +270,8 @@ impl Across {
         Ok(acquired == Acquired::Granted)
     }
 
-    /// Removes a command and releases its locks. Adds the waiting commands that now have all their
-    /// locks to `granted`.
+    /// Removes a command and releases its locks. If a waiting command now has all its locks, adds
+    /// this command to `granted`.
     pub(super) fn release(&mut self, txn: TxnId, granted: &mut Granted) {
         let Some(owner) = self.owners.remove(&txn) else { return };
         self.bytes -= owner.command.len();
