@@ -41,7 +41,7 @@ impl Inbound for Ignore {
 }
 
 /// Finds the [`Assignment`] of a node that does not belong to a group yet. Meanwhile, this node
-/// answers the other nodes, which ask for its group.
+/// answers when other nodes ask which group it belongs to.
 ///
 /// # Errors
 /// See [`StartError`]. If the time limit expires, the error says what the node was waiting for.

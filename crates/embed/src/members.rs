@@ -165,8 +165,8 @@ impl<M: Machine> Node<M> {
         found.ok().flatten().unwrap_or(Err(MemberError::Incomplete))
     }
 
-    /// The current members. The result includes every change of the members that any node
-    /// acknowledged before this call.
+    /// The current members. If any node has acknowledged a change before this call, the result
+    /// includes that change.
     async fn newest_members(&self) -> Result<(Roster, Membership), RequestError> {
         self.read(|_| ()).await?;
         self.known_members()

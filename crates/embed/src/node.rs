@@ -50,7 +50,8 @@ impl Limits {
     /// limit fails and has no effect.
     ///
     /// The node starts another attempt only if this much time is left before the request times out.
-    /// So without a leader, the caller gets a definite failure instead of an unknown outcome.
+    /// A timeout during an attempt would leave the outcome unknown. With this rule, the caller gets
+    /// a definite failure if the group has no leader.
     pub(crate) fn leaderless(&self) -> Duration {
         self.request_timeout / 4
     }
@@ -73,8 +74,8 @@ impl<M: Machine> Node<M> {
     /// later. After every other error, the command has no effect, now or later.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
         let reply = self.replicate(encode_command(&command)?).await?;
-        // There is no reply if this node did not apply the command itself, but installed a snapshot
-        // that includes the command.
+        // This node may have installed a snapshot that includes the command, instead of applying
+        // the command itself. Then there is no reply.
         self.inner.shared.replies.take(&reply).ok_or(RequestError::Unknown)
     }
 

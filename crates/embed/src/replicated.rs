@@ -190,8 +190,8 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.pending_bytes
     }
 
-    /// Each save writes the whole state. So the next save is due only when the new commands add up
-    /// to at least the size of the state.
+    /// A save is expensive, because it writes the whole state. So the next save is due only when
+    /// the new commands add up to at least the size of the last saved state.
     fn checkpoint_bytes_min(&self) -> usize {
         self.saved_bytes.load(Ordering::Relaxed)
     }

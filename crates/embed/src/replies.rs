@@ -1,4 +1,5 @@
-//! Passes replies from the thread that applies commands to the callers that have proposed them.
+//! The thread that applies a command produces a reply. This module passes the reply to the caller
+//! that has proposed the command.
 //!
 //! The host of the group can pass only bytes to a caller. To avoid encoding each reply, this module
 //! keeps the reply and gives the host a number instead. The caller uses the number to fetch the
@@ -49,8 +50,8 @@ impl<R: Send + 'static> Replies<R> {
         Bytes::from_owner(Ticket { number, kept: Arc::clone(&self.0) })
     }
 
-    /// Removes and returns the reply for `ticket`, a result of [`keep`](Self::keep). `None` if
-    /// there is no such reply.
+    /// Removes and returns the reply for a `ticket` that [`keep`](Self::keep) has returned. `None`
+    /// if there is no such reply.
     pub(crate) fn take(&self, ticket: &Bytes) -> Option<R> {
         let number = <[u8; 8]>::try_from(&ticket[..]).ok()?;
         lock(&self.0).replies.remove(&number)

@@ -8,8 +8,8 @@
 //! A removal must wait if too few other members are running. Meanwhile the member still votes and
 //! can lead, so the roster keeps its address. A caller can still cancel the removal.
 //!
-//! Before the leader removes the member from the membership, it proposes a second command, which
-//! makes the removal *final*. A cancellation succeeds only if it comes before that command in the
+//! The leader makes the removal *final* with a second command, and only then removes the member
+//! from the membership. A cancellation succeeds only if it comes before this second command in the
 //! log.
 
 use std::collections::BTreeMap;
@@ -37,7 +37,8 @@ struct Leaving {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RosterChange {
-    /// Adds the node at an address. If another node has this address, the new node replaces it.
+    /// Adds the node at an address. If another node has this address, the new node replaces that
+    /// node.
     Put { address: String, node: u64 },
     /// Takes a node off the list, unless it is the only node on the list.
     Remove { node: u64 },

@@ -30,8 +30,8 @@ impl Network {
 }
 
 impl Drop for Network {
-    /// Ends all tasks without waiting. By default, a dropped runtime waits for its tasks, which is
-    /// not allowed in async code.
+    /// Ends all tasks without waiting. By default, dropping a runtime blocks until its tasks have
+    /// ended, but async code must not block.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();

@@ -29,8 +29,8 @@ pub(crate) const GROUP: GroupId = GroupId(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Interval at which a node without work checks its connections and its leader.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
-/// Time without a leader after which a node asks the other members whether the group has removed
-/// it.
+/// If a node has no leader for this long, it asks the other members whether it was removed from the
+/// group.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 /// How long this node stays connected to a removed member. The member needs this time to learn of
 /// its removal.
@@ -104,8 +104,8 @@ impl Upkeep {
         });
     }
 
-    /// If this node leads, makes the next change that brings the membership closer to the list of
-    /// members. Returns true if the membership already matches the list, or if this node does not
+    /// On the leader, this method makes the next change that brings the membership closer to the
+    /// roster. Returns true if the membership already matches the roster, or if this node does not
     /// lead.
     async fn is_settled(&self) -> bool {
         let Some(status) = self.handle.status(GROUP).await.filter(|status| status.serving) else {

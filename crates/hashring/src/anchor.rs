@@ -29,8 +29,8 @@ use crate::{
 /// The part of a bucket that lookups use (the paper's `A` and `K`).
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// The number of working buckets (buckets with a node) right after this bucket was removed. 0
-    /// if this bucket has a node.
+    /// The number of buckets that had a node right after this bucket was removed. 0 if this bucket
+    /// has a node.
     removed_at: u16,
     /// The bucket that replaced this bucket in `working`.
     successor: u16,
@@ -80,8 +80,8 @@ impl Anchor {
         let bucket_of = ids.iter().copied().zip(0..).collect();
         ids.resize(capacity, NodeId::default());
         Ok(Self {
-            // Start as if every bucket had a node, and the surplus buckets were then removed,
-            // beginning with the last one.
+            // Build the state that results if every bucket first has a node, and the free buckets
+            // are then removed from last to first.
             buckets: all
                 .clone()
                 .map(|b| Bucket { removed_at: if b < count { 0 } else { b }, successor: b })

@@ -1,9 +1,9 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup & Zadimoghaddam, SODA 2018).
 //!
 //! A [ring](crate::Ring) on which each node has a maximum load, its *bound*:
-//! `⌈(1 + ε) · load · weight / total⌉`. Here `load` is the load of all nodes, `weight` the weight
-//! of this node, and `total` the weight of all nodes. ε is the fraction by which a node's load can
-//! exceed its fair share.
+//! `⌈(1 + ε) · load · weight / total⌉`. Here `load` is the total load of all nodes, `weight` is the
+//! weight of this node, and `total` is the total weight of all nodes. ε is the fraction by which a
+//! node's load can exceed its fair share.
 //!
 //! If a node has reached its bound, further keys go clockwise to the next node with room. The
 //! search visits about `1/ε²` nodes, so a smaller ε makes the search slower.
@@ -21,8 +21,8 @@ use crate::{
     ring::Ring,
 };
 
-/// How far a node's load can exceed its fair share of the total load, in thousandths of the share:
-/// from 1 to 10,000.
+/// How far a node's load can exceed its fair share of the total load. The unit is one thousandth of
+/// the share, and the range is 1 to 10,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Excess(u32);
 
@@ -75,8 +75,8 @@ impl BoundedRing {
     /// The first node clockwise from `key` with room for one more key.
     ///
     /// Some node always has room, because the sum of all bounds exceeds the total load. But that
-    /// node may have no point on the ring. So if the clockwise search fails, this method tries
-    /// every node.
+    /// node may have no point on the ring, if all its points collide with points of other nodes. So
+    /// if the clockwise search fails, this method tries every node.
     fn first(&self, key: KeyHash) -> usize {
         let arcs = self.ring.clockwise(key);
         arcs.chain(0..self.loads.len()).find(|node| self.has_room(*node)).unwrap_or(0)

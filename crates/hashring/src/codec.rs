@@ -19,8 +19,8 @@
 //! - `epoch` is the lowest epoch of all slots. Each slot's epoch is stored as the difference from
 //!   `epoch`, in `width` bits.
 //! - Each slot has one cell per replica. A cell holds the node of this replica, as an index into
-//!   `ids`. If the replica has no node, the cell holds the number `nodes`. Each cell has just
-//!   enough bits to store this number.
+//!   `ids`. If the replica has no node, the cell holds the value of the field `nodes`. Each cell
+//!   has just enough bits to store that value.
 //! - In `bits`, each byte is filled from its lowest bit. Unused bits of the last byte are zero.
 //! - The checksum is the XXH3 hash of all bytes before it.
 
@@ -47,8 +47,8 @@ pub enum DecodeError {
     Format(u8),
     /// The number of bytes does not match the size of the table.
     Length {
-        /// The expected length in bytes, computed from the header. If the header is incomplete, the
-        /// minimum length of any table.
+        /// The expected length in bytes, computed from the header. If the header is incomplete,
+        /// this field holds the minimum length of any table.
         expected: usize,
         /// The number of bytes that were found.
         found: usize,

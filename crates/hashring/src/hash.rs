@@ -1,8 +1,8 @@
 //! The hash functions of this crate. These functions must never change: two programs agree on the
 //! node of a key only if their hashes are equal.
 //!
-//! - A key or a node's name is hashed with XXH3 (64 bits, seed 0, default secret): [`KeyHash::of`].
-//!   XXH3 has been stable since xxHash 0.8.0 and is available in most languages.
+//! - [`KeyHash::of`] hashes a key or a node's name. It uses XXH3 with 64 bits, seed 0 and the
+//!   default secret. XXH3 has been stable since xxHash 0.8.0 and is available in most languages.
 //! - A *draw* is a pseudo-random number that depends on a key and a node. A draw is computed as a
 //!   128-bit product whose two halves are combined by XOR. This takes one multiplication and no
 //!   table.
@@ -82,8 +82,8 @@ pub(crate) fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Converts a draw to a number between 0 and 1, with a precision of 53 bits. The result is never
-/// exactly 0 or 1.
+/// Converts a draw to a number between 0 and 1, with a precision of 53 bits. The result is never 0.
+/// It is rounded up to 1 only if the upper 53 bits of `draw` are all set.
 #[inline]
 pub(crate) fn unit(draw: u64) -> f64 {
     ((draw >> 11) as f64 + 0.5) * (1.0 / (1_u64 << 53) as f64)

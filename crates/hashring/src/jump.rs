@@ -2,9 +2,9 @@
 //!
 //! Buckets are numbered from 0, and only the last one can be removed. When the number of buckets
 //! grows from `n` to `n + 1`, each key either moves to the new bucket, with probability
-//! `1/(n + 1)`, or stays in its bucket. The algorithm does not try every number of buckets: it
-//! directly computes the next number of buckets at which the key moves. This step is a *jump*. So a
-//! lookup takes about `ln n` steps and needs no memory.
+//! `1/(n + 1)`, or stays in its bucket. A lookup follows the moves of the key while the number of
+//! buckets grows. It does not add the buckets one by one, but directly computes the key's next
+//! move. This step is a *jump*. So a lookup takes about `ln n` steps and needs no memory.
 //!
 //! This code gives the same buckets as the paper's code, so it agrees with implementations in other
 //! languages.
@@ -46,8 +46,8 @@ pub fn jump(key: KeyHash, buckets: u32) -> u32 {
 }
 
 /// Maximum number of buckets for which jumps use fixed-point arithmetic instead of the paper's
-/// `f64` arithmetic. Up to this limit, both methods give the same bucket, unless the exact product
-/// is a whole number.
+/// `f64` arithmetic. Each jump computes a product. Up to this limit, both methods give the same
+/// bucket, unless the exact product is a whole number.
 const NEAR: u32 = 1 << 20;
 
 #[inline]

@@ -2,11 +2,11 @@
 //!
 //! Each key has the [`Policy`] of the longest prefix that matches it, or [`Policy::Hash`] if no
 //! prefix matches. With [`Policy::Pin`], the key is in the slot that the policy names, even if the
-//! key has a tag.
+//! key contains a tag such as `{u17}`.
 //!
-//! With [`Policy::Hash`] and [`Policy::Colocate`], the slot is the [hash](KeyHash) of the
-//! *placement key* modulo the number of slots, which is a power of two. The placement key is a part
-//! of the key. The first rule that applies selects the placement key:
+//! With [`Policy::Hash`] and [`Policy::Colocate`], the slot depends on a part of the key, the
+//! *placement key*. The slot is the [hash](KeyHash) of this part, modulo the number of slots. The
+//! number of slots is a power of two. The placement key is the first of the following that exists:
 //!
 //! 1. The tag: the text between the first `{` and the next `}`, if it is not empty. So
 //!    `cart/{u17}/items` and `{u17}` have the same slot.
@@ -83,8 +83,8 @@ impl Slots {
     }
 }
 
-/// The rule that places the keys with a certain prefix. A key's tag (the text between `{` and `}`)
-/// overrides `Hash` and `Colocate`, but not `Pin`.
+/// The rule that places the keys with a certain prefix. A key can contain a *tag*, which is the
+/// text between `{` and `}`. The tag overrides `Hash` and `Colocate`, but not `Pin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Policy {

@@ -36,8 +36,8 @@ impl Machine for Words {
     }
 }
 
-/// Returns a free port on loopback, and never the same port twice. No outgoing connection can take
-/// the port, because operating systems choose outgoing ports from a higher range.
+/// Returns a free loopback port. Each call returns a different port. No outgoing connection can
+/// take the port, because operating systems choose outgoing ports from a higher range.
 fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {

@@ -1,4 +1,4 @@
-//! Lists of peers that name a node twice, or that change between two starts.
+//! Tests in which the list of peers names a node twice, or changes between two starts.
 
 use conclave_embed::{Engine, MemberError, StartError};
 

@@ -6,7 +6,8 @@ use conclave_embed::{Engine, Failure, MemberError, Node};
 
 use crate::fixture::{Group, Words, free_address, put, shut_down, until, within};
 
-/// Calls `change` again as long as a node does not answer, for example during an election.
+/// Calls `change`, and retries if the call fails because a node does not answer. This happens
+/// during an election, for example.
 async fn outcome(change: impl AsyncFn() -> Result<(), MemberError>) -> Result<(), MemberError> {
     within(async {
         loop {
@@ -46,8 +47,8 @@ fn leaving(node: &Node<Words>) -> Vec<String> {
     node.members().into_iter().filter(|member| member.leaves).map(|member| member.address).collect()
 }
 
-/// A group of three nodes, one of which is down. The group has recorded a request to remove the
-/// node `leaves`, but still needs that node's vote.
+/// A group of three nodes, one of which is down. The group has recorded a request to remove a
+/// running node, but still needs that node's vote. The field `leaves` holds that node.
 struct Stuck {
     group: Group,
     stays: Node<Words>,

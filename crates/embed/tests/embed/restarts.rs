@@ -47,8 +47,8 @@ async fn a_lagging_node_gets_a_snapshot() {
     for engine in [Engine::Raft, Engine::Paxos] {
         let (group, mut nodes) = Group::start(3, engine).await;
         shut_down(nodes.split_off(2)).await;
-        // The other nodes keep at most 10 entries for the node that is down. So they must send it a
-        // snapshot.
+        // The node that is down misses 300 entries, but the other nodes keep at most 10 entries for
+        // it. So this node needs a snapshot.
         write_many(&nodes[0], 0, 300).await;
         nodes.push(group.restart(2).await.unwrap());
         assert_eq!(get(&nodes[2], "word 99").await.as_deref(), Some("299"));
@@ -77,8 +77,8 @@ async fn the_log_stays_small_while_commands_arrive() {
     for nth in 0..300 {
         put(&nodes[0], &format!("word {}", nth % 2), &meaning).await;
     }
-    // The test has written 300 MiB. The log keeps less than 24 MiB of commands since the last save,
-    // plus a few files of 16 MiB. The state takes 2 MiB.
+    // The test has written 300 MiB. The commands since the last save take less than 24 MiB. The log
+    // keeps these commands, plus a few files of 16 MiB each. The state takes 2 MiB.
     let directory = group.directory.path().join("0");
     until(|| size_bytes(&directory) < 130 << 20).await;
     shut_down(nodes).await;

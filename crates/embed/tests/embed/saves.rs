@@ -1,4 +1,4 @@
-//! Tests slow saves, and commands that another version of the program has written.
+//! Tests for slow saves, and for commands that another version of the program has written.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -164,7 +164,7 @@ async fn a_value_that_the_encoding_would_change_is_refused() {
     let refused = within(node.propose(Change::Set { limit: Some(None) })).await.unwrap_err();
     assert!(refused.to_string().contains("`limit`"), "{refused}");
 
-    // The first save stops the node.
+    // `Unlimited` sets `limit` to `Some(None)`, so the first save fails and stops the node.
     within(async { while node.propose(Change::Unlimited).await.is_ok() {} }).await;
     let why = within(node.failed()).await.to_string();
     assert!(why.contains("`limit`") && why.contains("Some(None)"), "{why}");

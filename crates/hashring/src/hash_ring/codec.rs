@@ -15,8 +15,8 @@
 //! checksum  8 bytes
 //! ```
 //!
-//! Numbers are little-endian. A text consists of its length, which has 4 bytes, and the text in
-//! UTF-8. The checksum is the XXH3 hash of all bytes before it.
+//! Numbers are little-endian. Each text is stored as a 4-byte length, followed by its UTF-8 bytes.
+//! The checksum is the XXH3 hash of all bytes before it.
 
 use std::{
     error::Error,
@@ -86,8 +86,9 @@ impl<T: Display> HashRing<T> {
 }
 
 impl<T: FromStr> HashRing<T> {
-    /// Decodes a ring that [`Self::encode`] has encoded. The type of the nodes can change, if the
-    /// new type accepts the same texts: for example, a ring of `&str` becomes a ring of `String`.
+    /// Decodes a ring that [`Self::encode`] has encoded. You can decode the nodes as a different
+    /// type, if that type can parse the stored texts. For example, you can decode a ring of `&str`
+    /// as a ring of `String`.
     ///
     /// # Errors
     /// See [`RingDecodeError`].

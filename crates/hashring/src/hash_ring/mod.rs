@@ -33,7 +33,7 @@ use crate::{
 /// Maximum number of removed nodes whose names a ring remembers.
 const FORMER_MAX: usize = 1_000;
 
-/// Maximum weight of a node, in thousandths of a normal node.
+/// Maximum weight of a node, in thousandths. In this unit, a normal node has the weight 1,000.
 const WEIGHT_MAX: u32 = 1_000_000;
 
 /// A hash ring of nodes of the type `T`. Memory: 2 to 3 KB for each node of weight one.
@@ -50,8 +50,8 @@ const WEIGHT_MAX: u32 = 1_000_000;
 /// ```
 #[derive(Clone, Debug)]
 pub struct HashRing<T> {
-    /// First the nodes on the ring, in the order of their ids. Then the draining nodes, in the same
-    /// order.
+    /// The nodes on the ring, followed by the draining nodes. Each of the two parts is sorted by
+    /// id.
     pub(crate) nodes: Vec<(Member, T)>,
     /// `None` if no node is on the ring.
     ring: Option<Ring>,
@@ -131,8 +131,8 @@ impl<T> HashRing<T> {
         }
     }
 
-    /// Adds a node with a name, a weight and a zone. If the ring already has a node with this id,
-    /// the new node replaces it, and the method returns the old node. A draining node gets no keys.
+    /// Adds a node with a name, a weight and a zone. If the ring already has a node with the id of
+    /// `member`, the method replaces that node and returns it. A draining node gets no keys.
     ///
     /// ```
     /// use conclave_hashring::{HashRing, Member, Weight};
@@ -315,8 +315,8 @@ impl<T> HashRing<T> {
     }
 }
 
-/// Checks the weights of all nodes against the limits, because the ring's memory grows with the
-/// weights.
+/// Checks the weights of all nodes against the limits. The limits exist because a ring with higher
+/// weights needs more memory.
 fn check<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), RingError> {
     let mut sum = 0;
     for Member { name, weight, .. } in members {
