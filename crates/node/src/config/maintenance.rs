@@ -15,8 +15,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two comparisons of the members' data.
 const COMPARISON_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum period for which automatic compaction keeps the history. This is also the longest
-/// duration in Go.
+/// Maximum period for which automatic compaction keeps the history. The value equals the maximum of
+/// Go's `time.Duration`.
 const RETENTION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// The maximum size of the data.
@@ -36,7 +36,7 @@ pub enum Quota {
 pub enum AutoCompaction {
     /// All revisions that are at most this old. The duration is greater than zero.
     Periodic(Duration),
-    /// This number of revisions, counted from the newest one. The number is greater than zero.
+    /// A fixed number of the newest revisions. The number is greater than zero.
     Revisions(i64),
 }
 

@@ -71,8 +71,8 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Whether a member starts a new cluster or joins an existing one. Later starts of the member
-/// ignore this setting.
+/// Whether a member starts a new cluster or joins an existing one. This setting matters only at the
+/// first start of the member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
     /// All listed members start together as a new cluster.
@@ -141,8 +141,8 @@ pub struct Config {
     /// Addresses on which the node listens for clients, with gRPC and HTTP. Default:
     /// `http://localhost:2379`.
     pub listen_client_urls: Vec<Url>,
-    /// HTTP-only addresses on which the node listens for clients. If any are set,
-    /// `listen_client_urls` serve only gRPC. Default: none.
+    /// HTTP-only addresses on which the node listens for clients. If this list is not empty, the
+    /// node serves only gRPC on `listen_client_urls`. Default: none.
     pub listen_client_http_urls: Vec<Url>,
     /// Addresses on which the node serves only metrics and health checks. Default: none.
     pub listen_metrics_urls: Vec<Url>,
@@ -163,8 +163,8 @@ pub struct Config {
     /// The domain whose DNS service records (SRV) list the members of a new cluster. Use it instead
     /// of `initial_cluster`. Default: none.
     pub discovery_srv: Option<String>,
-    /// A suffix for the service names that the node looks up in the domain `discovery_srv`: with
-    /// `a`, the node looks up `_etcd-server-a`. Default: none.
+    /// A suffix for the service names that the node looks up in the domain `discovery_srv`. For
+    /// example, if the suffix is `a`, the node looks up `_etcd-server-a`. Default: none.
     pub discovery_srv_name: Option<String>,
     /// The members of a new cluster. Default: only this member.
     pub initial_cluster: Members,
@@ -184,8 +184,8 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// Maximum number of learners. Default: 1.
     pub max_learners: u32,
-    /// If a member does not answer for this time, the cluster replaces the member's replicas of
-    /// stores. With `None`, the cluster never replaces replicas. Only the leader of the catalog
+    /// Time that a member can stay silent before the cluster replaces the store replicas on that
+    /// member. With `None`, the cluster never replaces replicas. Only the leader of the catalog
     /// uses this setting. Default: 15 min.
     pub repair_after: Option<Duration>,
     /// Time between two heartbeats of a leader. Default: 100 ms.
@@ -424,8 +424,8 @@ impl Config {
                 .map(|(name, urls)| format!("{name}={}", url::join(urls)));
             return Err(ConfigError::DuplicateUrl(shown.collect::<Vec<_>>().join(",")));
         }
-        // This check does not use DNS, so it cannot find all differences. If the result depends on
-        // DNS, the node compares the addresses again at its start.
+        // `certainly_differ` does not use DNS, so it can miss a difference. If the result depends
+        // on DNS, the node compares the addresses again during startup.
         if addresses::certainly_differ(listed, &self.initial_advertise_peer_urls) {
             return Err(ConfigError::AdvertiseMismatch {
                 name: self.name.clone(),

@@ -19,7 +19,7 @@ pub(super) struct Settings {
     /// The items of each value that is a YAML list. The items are not joined with commas, because
     /// an item can itself contain a comma.
     lists: BTreeMap<&'static str, Vec<String>>,
-    /// The values of `name` and `data-dir`, parsed as earlier releases parsed them.
+    /// The values of `name` and `data-dir` according to the parsing rules of earlier releases.
     former: BTreeMap<&'static str, String>,
     pub(super) notices: Vec<String>,
 }
@@ -141,8 +141,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Stores the value of `name` or `data-dir` as earlier releases read it. With this value, the
-    /// node finds a directory that an earlier release created.
+    /// Stores the value that `name` or `data-dir` would have in earlier releases. With this value,
+    /// the node finds a directory that an earlier release created.
     pub(super) fn store_former_value(&mut self, flag: &'static Flag, text: &str) {
         if matches!(flag.name, "name" | "data-dir") {
             self.former.insert(flag.name, text.to_owned());

@@ -1,7 +1,7 @@
 //! Collects the settings from the command line, the environment and the configuration file.
 //!
-//! Precedence: a flag overrides a `CONCLAVE_…` variable, which overrides an `ETCD_…` variable,
-//! which overrides the default. As in etcd, a configuration file replaces all other sources. In
+//! The order of precedence, from highest to lowest, is: a flag, a `CONCLAVE_…` variable, an
+//! `ETCD_…` variable, the default. As in etcd, a configuration file replaces all other sources. In
 //! that case, the node logs that it ignores flags and variables.
 
 use std::collections::BTreeMap;

@@ -13,10 +13,10 @@ const MAX_SNAPSHOTS: &str =
 const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. \
                               The default value is enforced, ignoring user input.";
 const PROXY: &str = "etcd has removed the v2 proxy";
-/// Why a member needs no certificate for connections to itself.
+/// The reason why `--client-cert-file` and `--client-key-file` have no effect.
 const OWN_CLIENT: &str = "a member never connects to its own client port";
-/// A checkpoint begins when the changes since the last checkpoint reach this size, in MiB. This is
-/// a macro, because `concat!` accepts only literals.
+/// A checkpoint begins when the changes since the last checkpoint reach this size, in MiB. The size
+/// is a macro because a help text passes it to `concat!`, which does not accept constants.
 macro_rules! checkpoint_mib {
     () => {
         6
@@ -24,9 +24,10 @@ macro_rules! checkpoint_mib {
 }
 /// A checkpoint begins when the changes since the last checkpoint reach this size, in bytes.
 pub(crate) const CHECKPOINT_BYTES: usize = checkpoint_mib!() << 20;
-/// Why conclave lacks etcd's option to compare the members' data after each compaction.
+/// The reason why conclave, unlike etcd, has no option to compare the members' data after each
+/// compaction.
 const COMPARISONS: &str = "members compare all their data at the interval --corrupt-check-time";
-/// Why conclave needs no corruption check when a node starts.
+/// The reason why a node needs no corruption check at startup.
 const CHECKSUMS: &str = "conclave always checks the data that it reads";
 
 const fn served(

@@ -53,8 +53,8 @@ impl Tls {
         self.auto && self.cert_file.is_none()
     }
 
-    /// Whether the settings name a certificate file, either with this member's certificate or with
-    /// the certificates of trusted authorities.
+    /// Whether any certificate file is set. Such a file contains this member's certificate or the
+    /// certificates of trusted authorities.
     pub(crate) fn has_files(&self) -> bool {
         [&self.cert_file, &self.client_cert_file, &self.trusted_ca_file]
             .into_iter()

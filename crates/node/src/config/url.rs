@@ -1,5 +1,5 @@
-//! Parses listen addresses and advertised addresses in the notation of etcd's flags:
-//! `http://host:port`, without a path, or `unix://path`.
+//! Parses the addresses that a member listens on or advertises. As in etcd's flags, the notation is
+//! `http://host:port` or `unix://path`. No path may follow the port.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -154,7 +154,8 @@ impl Url {
     /// Parses a comma-separated list. The result is sorted and has no duplicates.
     ///
     /// # Errors
-    /// Fails if the list is empty, or at the first address that cannot be parsed.
+    /// The list is empty, or an address cannot be parsed. The error names the first invalid
+    /// address.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, UrlError> {
         let mut urls = items(text).map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         if urls.is_empty() {

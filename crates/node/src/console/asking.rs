@@ -1,5 +1,5 @@
-//! Defines *questions*: the requests with which a member gets data for the console from other
-//! members. Each question and each answer contains a message of the public API.
+//! Defines *questions*. A question is a request from one member to another for data that the
+//! console shows. Each question and each answer contains a message of the public API.
 //!
 //! The answering member does not check permissions. Instead, the asking member removes from the
 //! answer whatever its client is not allowed to see.
@@ -29,7 +29,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) enum Topic {
     /// The state of the member.
     State = 0,
-    /// The measurements of the member in the last seconds.
+    /// The member's recent measurements.
     Series = 1,
     /// The busiest prefixes and clients of a store.
     Busy = 2,
@@ -37,7 +37,7 @@ pub(crate) enum Topic {
     Watches = 3,
     /// Which stores the member leads.
     Leads = 4,
-    /// Asks which clients the member has seen for the given leases.
+    /// The clients that granted or renewed the given leases through the member.
     LeaseClients = 5,
 }
 

@@ -19,7 +19,7 @@ use crate::load::Rates;
 /// Maximum number of prefixes, of clients and of stores in an answer.
 const ROWS_MAX: usize = 50;
 
-/// Sums the rates for each key, and returns the busiest keys.
+/// Sums the rates for each prefix, client or store. Returns all sums, the highest first.
 fn busiest<K: Hash + Eq + Ord>(all: impl Iterator<Item = (K, Rates)>) -> Vec<(K, Rates)> {
     let mut sums: HashMap<K, Rates> = HashMap::new();
     for (key, rates) in all {
@@ -34,7 +34,8 @@ fn busiest<K: Hash + Eq + Ord>(all: impl Iterator<Item = (K, Rates)>) -> Vec<(K,
 }
 
 impl Console {
-    /// This member's load: in detail for the store `id`, and as one total for each store in use.
+    /// Returns this member's load: the busiest prefixes and clients of the store `id`, and the
+    /// total load of each store that is in use.
     pub(super) fn own_load(&self, id: u64) -> pb::BusyResponse {
         let now = Instant::now();
         let found = self.serving(id).map(|serving| serving.busy.busiest(now));

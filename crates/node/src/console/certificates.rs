@@ -18,8 +18,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Certificates {
     files: Vec<PathBuf>,
-    /// When the node last read the files, and the earliest expiry time of the certificates in
-    /// milliseconds since 1970.
+    /// The time at which the node last read the files, and the earliest expiry time that it found.
+    /// The expiry time is in milliseconds since 1970.
     last: Mutex<Option<(Instant, u64)>>,
 }
 

@@ -1,5 +1,5 @@
-//! Lists keys and folders (key prefixes that end with a separator such as `/`), and the changes of
-//! a key.
+//! Lists keys, folders and the changes of a key. A folder is a key prefix that ends with a
+//! separator such as `/`.
 
 use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
@@ -14,8 +14,8 @@ use super::ConsoleService;
 use super::paging::{excerpt_bytes_max, numbers, page_of_key, revision_and_key, rows_max};
 use crate::auth::Credentials;
 
-/// Maximum number of attempts to list the keys at the newest revision. The listing starts again if
-/// a compaction removes its revision in the meantime.
+/// Maximum number of attempts to list the keys at the newest revision. If a compaction removes that
+/// revision during an attempt, the listing starts again.
 const ATTEMPTS_MAX: usize = 8;
 
 fn check_length(name: &str, bytes: &Bytes) -> Result<(), Status> {

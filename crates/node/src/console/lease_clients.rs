@@ -11,7 +11,7 @@ use super::asking::Topic;
 use super::{Console, ConsoleService};
 
 /// Maximum number of leases in one question to another member. The limit keeps the message below
-/// the maximum size. For further leases, the console shows no client.
+/// the maximum size. The console shows no client for the leases beyond this limit.
 const LEASES_MAX: usize = 5_000;
 
 /// Asks another member which clients it has seen for these leases.

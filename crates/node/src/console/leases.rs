@@ -1,4 +1,4 @@
-//! Lists leases with their keys, which are deleted when the lease ends.
+//! Lists leases with their keys. When a lease ends, the server deletes its keys.
 
 use std::time::Duration;
 

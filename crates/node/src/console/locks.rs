@@ -62,7 +62,8 @@ impl ConsoleService {
             let mut queues = Vec::new();
             for folder in folders.by_ref().take(locks_max) {
                 let found = queue(reader, folder, 1 + waiting_max)?;
-                // A queue can have become empty since the search for the folders.
+                // The queue may be empty now, although it had keys when `known_locks` found its
+                // folder.
                 let Some(owner) = found.kvs.first() else { continue };
                 let held = serving.known_locks.held_since(reader, folder, owner.create_revision)?;
                 queues.push((folder.clone(), found, held));
@@ -70,8 +71,8 @@ impl ConsoleService {
             Ok((queues, folders.next().cloned()))
         };
         let (queues, next) = self.serving.blocking(search).await?;
-        // Add the current revision now to the timeline, which records when revisions were created.
-        // Without this, the newest changes would have no timestamp for up to a second.
+        // The timeline records when revisions were created, but it can be up to a second behind.
+        // Add the current revision now, so that the newest changes also have a timestamp.
         self.serving.timeline.record(now_ms(), self.serving.backend.reader().revision());
         let entries = queues.iter().flat_map(|(_, queue, _)| &queue.kvs);
         let leases: Vec<i64> = entries.map(|kv| kv.lease).collect();

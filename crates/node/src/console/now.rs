@@ -91,9 +91,9 @@ impl Console {
         peers.iter().any(|peer| peer.id == member && peer.connected)
     }
 
-    /// Returns the state of this member. Here, `clock_ahead_ms` holds the absolute time of this
-    /// member's clock. The requesting member turns it into a difference by subtracting its own
-    /// time.
+    /// Returns the state of this member. In the result, `clock_ahead_ms` holds the absolute time of
+    /// this member's clock. The requesting member subtracts its own time to get the difference
+    /// between the clocks.
     pub(super) async fn own_state(&self) -> pb::MemberState {
         let cached = self.state.lock().clone().filter(|(at, _)| at.elapsed() < CACHED_FOR);
         let state = match cached {

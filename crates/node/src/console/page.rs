@@ -114,7 +114,7 @@ fn content_type(name: &str) -> &'static str {
 }
 
 /// Whether `path` is also served on the metrics addresses. These addresses are often less protected
-/// than the client port. So on them, the console shows only the state of the cluster.
+/// than the client port. So the console shows only the state of the cluster on these addresses.
 pub(crate) fn is_served_with_metrics(path: &str) -> bool {
     let calls =
         ["/v3/console/caller", "/v3/console/now", "/v3/console/series", "/v3/auth/authenticate"];

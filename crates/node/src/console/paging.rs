@@ -25,13 +25,13 @@ pub(super) fn rows_max(limit: u32) -> Result<usize, Status> {
     checked("limit", if limit == 0 { ROWS_DEFAULT } else { limit }, ROWS_MAX)
 }
 
-/// Returns the maximum number of details in each row of the answer, such as the keys of a lease. By
-/// default, a row has no details.
+/// Returns the maximum number of details in each row of the answer. For example, the details of a
+/// lease are its keys. By default, a row has no details.
 pub(super) fn details_max(name: &str, limit: u32) -> Result<usize, Status> {
     checked(name, limit, ROWS_MAX)
 }
 
-/// Returns the number of bytes at which the answer cuts off each value.
+/// Returns the maximum number of bytes that the answer shows of each value.
 pub(super) fn excerpt_bytes_max(limit: u32) -> Result<usize, Status> {
     checked("value_limit", limit, EXCERPT_BYTES_MAX)
 }

@@ -1,4 +1,4 @@
-//! Lists the stores of the cluster, and the nodes that have their replicas.
+//! Lists the stores of the cluster. For each store, shows which nodes have a replica.
 
 use std::collections::HashMap;
 

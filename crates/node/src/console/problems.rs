@@ -133,7 +133,8 @@ fn silent(name: &str, member: &pb::MemberNow, findings: &mut Findings) {
         );
     }
     if member.error.ends_with(UNREPORTED) {
-        // During an upgrade, it is normal that a member runs an older version.
+        // Do not warn about a member that runs an older version, because this is normal during an
+        // upgrade.
         if member.error != OLDER {
             findings.add(
                 WARNING,

@@ -78,7 +78,7 @@ impl Console {
             }
         };
         tokio::select! {
-            // An error means that the server for clients (`Front`) was dropped.
+            // `wait_for` returns an error if `Front`, the server for clients, was dropped.
             _ = stopping.wait_for(|stopping| *stopping) => {}
             () = measuring => {}
         }

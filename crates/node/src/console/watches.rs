@@ -10,8 +10,8 @@ use super::{Console, ConsoleService, count};
 use crate::load::Connected;
 
 impl Console {
-    /// Returns a page of the watches on this member. The parameter `page` contains the last watch
-    /// of the previous page.
+    /// Returns a page of the watches on this member. `request.page` identifies the last watch of
+    /// the previous page.
     pub(super) fn own_watches(
         &self,
         store: u64,

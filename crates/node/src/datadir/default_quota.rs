@@ -3,10 +3,10 @@
 //! Usually a store is exempt from the default quota if it already exceeds the quota when the member
 //! starts. Such a store probably comes from a version without quotas.
 //!
-//! But a store can also outgrow the quota before the leader raises the first alarm, for example
-//! because the alarm needs an answer from every member. So when the store is almost full, the
-//! members record that the quota applies. With this record, the store does not become exempt after
-//! a restart or a change of the leader.
+//! But a store can also outgrow the quota before the leader raises the first alarm. For example,
+//! the first alarm needs an answer from every member, and one member may be down. So when the store
+//! is almost full, the members record that the quota applies. With this record, the store does not
+//! become exempt after a restart or a change of the leader.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
