@@ -153,7 +153,7 @@ struct Replica {
 #[derive(Serialize)]
 struct List {
     stores: Vec<Store>,
-    /// Empty if the stores have no domain.
+    /// The DNS domain under which each store has a host name. Empty if no domain is set.
     domain: String,
 }
 
@@ -269,8 +269,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let upload = Upload { store: request, file: file.into(), bump_revision };
         let store = block_on(async {
             let client = client(arguments).await?;
-            // First check with a short call that a member answers. If none does, the upload would
-            // fail only after its long timeout.
+            // First send a short request, to check that a member answers. If no member answered,
+            // the upload would fail only after its long timeout.
             all(&client).await?;
             upload.send(&client).await
         })?;

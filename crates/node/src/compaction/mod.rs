@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::schedule::Schedule;
 use crate::{auth, config::AutoCompaction, group::Group};
 
-/// Compacts the history of a group whenever a compaction is due. Runs until the task is aborted. A
-/// compaction that takes longer than `patience` fails, and the leader repeats it. The log lines
-/// have the same texts as in etcd.
+/// Compacts the history of a group whenever a compaction is due. Runs until the task is aborted. If
+/// a compaction takes longer than `patience`, it counts as failed, and the leader repeats it. This
+/// function logs the same messages as etcd.
 pub(crate) async fn compact_regularly(group: Group, retention: AutoCompaction, patience: Duration) {
     let mode = match retention {
         AutoCompaction::Periodic(_) => "periodic",
@@ -71,8 +71,8 @@ pub(crate) enum Failure {
     Late,
 }
 
-/// Compacts the history of a group up to a revision. Fails after `patience`. Even then, the
-/// compaction may still take effect.
+/// Compacts the history of a group up to a revision. Fails if there is no answer within the time
+/// `patience`. Even then, the compaction may still take effect.
 pub(crate) async fn compact(
     group: &Group,
     revision: i64,

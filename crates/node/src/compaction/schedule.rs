@@ -77,8 +77,8 @@ impl Schedule {
         Some(due)
     }
 
-    /// Records that a compaction is complete. Do not call this after a failed compaction. Without
-    /// this call, the next tick again returns a revision to compact.
+    /// Records that a compaction is complete. Do not call this function after a failed compaction.
+    /// The compaction then stays due, so the next tick again returns a revision to compact.
     pub(crate) fn completed(&mut self, revision: i64) {
         (self.compacted, self.ticks) = (revision, 0);
     }

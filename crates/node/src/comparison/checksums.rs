@@ -72,7 +72,8 @@ impl Checksums {
     /// checksum.
     pub(super) fn at(&self, mark: Slot, after: &Bytes) -> Option<Progress> {
         // Call `applied` before `last_mark`. In the reverse order, this member could apply the mark
-        // between the two calls, and the mark would seem to be lost.
+        // between the two calls. The mark would then be applied but not found, so this function
+        // would wrongly return `None`.
         let has_applied = self.group.applied() >= mark;
         let mut last = self.last.lock();
         if let Some(calculation) = last.as_ref().filter(|last| last.mark == mark) {
@@ -146,8 +147,8 @@ impl Calculation {
     }
 
     fn progress(&self) -> Option<Progress> {
-        // Check whether the task has ended before you look for its result. A task that has ended
-        // without a result has panicked.
+        // First check whether the task has ended, and only then look for its result. A task that
+        // has ended without a result has panicked.
         let has_ended = self.task.is_finished();
         match self.checksum.get() {
             Some(checksum) => checksum.as_ref().map(|checksum| Progress::Done(checksum.value)),
@@ -218,8 +219,8 @@ mod tests {
 
     use super::*;
 
-    /// A store whose checksum takes two steps to calculate. The checksum belongs to slot 3 of the
-    /// log, after all data.
+    /// A store with enough data for two steps of the calculation. The mark is in slot 3 of the log,
+    /// after all writes.
     fn marked() -> Reader {
         let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
         let (mut machine, reader) = Machine::open(store, Options::default()).unwrap();

@@ -22,8 +22,8 @@
 //! 2. The leader raises an alarm only if two consecutive comparisons of the same data have the same
 //!    result.
 //! 3. After the fenced members have stopped, the others can still elect a leader and commit writes.
-//!    To ensure this, the leader ignores the checksums of unreachable members, which may have
-//!    failed.
+//!    An unreachable member may have failed, so the leader cannot rely on it and ignores its
+//!    checksum.
 //! 4. The alarm never fences the only voter of a cluster, because no other voter has the data.
 
 mod checksums;
@@ -142,7 +142,7 @@ impl Comparison {
     async fn lead(&self, ballot: Ballot) {
         if let Some(status) = self.group.status().await {
             // If this member is the only voter, as after `--force-new-cluster`, end its `CORRUPT`
-            // alarm. No other member is left to show that its data is wrong.
+            // alarm. No other voter is left that could prove this member wrong.
             self.change_alarms(ballot, &self.judge_alone(&status.config)).await;
         }
         let Some(interval) = self.interval else { return pending().await };
@@ -175,8 +175,9 @@ impl Comparison {
     }
 
     /// Compares all data once, but stops at the first part in which a member has wrong data.
-    /// Returns the members with wrong data; the caller must replace them. For all other members,
-    /// raises or ends alarms as needed. Returns `None` if the comparison has failed.
+    /// Returns the members with wrong data. The caller must replace the replicas of these members.
+    /// For all other members, raises or ends alarms as needed. Returns `None` if the comparison has
+    /// failed.
     ///
     /// Call this only while this member leads in `ballot`, and drop the future when this leadership
     /// ends.

@@ -19,7 +19,7 @@ const FAILURES_MAX: u32 = 10;
 pub(super) struct Round {
     /// The last key that the earlier parts covered. Empty during the first part.
     after: Bytes,
-    /// The members that agree in all earlier parts. `None` before the first part.
+    /// The members that agreed with a quorum in all earlier parts. `None` before the first part.
     agreeing: Option<BTreeSet<NodeId>>,
     /// The findings of the last attempt to compare the current part.
     before: Option<Findings>,
@@ -61,8 +61,8 @@ impl Round {
     /// Returns `None` if the members must compare this part again, for one of two reasons:
     ///
     /// - A member differs, but no previous attempt confirms this result.
-    /// - A member has no checksum, although it agreed in all earlier parts. This member gets a
-    ///   second chance to send its checksum.
+    /// - A member has no checksum, although it agreed with a quorum in all earlier parts. Such a
+    ///   member gets a second chance to send its checksum.
     pub(super) fn add(
         &mut self,
         mut findings: Findings,
@@ -76,7 +76,7 @@ impl Round {
         }
         let agreed = self.agreeing.take();
         let agrees = |node: &NodeId| agreed.as_ref().is_none_or(|agreed| agreed.contains(node));
-        // The alarm about a member ends only if this member agrees in all parts.
+        // A member's alarm ends only if the member agrees with a quorum in all parts.
         findings.retain(|node, finding| *finding != Finding::Agrees || agrees(node));
         *self = Self::default();
         if let Some(after) = last_key {

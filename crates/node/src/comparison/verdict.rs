@@ -26,8 +26,8 @@ pub(super) type Findings = BTreeMap<NodeId, Finding>;
 /// commit writes without the others. The cluster can then continue even if all other members must
 /// stop.
 ///
-/// To prove another member wrong, at least two voters must agree. If a single voter differs from a
-/// learner, either of them can be wrong.
+/// A member counts as wrong only if it differs from at least two voters that agree with each other.
+/// If a single voter differs from a learner, either of them can be wrong.
 ///
 /// The function ignores members for which `is_active` returns false. They may have failed since
 /// they sent their checksums, and a failed member cannot keep the cluster running.
@@ -160,7 +160,8 @@ mod tests {
             let is_active = |replica| replica != ReplicaId(failed);
             judge(&voters(3), NodeId(1), is_active, &checksums)
         };
-        // Member 2 has failed. If member 3 also stopped, the leader would be alone.
+        // Member 2 has failed. So member 3 must not be fenced, because the leader would then be
+        // alone.
         assert_eq!(judged(2), Findings::from([(NodeId(3), Differs)]));
         assert_eq!(judged(3), Findings::from([(NodeId(1), Agrees), (NodeId(2), Agrees)]));
     }

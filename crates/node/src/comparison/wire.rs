@@ -16,7 +16,7 @@ struct Envelope {
     comparison: Option<Question>,
 }
 
-/// Asks for the checksum of a part of the receiver's state at a *mark*, which is a log entry at
+/// Asks the receiver for the checksum of one part of its data at a *mark*. A mark is a log entry at
 /// which all members calculate their checksums.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Question {

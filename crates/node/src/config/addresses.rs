@@ -167,7 +167,7 @@ pub(crate) fn certainly_differ(left: &[Url], right: &[Url]) -> bool {
 /// not resolve, this function retries it until `limit` has passed.
 ///
 /// # Errors
-/// The name that did not resolve, and the reason.
+/// Returns the name that did not resolve, and the reason.
 pub(crate) async fn resolve_to_same(
     resolver: &dyn Resolver,
     left: &[Url],

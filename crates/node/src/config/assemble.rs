@@ -201,8 +201,9 @@ impl Config {
 }
 
 /// Returns the data directory. An earlier release may have derived a different path from the same
-/// settings: it did not trim whitespace, and it read `010` in a configuration file as 10. If only
-/// that older directory exists, this function returns it, so that the node keeps its data.
+/// settings. That release did not trim whitespace, and it converted the text `010` in a
+/// configuration file to `10`. If only the older directory exists, this function returns it, so
+/// that the node keeps its data.
 fn existing_data_dir(settings: &Settings) -> PathBuf {
     let data_dir = settings.data_dir();
     match settings.former_data_dir() {

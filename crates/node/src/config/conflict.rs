@@ -32,7 +32,8 @@ pub(crate) enum Conflict {
         "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
     )]
     UncheckedMembers(&'static str),
-    /// Two flags that restrict the names in certificates are set, but only one of them is allowed.
+    /// One flag restricts the common names in certificates, and another flag restricts the host
+    /// names. Only one of these flags may be set.
     #[error("--{0} and --{1} are mutually exclusive: remove one of them")]
     TwoKindsOfNames(&'static str, &'static str),
     /// The versions or cipher suites of TLS are invalid, or a file for TLS cannot be used.

@@ -93,7 +93,7 @@ pub enum ConfigError {
         r#source: std::io::Error,
     },
     /// The configuration file is not a YAML mapping of settings. This variant also reports an
-    /// invalid combination of settings from any source.
+    /// invalid combination of settings, even if the settings do not come from a file.
     #[error("{}{reason}", malformed_file(.path))]
     FileForm {
         /// The path of the file. Empty if the error is not about a file's content.
@@ -158,10 +158,11 @@ pub enum ConfigError {
         "couldn't find local name {0:?} in the initial cluster configuration: correct --name, or add the name to --initial-cluster"
     )]
     NotAMember(String),
-    /// The list of members contains an address twice, for one member or for two members.
+    /// The list of members contains an address twice. Either one member repeats the address, or two
+    /// members share it.
     #[error("initial cluster {0} has duplicate url: use each url only once")]
     DuplicateUrl(String),
-    /// The list of members and the advertised addresses differ.
+    /// This member's addresses in the list of members differ from the addresses that it advertises.
     #[error(
         "--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}: use the same urls in both"
     )]

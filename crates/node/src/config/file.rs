@@ -43,7 +43,7 @@ const SECTION_KEYS: &[(&str, &str)] = &[
 /// Reads a file into the settings.
 ///
 /// # Errors
-/// The file cannot be read or is malformed, or one of its settings is invalid.
+/// Fails if the file cannot be read or is malformed, or if one of its settings is invalid.
 pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigError> {
     let malformed = |reason: String| ConfigError::FileForm { path: path.to_owned(), reason };
     let bytes = std::fs::read(path)
@@ -106,7 +106,7 @@ fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
 }
 
 /// Returns a hint about the first line that contains a no-break space. This character looks like a
-/// space, but YAML treats it as a letter, which causes errors that are hard to find.
+/// space, but YAML treats it as a letter. The resulting errors are hard to find.
 fn hint(text: &str) -> String {
     let line = text.lines().position(|line| line.contains('\u{a0}'));
     line.map_or_else(String::new, |line| {
@@ -168,7 +168,8 @@ impl OriginalScalar<'_> {
         value.map_or(Cow::Borrowed(self.text), Cow::Owned)
     }
 
-    /// The value as earlier releases read it. For example, they read `010` as 10.
+    /// Returns the value that earlier releases derived from this scalar. For example, they read
+    /// `010` as 10.
     fn former(&self) -> Cow<'_, str> {
         match Scalar::parse_from_cow(self.text.into()) {
             Scalar::Boolean(value) if self.plain => value.to_string().into(),

@@ -150,7 +150,7 @@ impl Flag {
     /// Checks the form of a value.
     ///
     /// # Errors
-    /// A description of the expected form.
+    /// If the value is malformed, returns a description of the expected form.
     pub(super) fn check(&self, value: &str) -> Result<(), String> {
         let is_signed = SIGNED.contains(&self.name);
         let is_valid = is_signed && parse_number(value).is_some() || self.kind.accepts(value);
@@ -179,15 +179,15 @@ impl Flag {
         Ok(())
     }
 
-    /// The environment variable for this flag, for example `CONCLAVE_DATA_DIR`. Its name starts
-    /// with `prefix`.
+    /// The environment variable for this flag, for example `CONCLAVE_DATA_DIR`. The variable's name
+    /// starts with `prefix`.
     #[must_use]
     pub fn variable(&self, prefix: &str) -> String {
         variable(self.name, prefix)
     }
 }
 
-/// The environment variable for `flag`. Its name starts with `prefix`.
+/// The environment variable for `flag`. The variable's name starts with `prefix`.
 pub(super) fn variable(flag: &str, prefix: &str) -> String {
     format!("{prefix}{}", flag.replace('-', "_").to_ascii_uppercase())
 }

@@ -33,7 +33,8 @@ pub fn nearest(name: &str) -> Option<&'static str> {
     let names = FLAGS.iter().map(|flag| flag.name).chain(["help", "version"]);
     let distance_max = |known: &str| 1 + known.len() / 5;
     names
-        // The distance is at least the difference of the lengths, which is much cheaper to compute.
+        // Compare the lengths first, because that is much cheaper. The distance between two names
+        // is at least the difference of their lengths.
         .filter(|known| name.len().abs_diff(known.len()) <= distance_max(known))
         .map(|known| (distance(name, known), known))
         .filter(|&(distance, known)| distance <= distance_max(known))

@@ -24,7 +24,7 @@ const GATES: &[(&str, &str)] = &[
 /// Returns the first unsupported feature that the gates in `list` enable.
 ///
 /// # Errors
-/// Why the list cannot be parsed.
+/// If the list cannot be parsed, returns the reason.
 pub(super) fn missing(list: &str) -> Result<Option<&'static str>, String> {
     for item in items(list) {
         let (name, open) = read(item)?;

@@ -8,8 +8,8 @@ use super::table::{IGNORED, RENAMED};
 /// The etcd release whose API this server implements. `Status`, `/version` and the metrics report
 /// this release.
 ///
-/// This is a version of etcd and not of conclave, because clients use it to decide which features
-/// the server has.
+/// Clients use this number to decide which features the server has. So the number is a version of
+/// etcd, not of conclave.
 pub const API_VERSION: &str = "3.7.1";
 
 /// The cluster version that belongs to [`API_VERSION`].

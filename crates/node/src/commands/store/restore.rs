@@ -1,6 +1,6 @@
 //! `conclave store restore`: creates all stores whose back-ups are in a directory.
 //!
-//! The members write these files with `--backup-dir` (`crate::stores`):
+//! If `--backup-dir` is set, the members write the following files (see `crate::stores`):
 //! ```text
 //! stores/catalog-MEMBER-TIME.json         the list of all stores except `default`
 //! stores/NAME.ID/backup-MEMBER-TIME.db    the data of one store
@@ -91,7 +91,7 @@ fn newest(directory: &Path, prefix: &str, ending: &str) -> io::Result<Option<(St
     Ok(files.into_iter().max())
 }
 
-/// Finds the domain of the stores, and the newest back-up of each store.
+/// Finds the DNS domain of the stores, and the newest back-up of each store.
 ///
 /// The result contains the stores in the newest list (`catalog-*.json`). For a store that has
 /// back-ups but is not in the list, the time of its newest back-up decides:
@@ -104,8 +104,8 @@ fn newest(directory: &Path, prefix: &str, ending: &str) -> io::Result<Option<(St
 /// have used the id for another store.
 ///
 /// # Errors
-/// A file or a directory cannot be read. The kind of the error is `NotFound` if there are no
-/// back-ups.
+/// Fails if a file or a directory cannot be read. The kind of the error is `NotFound` if there are
+/// no back-ups.
 fn find(directory: &Path) -> io::Result<(Option<String>, Vec<Found>)> {
     let (listed_at, list) = match newest(directory, "catalog-", ".json")? {
         Some((time, file)) => {
@@ -283,8 +283,8 @@ mod tests {
             fs::write(root.path().join(&file), "").unwrap();
             root.path().join(file)
         };
-        // The directory also has a back-up from an earlier cluster, in which `b` had the id that
-        // `a` has now.
+        // The directory also has a back-up from an earlier cluster. In that cluster, `b` had the id
+        // 16, which now belongs to `a`.
         back_up("b.16", 1);
         let b = back_up("b.17", 20);
         let found = find(root.path()).unwrap().1;

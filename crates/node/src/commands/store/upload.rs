@@ -32,7 +32,7 @@ impl Upload {
     /// Sends the snapshot, and waits until the store serves clients.
     ///
     /// # Errors
-    /// The file is not an intact snapshot, or the cluster refuses the store.
+    /// Fails if the file is not an intact snapshot, or if the cluster refuses to create the store.
     pub(super) async fn send(self, client: &Client) -> Result<pb::Store, Failure> {
         SnapshotFile::open(&self.file, HashCheck::Required)?;
         let client = client.with_timeout(UPLOAD_TIMEOUT);

@@ -38,7 +38,8 @@ pub(super) const COMMAND: Command = Command {
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time to wait for an answer from the cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length of the recent period for which the view shows the load of each member.
+/// The view shows each member's load during a period of this length. The period ends at the current
+/// time.
 const RECENT: Duration = Duration::from_secs(5);
 
 /// The answers of the members.

@@ -122,8 +122,8 @@ impl View {
                 .iter()
                 .map(|of| (of.address.clone(), of.reads_per_second, of.writes_per_second)),
         );
-        // With only one store, the table of the stores would repeat the load of the cluster. So
-        // leave it out.
+        // If there is only one store, its load is the load of the whole cluster. So leave out the
+        // table of stores.
         let stores = busy.stores.iter().filter(|_| busy.stores.len() > 1);
         view.rates(
             ["STORE", "READS/S", "WRITES/S"],
