@@ -4,8 +4,8 @@
 //! - `g`, escaped key, revision (8 bytes, big-endian): a generation, which is the result of one
 //!   change of a key. For a deletion, the stored value is tag 0 and the operation index. For a put,
 //!   it is tag 1, operation index, creation revision, version, lease, and then the key's value.
-//! - `h`, revision, operation index: a list of the keys that changed from this operation on, see
-//!   [`history`](crate::history).
+//! - `h`, revision, operation index: a list of changed keys that starts with the change of this
+//!   operation. See [`history`](crate::history).
 //! - `n`, escaped key: the newest generation of a key that exists. The value has one of three
 //!   forms:
 //!   - tag 1, modification revision, creation revision, version, lease;
@@ -14,12 +14,13 @@
 //!     generation, which has no pair under `g` ([`generations`](crate::generations)).
 //! - `o`, client (16 bytes), sequence (8 bytes, big-endian): the outcome of a client's request, an
 //!   encoded reply.
-//! - `r`, client (16 bytes): a client whose requests have stored outcomes. The value is the slot of
-//!   the client's last request, and then the sequence numbers of these requests in ascending order.
-//!   Each sequence number after the first is stored as the difference from the previous one.
+//! - `r`, client (16 bytes): a client whose requests have stored outcomes. The value begins with
+//!   the slot of the client's last request. The sequence numbers of the stored outcomes follow, in
+//!   ascending order. Each sequence number after the first is stored as the difference from the
+//!   previous one.
 //! - `t`, lease (8 bytes, big-endian, sign bit inverted): a lease. The value is the slot of its
 //!   grant, its time to live in seconds, and the remaining seconds that the leader last recorded in
-//!   the log; 0 means the full time.
+//!   the log. If the remaining seconds are 0, the lease has its full time to live.
 //! - `ur`, name: a role. `us`: the data that concerns all users. `uu`, name: a user. The values are
 //!   messages of `conclave/auth.proto`.
 //! - `x`, number (4 bytes, big-endian): a record about transactions across stores, a
@@ -30,9 +31,9 @@
 //! `00 ff`, and `00 00` marks the end of the key. If a key changes several times in one revision,
 //! only the last generation is stored.
 //!
-//! The pairs under `n` are the *index*. The index also stores values of at most
-//! [`INDEXED_BYTES_MAX`] bytes. So the newest values of a range of keys are in adjacent pairs, even
-//! if the keys have many generations.
+//! The pairs under `n` are the *index*. An index entry includes the key's value if this value has
+//! at most [`INDEXED_BYTES_MAX`] bytes. So the newest values of a range of keys are in adjacent
+//! pairs, even if the keys have many generations.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_consensus::Slot;
@@ -45,7 +46,7 @@ use crate::request_id::{ClientId, RequestId};
 /// of one key. Snapshots also use this layout, because every released version can read it.
 pub(crate) const FORMAT_OF_SNAPSHOTS: u32 = 4;
 /// The layout in which a newly created key (version 1) can be stored only in the index. A store
-/// switches to this layout with its first checkpoint that is allowed to store keys in this way.
+/// switches to this layout as soon as one of its checkpoints is allowed to write keys in this way.
 ///
 /// This layout existed before Conclave had feature levels, so it needs no level. Any newer layout
 /// must belong to a [`Feature`](crate::feature::Feature), and must not be written below that
@@ -266,8 +267,9 @@ pub(crate) fn index_beside_generation(stored: Bytes) -> Result<Bytes, StateError
 /// Maximum number of bytes that [`put_index`] or [`put_alone`] writes.
 pub(crate) const INDEX_BYTES_MAX: usize = 1 + 4 * 10 + INDEXED_BYTES_MAX;
 
-/// Decodes a value of the index. Returns the revisions, the version and the lease, and the offset
-/// of the key's value in `stored`. The offset is `None` if the value was too large for the index.
+/// Decodes a value of the index. Returns the revisions, the version and the lease. Also returns the
+/// offset of the key's value in `stored`. The offset is `None` if the value was too large for the
+/// index.
 pub(crate) fn read_index(stored: &[u8]) -> Result<(Numbers, Option<usize>), StateError> {
     let mut rest = stored;
     let tag = rest.try_get_u8().map_err(|_| damaged("an index entry is empty"))?;

@@ -1,9 +1,9 @@
 //! Keeps the leases that a group has granted, and the keys attached to each lease.
 //!
 //! All replicas have the same leases, and no replica uses a clock to end them: a lease ends only by
-//! a command in the log. The leader finds out when a lease expires ([`Lessor`](crate::Lessor)).
-//! Only two durations are replicated: the granted time to live, and the remaining time that the
-//! leader last recorded in the log.
+//! a command in the log. The leader uses a [`Lessor`](crate::Lessor) to find expired leases. Only
+//! two durations are replicated: the granted time to live, and the remaining time that the leader
+//! last recorded in the log.
 //!
 //! # Rules
 //!
@@ -17,8 +17,9 @@
 //! # Storage
 //!
 //! A lease takes about 120 bytes of memory. Each attached key takes about 50 bytes plus its length.
-//! Each checkpoint writes the records of changed leases to the engine. The attached keys are
-//! restored from the index of keys.
+//! Each checkpoint writes the records of changed leases to the engine. These records do not list
+//! the attached keys. When the store loads its state, it reads the lease of each key from the
+//! index.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -74,8 +75,8 @@ pub enum LeaseChange {
     Ended(Granted),
 }
 
-/// An observer that is told when leases are granted or end. The observer is called after readers
-/// can see the changes. It runs on the apply thread, so it must not block.
+/// An observer that is notified of the grant and the end of leases. The observer is called after
+/// readers can see the changes. It runs on the apply thread, so it must not block.
 pub trait LeaseObserver: Send + Sync + std::fmt::Debug {
     /// Called after leases were granted or have ended. The changes are in the order in which they
     /// were applied, and include changes that are replayed at startup. Changes that come from a
@@ -259,8 +260,9 @@ impl Leases {
         self.changed.len() * CHANGE_COST_BYTES
     }
 
-    /// Returns the changed lease records for a checkpoint, in ascending key order. `None` removes a
-    /// record from the state engine. The next call returns only later changes.
+    /// Returns the changed lease records for a checkpoint, in ascending key order. A value of
+    /// `None` means that the checkpoint must remove the record from the state engine. The next call
+    /// returns only later changes.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();

@@ -15,10 +15,11 @@
 //! # Invariants
 //!
 //! 1. A lease never ends early. Under one leader, a lease lasts at least its *full time* (the
-//!    granted time to live) after the last answered renewal. A new leader gives each lease the time
-//!    in its checkpoint, or the full time if there is no checkpoint. In both cases, the leader adds
-//!    the `extension` of [`new`](Lessor::new). The extension covers the last renewals that the
-//!    previous leader answered.
+//!    granted time to live) after the last answered renewal. Under a new leader, each lease starts
+//!    with the remaining time from the lease's checkpoint. A lease without a checkpoint starts with
+//!    its full time. In both cases, the leader adds the `extension` of [`new`](Lessor::new). This
+//!    extra time is needed because the new leader does not know the last renewals that the previous
+//!    leader answered.
 //! 2. An expiring lease is not renewed. A client that wants to renew the lease waits until the
 //!    lease has ended, or until the proposal to end it has certainly failed.
 //! 3. The checkpoint of a lease can be shorter than the full time. Such a lease is renewed only
@@ -42,9 +43,9 @@
 //!                    ▲        renew()            │                       │
 //!                    └───────────────────────────┘◄──────────────────────┘ not_expired(), unless in doubt
 //! ```
-//! The leader proposes commands that record checkpoints and commands that end leases. Propose only
-//! one command at a time, of either kind, and only in the lessor's ballot. This keeps the commands
-//! in the log in the order in which they were proposed.
+//! The leader proposes two kinds of commands: one kind records checkpoints, and the other kind ends
+//! leases. Propose only one command at a time, of either kind, and only in the lessor's ballot.
+//! This keeps the commands in the log in the order in which they were proposed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -203,8 +204,8 @@ impl Lessor {
         }
     }
 
-    /// Gives a lease its full time again. After the request has arrived, the caller must first
-    /// confirm leadership, and then read `now` from the clock.
+    /// Gives a lease its full time again. After the client's renewal request has arrived, the
+    /// caller must first confirm leadership, and then read `now` from the clock.
     pub fn renew(&mut self, now: Time, id: i64) -> Renewal {
         let Some(held) = self.leases.get_mut(&id) else { return Renewal::Unknown };
         if held.expiring {
@@ -249,7 +250,8 @@ impl Lessor {
             .min()
     }
 
-    /// The leases that the leader must end now: at most `leases_max`, the longest overdue first.
+    /// Returns at most `leases_max` leases that the leader must end now. The most overdue lease
+    /// comes first.
     #[must_use]
     pub fn due(&self, now: Time, leases_max: usize) -> Vec<Granted> {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now).take(leases_max);
@@ -257,7 +259,8 @@ impl Lessor {
     }
 
     /// Call this function before you propose to end these leases. From now on, these leases are not
-    /// renewed. If a lease still exists at the time `again`, [`due`](Self::due) returns it again.
+    /// renewed. The parameter `again` is the time for a retry: if a lease still exists at that
+    /// time, [`due`](Self::due) returns it once more.
     pub fn expiring(&mut self, leases: &[Granted], again: Time) {
         self.put_off(leases, |held| {
             held.expiring = true;
@@ -324,8 +327,8 @@ impl Lessor {
         told
     }
 
-    /// Call this function after this replica has applied the command that records the last result
-    /// of [`checkpoints_due`](Self::checkpoints_due).
+    /// Call this function after this replica has applied the command that records `told`. `told` is
+    /// the latest result of [`checkpoints_due`](Self::checkpoints_due).
     pub fn checkpointed(&mut self, told: &[(Granted, i64)]) {
         for (granted, remaining_seconds) in told {
             if let Some(held) =

@@ -19,21 +19,23 @@
 //!            value if that is small                (a large store has new keys only in the index);
 //!                                                  history: which keys changed in which revision
 //! ```
-//! A new generation is added to the map and the head when it is applied, and to the engine with the
-//! next checkpoint. After this checkpoint, the head drops the generation. The map keeps the numbers
-//! of all existing keys, and as many values as fit into [`Options::value_cache_bytes`]. So memory
-//! grows with the number of existing keys, not with their history.
+//! When the store applies a change, it adds the new generation to the map and the head. The next
+//! checkpoint writes the generation to the engine. After this checkpoint, the head drops the
+//! generation. The map keeps the numbers of all existing keys, and as many values as fit into
+//! [`Options::value_cache_bytes`]. So memory grows with the number of existing keys, not with their
+//! history.
 //!
 //! # Invariants
 //!
 //! 1. Commands are deterministic. No answer and no hash depends on whether data is in memory, in
 //!    the engine, cached or physically removed.
 //! 2. Each read sees the store at one revision. All changes of a command become readable together,
-//!    when its revision is published. A long read can release the lock of the data in memory
-//!    between two pages.
+//!    when its revision is published. A long read is split into pages. Between two pages, the
+//!    reader can release the lock that protects the data in memory.
 //! 3. Readers never read the engine while they hold the lock of the data in memory. Generations
-//!    never change, but after the lock is released, a checkpoint can remove them. So readers check
-//!    the compaction revision again after they have read the engine.
+//!    never change. But after the lock is released, a compaction can make them obsolete, and a
+//!    checkpoint can then remove them. So readers check the compaction revision again after they
+//!    have read the engine.
 //! 4. `top` is the highest applied revision. `readable` is the newest readable revision: no further
 //!    change can happen at or below it. Currently `top` and `readable` are always equal.
 //!
@@ -66,15 +68,15 @@
 //!
 //! # Following changes
 //!
-//! [`Reader::changes`] returns the history in revision order, in whole revisions, from memory or
-//! from the engine. [`watch`] delivers these changes to any number of watches. A
+//! [`Reader::changes`] returns the history in revision order, and never splits a revision. It reads
+//! from memory or from the engine. [`watch`] delivers these changes to any number of watches. A
 //! [`RevisionObserver`] is notified when there are new changes.
 //!
 //! # Deviations from etcd
 //!
 //! * Keys have at most [`KEY_BYTES_MAX`] bytes. A longer key is refused with the error "request is
 //!   too large".
-//! * If a transaction deletes all keys from a given key on and also puts one of these keys, the
+//! * If a transaction deletes a range without an upper bound and also puts a key in this range, the
 //!   store refuses the transaction with the error "duplicate key". etcd does not detect this
 //!   conflict.
 //! * Keys that compare as equal in a sort stay in key order; etcd returns them in any order.

@@ -35,7 +35,8 @@ use crate::{
 /// readers do not wait for long.
 const SLICE_ENTRIES: usize = 64;
 /// Maximum number of entries to remove from the head (the newest changes, in memory) in one step.
-/// The removal follows a checkpoint, and releases the lock between its steps.
+/// The apply thread removes these entries after a checkpoint, and releases the lock between the
+/// steps.
 const RETIRED_MAX: usize = 1024;
 
 /// Default of [`Machine::store_once_from`]. If a store has at least this number of keys, the engine
@@ -157,10 +158,10 @@ impl Machine {
     /// Sets the minimum number of keys of a *large* store. The default is 131,072. The setting does
     /// not change any answer.
     ///
-    /// - A small store keeps two copies of each value. This costs space, but saves a read from the
-    ///   engine when the key is written again.
+    /// - A small store keeps two copies of each value that fits into the index. This costs space,
+    ///   but saves a read from the engine when the key is written again.
     /// - A large store keeps only one copy of each new key's value. So it writes only half as many
-    ///   bytes while it grows.
+    ///   bytes for such values while it grows.
     pub fn store_once_from(&mut self, keys: u64) {
         self.stored_once_from_keys = keys;
     }
@@ -205,9 +206,9 @@ impl Machine {
         }
     }
 
-    /// Notifies the key observer of the changes from the position `from` on. The changes are still
-    /// in the head (the recent changes in memory), because only this thread removes entries from
-    /// the head.
+    /// Notifies the key observer of the changes at the position `from` and at later positions. The
+    /// changes are still in the head (the recent changes in memory), because only this thread
+    /// removes entries from the head.
     fn notify_keys_changed(&self, from: u64) {
         let Some(observer) = &self.options.key_observer else { return };
         let state = self.shared.state.read();
@@ -359,9 +360,9 @@ impl StateMachine for Machine {
         }))
     }
 
-    /// Frees the changes in memory (the head) that the checkpoint has written. The method does this
-    /// now instead of during later commands, so that an idle store frees the memory too. It
-    /// releases the lock regularly, so that readers can continue.
+    /// Removes from memory the changes that the checkpoint has written. The method does this now
+    /// instead of during later commands, so that an idle store frees the memory too. It releases
+    /// the lock regularly, so that readers can continue.
     fn checkpointed(&mut self) {
         let last = self.shared.store.checkpoint().map(|last| read_record(&last.record));
         let mut state = self.shared.state.write();

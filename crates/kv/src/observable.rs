@@ -27,8 +27,8 @@ pub(crate) struct Moment {
     view: Arc<dyn StateView>,
     pub(crate) compacted: i64,
     pub(crate) newest: i64,
-    /// A clone of [`State::pages`], which tells the state that `pending` still shares payloads with
-    /// the state.
+    /// A clone of [`State::pages`]. While this clone exists, the state knows that `pending` may
+    /// still share payloads with the head.
     ///
     /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
     pages: Arc<()>,
@@ -57,7 +57,8 @@ impl Moment {
         }
     }
 
-    /// The history that a reader can observe up to a revision. This revision must not be compacted.
+    /// The history that a reader can observe up to a revision. `revision` must not be below the
+    /// compaction revision.
     pub(crate) fn history(mut self, revision: i64) -> Result<History, StateError> {
         sort(&mut self.pending);
         let engine = Generations::all(&*self.view)?;
@@ -121,8 +122,8 @@ struct Merged {
     /// The next generation (the result of one change) that was read from the engine.
     stored: Option<Generation>,
     _view: Arc<dyn StateView>,
-    /// A clone of [`State::pages`]. Like [`Moment::pages`], it must be dropped after the payloads,
-    /// so keep this field the last one.
+    /// A clone of [`State::pages`]. Keep this field last: like [`Moment::pages`], it must be
+    /// dropped after the payloads in `pending`.
     _pages: Arc<()>,
 }
 

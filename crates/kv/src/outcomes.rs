@@ -4,8 +4,8 @@
 //! # Rules
 //!
 //! Every replica follows the same rules, without a clock.
-//! 1. For each client, the outcomes of the [`OUTCOMES_MAX`] highest sequence numbers are kept. A
-//!    further outcome replaces the outcome with the lowest number.
+//! 1. For each client, the outcomes of the [`OUTCOMES_MAX`] highest sequence numbers are kept. Once
+//!    the client has that many outcomes, each new outcome replaces the one with the lowest number.
 //! 2. If a client already has the maximum number of outcomes, a request is *too old* if its
 //!    sequence number is lower than the numbers of all these outcomes. Such a request is refused,
 //!    because it may have been applied before.
@@ -45,7 +45,8 @@ pub const OUTCOMES_MAX: usize = 64;
 pub const CLIENTS_MAX: usize = 100_000;
 /// Maximum length of an encoded answer that is kept, in bytes. The answer to a put takes about 20
 /// bytes. The answer to a transaction that reads a few small keys also fits. All kept answers
-/// together take at most 25 GiB in the engine. For a larger answer only the revision is kept.
+/// together take at most 25 GiB in the engine. If an answer is longer than `ANSWER_BYTES_MAX`, only
+/// its revision is kept.
 pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 
 /// A store may be unloaded from memory only if it has at most this many clients. With more clients,
@@ -105,8 +106,8 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    /// The pairs that the checkpoint writes into the engine, in ascending order. A key without a
-    /// value is removed.
+    /// The pairs that the checkpoint writes into the engine, in ascending order. A value of `None`
+    /// means that the checkpoint removes the key from the engine.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
         let outcomes = self
             .outcomes

@@ -1,9 +1,10 @@
 //! Builds locks and elections on queues of keys.
 //!
 //! Each lock or election has a name and a *folder*, which is the set of keys with a common prefix.
-//! Each client that wants to own the name puts a key into the folder and attaches the key to its
-//! lease. These keys form a queue in the order of their creation revisions. The client with the
-//! oldest key owns the name. The creation revision of this key is the *fencing token*.
+//! Each client that wants to hold the lock or win the election puts a key into the folder. The key
+//! is attached to the client's lease. These keys form a queue in the order of their creation
+//! revisions. The client with the oldest key is the *owner*: it holds the lock or has won the
+//! election. The creation revision of this key is the *fencing token*.
 //!
 //! # Invariants
 //!
@@ -12,14 +13,15 @@
 //! 2. A waiter watches only two keys: its own key, and the key before it in the queue. So each
 //!    deletion wakes only one waiter.
 //! 3. A waiter becomes the owner only if its key still exists with the same creation revision, and
-//!    no key is before it. After a wait, this check needs a state that is at most [`TURN_AGE_MAX`]
-//!    old. An older state may still contain the key although its lease ended long ago.
+//!    no key is before it. If the waiter had to wait, the replica's state must be at most
+//!    [`TURN_AGE_MAX`] old for this check. An older state may still contain the waiter's key
+//!    although its lease ended long ago.
 //!
 //! # How to drive a waiter
 //!
-//! Apply the command that puts or finds the key. Then call [`look`](Waiter::look) on the store of
-//! the same replica. If `look` returns a key to wait for, call `look` again when this key or the
-//! waiter's own key has changed.
+//! Apply a command that creates the waiter's key unless the key already exists. Then call
+//! [`look`](Waiter::look) on the store of the same replica. If `look` returns a key to wait for,
+//! call `look` again when this key or the waiter's own key has changed.
 
 use std::time::Duration;
 
@@ -114,8 +116,8 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
     RangeRequest { key: folder.clone(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
-/// Maximum age of a replica's state when the replica tells a waiter that the waiter holds the lock
-/// or has won the election. The limit applies only if the waiter had to wait for its turn.
+/// Maximum age of a replica's state when the replica reports a waiter as the owner. The owner holds
+/// the lock or has won the election. The limit applies only if the waiter had to wait for its turn.
 ///
 /// A disconnected or paused replica may not know that the waiter's lease has ended. The limit stops
 /// such a replica from reporting the waiter as the owner. An age below the limit is acceptable,

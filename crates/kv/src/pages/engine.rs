@@ -1,6 +1,6 @@
-//! Reads the part of a page that is only in the state engine. Either looks up single keys, or scans
-//! a range. A *generation* is the result of one change of one key. The *index* contains the newest
-//! generation of each key.
+//! Reads the part of a page that is only in the state engine. To do so, this module either looks up
+//! single keys or scans a range. A *generation* is the result of one change of one key. The *index*
+//! contains the newest generation of each key.
 
 use std::ops::Bound;
 

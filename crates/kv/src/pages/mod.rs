@@ -19,7 +19,7 @@ use crate::{
 };
 use engine::{Groups, Lookups};
 
-/// Maximum number of keys in the map that a reader examines before it releases the lock.
+/// Maximum number of keys that a reader examines in the map before it releases the lock.
 const PAGE_KEYS_MAX: usize = 2048;
 /// Maximum number of bytes that a reader copies before it releases the lock. A single value that is
 /// larger than this is still copied as a whole.
@@ -78,8 +78,8 @@ impl Query {
         Self { values: true, ..Self::keys(view) }
     }
 
-    /// Converts a version of a key to the answer of the query. Returns `None` if the filter
-    /// excludes this version.
+    /// Builds the `KeyValue` that the query returns for one version of a key. Returns `None` if the
+    /// filter excludes this version.
     fn answer(&self, key: Bytes, numbers: &Numbers, value: Bytes) -> Option<KeyValue> {
         let value = if self.values { value } else { Bytes::new() };
         self.filter.passes(numbers).then(|| key_value(key, numbers, value))
@@ -180,8 +180,8 @@ impl Shared {
                 Seen::Absent => KeyState::Absent,
                 Seen::InEngine => KeyState::InEngine,
                 // The filter excludes this key. Drop it now only if the map of keys is `complete`.
-                // An incomplete map is later merged with the engine's keys. That merge needs the
-                // excluded key, to hide the key's older state in the engine.
+                // An incomplete map is later merged with the engine's keys. Without the excluded
+                // key, that merge could return an older state of this key from the engine.
                 Seen::Generation(numbers, _) if complete && !filter.passes(numbers) => {
                     copied.excluded += 1;
                     continue;
