@@ -8,8 +8,8 @@ use crate::{Proposal, Slot, StepError, Timing};
 /// differ, the group can become unavailable, but never unsafe. The quorum sizes must be the same on
 /// all replicas, so they are part of the group's configuration ([`Quorums`](crate::Quorums)).
 ///
-/// Raft's pre-vote and check-quorum cannot be turned off, because a group with only one of them can
-/// lose its leader forever.
+/// Raft's pre-vote and check-quorum cannot be turned off. A group that uses only one of these two
+/// features can stay without a leader forever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
@@ -55,7 +55,8 @@ pub struct Settings {
     /// (`Input::Applied`). Default 16,384.
     pub apply_window_entries: u64,
     /// Maximum size of the entries that are delivered (`Effect::Commit`) but not applied yet
-    /// (`Input::Applied`). One `Commit` can exceed this limit by one entry. Default 32 MiB.
+    /// (`Input::Applied`). The last entry of a `Commit` can push the total above this limit.
+    /// Default 32 MiB.
     pub apply_window_bytes: usize,
     /// Maximum size of the entries that stay in memory when they are no longer needed. An entry is
     /// no longer needed once this replica has applied it and all live followers hold it. Default 1
@@ -69,8 +70,8 @@ pub struct Settings {
     /// catch up without a snapshot. If the disk is almost full or the group is idle, the host can
     /// [remove](crate::Consensus::cut_log) these entries. Default 5,000.
     pub compaction_margin_entries: u64,
-    /// Maximum number of entries below a checkpoint that the log keeps while a live follower still
-    /// needs them. Default 100,000.
+    /// While a live follower still needs entries below a checkpoint, the log keeps at most this
+    /// many of them. Default 100,000.
     pub compaction_lag_entries_max: u64,
     /// The replica's priority for becoming leader. A leader transfers leadership to a voter of
     /// higher priority if this voter answers and holds every committed entry. The leader tries this
@@ -88,9 +89,9 @@ pub struct Settings {
     /// timeout. Default `None`: a quorum confirms every read, and no clock is trusted.
     pub lease_drift_ppm: Option<u32>,
     /// The leader automatically promotes a live learner to a voter once the learner lags by at most
-    /// this many entries. The new voter can delay commits until it has caught up. (Ongaro's thesis,
-    /// section 4.2.1, counts rounds of replication instead of entries.) Default `None`: a learner
-    /// stays a learner until an operator promotes it.
+    /// this many entries. The new voter can delay commits until it has caught up. Section 4.2.1 of
+    /// Ongaro's thesis uses a different criterion: it counts rounds of replication instead of
+    /// entries. Default `None`: a learner stays a learner until an operator promotes it.
     pub promote_within_entries: Option<u64>,
 }
 
@@ -249,7 +250,7 @@ impl Settings {
     /// The lowest slot that the log must keep after a durable checkpoint at the slot `checkpoint`.
     /// At least `compaction_margin_entries` entries below the checkpoint stay in the log. If live
     /// followers still need more entries, up to `compaction_lag_entries_max` entries stay. `needed`
-    /// gives the lowest slot that each live follower can still request.
+    /// has one slot for each live follower: the lowest slot that this follower can still request.
     #[must_use]
     pub fn log_start(&self, checkpoint: Slot, needed: impl Iterator<Item = Slot>) -> Slot {
         let behind = |entries| Slot(checkpoint.0.saturating_sub(entries) + 1);

@@ -8,8 +8,9 @@
 //!            count:u32 kind:u8 zero:[u8; 3]
 //! rest     = payload_len:u32 skipped:u32
 //! ```
-//! Numbers are little-endian and have a fixed width, so frequent messages are encoded and decoded
-//! without branches. The `kind` of a frame is zero if its head is [`Head::Bytes`].
+//! Numbers are little-endian and have a fixed width. With a fixed width, the code needs no branches
+//! to encode and decode the common messages. The `kind` of a frame is zero if its head is
+//! [`Head::Bytes`].
 //!
 //! Entries form a *run* if they have successive slots, the same ballot, the same kind and the same
 //! proposer. The run stores these common fields once. Each entry adds only the length of its
@@ -142,8 +143,8 @@ fn len(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The gap between the ids of two successive entries, `before` and `entry`: the number of skipped
-/// sequence numbers. `None` if `entry` begins a new run.
+/// How many sequence numbers are skipped between the id of `before` and the id of the next entry,
+/// `entry`. `None` if `entry` begins a new run.
 ///
 /// A *run* is a series of entries with successive slots, ascending ids, and the same ballot, kind
 /// and proposer.
@@ -248,8 +249,8 @@ impl<'a> Frame<'a> {
             let of_run = rests.split_off(..count as usize).ok_or(MISCOUNTED)?;
             for fields in of_run {
                 let (payload_len, skipped) = rest(fields);
-                // A faulty message can contain any slot and id. The numbers wrap around here, so an
-                // overflow causes no panic.
+                // A faulty message can contain any slot and id. So use wrapping additions, which
+                // cannot panic on overflow.
                 id.sequence = id.sequence.wrapping_add(skipped);
                 let payload = payloads.split_to(payload_len);
                 entries.push(Entry { slot, ballot, kind, id, payload });

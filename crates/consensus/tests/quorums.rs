@@ -109,9 +109,9 @@ proptest! {
         }
     }
 
-    /// The test does not check that every set which intersects all elect quorums confirms a read,
-    /// because the implementation may require more answers than necessary. For example, two of four
-    /// voters already intersect every majority, but a read needs three.
+    /// The test checks only one direction. A set may intersect all elect quorums and still not
+    /// confirm a read, because the implementation may require more answers than necessary. For
+    /// example, two of four voters already intersect every majority, but a read needs three.
     #[test]
     fn a_set_that_confirms_a_read_intersects_every_elect_quorum(config in config(), has in subset()) {
         if config.meets_every_elect_quorum(|id| has.contains(&id)) {

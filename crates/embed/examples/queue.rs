@@ -1,10 +1,11 @@
 //! A replicated queue of jobs. Three nodes in this process communicate over TCP. One node is down
-//! while the others continue, and later gets their state as a snapshot. Then all nodes restart.
+//! while the others continue. Later, this node gets their state as a snapshot. Then all nodes
+//! restart.
 //!
 //! `cargo run -p conclave-embed --example queue`
 //!
-//! A caller must be able to repeat a command whose outcome is unknown. So a worker that asks twice
-//! for a job gets the same job, unless the worker has finished this job between the two requests.
+//! A caller must be able to repeat a command whose outcome is unknown. So if a worker repeats its
+//! request for a job, the queue returns the same job until the worker has finished this job.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
-    /// The names of all jobs that were ever pushed. So a repeated push adds nothing, even if the
-    /// job is finished.
+    /// The names of all jobs that were ever pushed. The queue uses this set to ignore a repeated
+    /// push, even if the job is finished.
     pushed: BTreeSet<String>,
     waiting: VecDeque<String>,
     /// The job of each busy worker.

@@ -16,7 +16,7 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Maximum timeout. Longer timeouts are reduced to this value, because the clock cannot represent
 /// every duration.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// Maximum number of entries by which a new member can lag behind when it becomes a voter.
+/// A new member becomes a voter once it lags behind the leader by at most this many entries.
 const PROMOTE_WITHIN_ENTRIES: u64 = 100;
 
 /// The settings of a node.
@@ -115,13 +115,16 @@ impl Builder {
 
     /// Changes how often a node saves its state. By default, a node saves in these cases:
     ///
-    /// - The unsaved commands reach 24 MiB or the size of the state, whichever is larger.
+    /// - The total size of the unsaved commands reaches 24 MiB or the size of the state, whichever
+    ///   is larger.
     /// - There are 250,000 unsaved commands, or the oldest unsaved command is one minute old. This
-    ///   case applies only if the unsaved commands reach an eighth of the state's size.
+    ///   case applies only if the total size of the unsaved commands is at least an eighth of the
+    ///   state's size.
     ///
-    /// After each start, the first save comes earlier: the limits for the size and the number of
-    /// commands are reduced to `first_percent` per cent. With the default of 0, each node chooses a
-    /// different percentage, so that the nodes do not all save at the same moment.
+    /// The first save after each start comes earlier. For this save, the size limit and the limit
+    /// on the number of commands are reduced to the percentage `first_percent`. With the default of
+    /// 0, each node chooses a different percentage, so that the nodes do not all save at the same
+    /// moment.
     #[must_use]
     pub fn checkpoint(mut self, change: impl FnOnce(&mut CheckpointPolicy)) -> Self {
         change(&mut self.checkpoint);
@@ -132,10 +135,10 @@ impl Builder {
     /// not, the node applies all commands to `machine`, which is the state before the first
     /// command. So `machine` must be the same on all nodes and at every start.
     ///
-    /// At its first start, a node waits until all its listed peers are running. So a node that has
-    /// lost its directory does not create a second group. The node finds the existing group
-    /// instead, provided that `peers` names another current member. At later starts, a node does
-    /// not wait for its peers.
+    /// At its first start, a node waits for answers from all its listed peers before it creates a
+    /// group. So a node that has lost its directory does not create a second group. The node finds
+    /// the existing group instead, provided that `peers` names another current member. At later
+    /// starts, a node does not wait for its peers.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -204,8 +207,8 @@ mod tests {
         Builder::new("unused", "a:1", ["a:1"])
     }
 
-    /// A write above the log's maximum size makes the log fail. Every node would attempt the same
-    /// write, so one node after another would stop.
+    /// The log fails if a single write exceeds the size limit for writes. Every node would attempt
+    /// the same write, so one node after another would stop.
     #[test]
     fn settings_that_the_log_cannot_write_are_refused() {
         assert!(builder().settings(|change| change.entry_bytes_max = 6 << 20).check().is_ok());

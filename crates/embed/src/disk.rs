@@ -25,13 +25,13 @@ use crate::{
 const LOG: &str = "log";
 /// The directory of the saved state.
 const STATE: &str = "state";
-/// Size of a file of the log. Two files of this size always exist.
+/// Size of one segment file of the log. Two files of this size always exist.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Maximum size of the entries that the log writes in one step. With its overhead, a write can be
 /// up to a quarter larger than its entries. The whole write must fit into half a segment file.
 pub(crate) const WRITE_BYTES_MAX: usize = SEGMENT_BYTES as usize * 3 / 8;
-/// Size of the cache for the saved state. The cache is small, because it does not help: the state
-/// is only ever read as a whole.
+/// Size of the cache for the saved state. The state is always read as a whole, so a cache does not
+/// help and can be small.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Maximum time to wait for the files of a node that was just dropped in this process. The dropped
 /// node's threads may keep the files open for a moment.

@@ -1,4 +1,4 @@
-//! Answers other nodes that ask which group this node belongs to.
+//! Tells other nodes, on request, which group this node belongs to.
 
 use std::{collections::BTreeSet, io, sync::OnceLock, time::Duration};
 
@@ -95,8 +95,9 @@ pub(crate) struct Door {
 }
 
 impl Doorkeeper for Door {
-    /// Accepts every node, even a node that has lost its data. This is safe: a node with a new data
-    /// directory also has a new id, so the group does not count its votes.
+    /// Accepts every node, even a node that has lost its data. This is safe, because a node with a
+    /// new data directory also has a new id. This id is not in the membership, so the group does
+    /// not count the node's votes.
     fn recognises(&self, _: NodeId, _: u64) -> io::Result<bool> {
         Ok(true)
     }

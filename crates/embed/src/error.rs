@@ -150,8 +150,8 @@ pub enum StartError {
     Threads(io::Error),
 }
 
-/// Implements `Debug` so that it prints the error's `Display` text. This helps because Rust prints
-/// the `Debug` output when `main` returns an error.
+/// Implements `Debug` so that it prints the error's `Display` text. When `main` returns an error,
+/// Rust prints the `Debug` output, so this output should be readable.
 macro_rules! debug_as_text {
     ($($error:ty),*) => {
         $(impl fmt::Debug for $error {

@@ -2,7 +2,7 @@
 //! belongs.
 //!
 //! A node stores its votes in its data directory. A node that lost this directory could vote a
-//! second time, and the group could lose acknowledged commands.
+//! second time in the same election. The group could then lose acknowledged commands.
 //!
 //! To prevent this, a node's id belongs to its directory, not to its address: every new directory
 //! gets a random id. A node that returns with an empty directory counts as a new node. The group
@@ -28,14 +28,14 @@ const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
 const FORMAT: u32 = 2;
 
-/// The one field that every format of the file has: the number of the format.
+/// The format number of the file. All formats have this field.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,
 }
 
-// Unknown fields are an error. If they were ignored, a misspelt `assignment` would be read as
-// `None`, and the node would then delete its log.
+// Unknown fields are an error. If they were ignored, a typo in the name `assignment` would set this
+// field to `None`. The node would then treat itself as new, and delete its log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Identity {

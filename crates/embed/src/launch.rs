@@ -1,5 +1,5 @@
-//! Starts the parts of a node in this order: its assignment to a group, the log and the state, the
-//! connections, and the threads.
+//! Starts a node. First the node finds its group and opens the log and the state. Then it sets up
+//! the transport, and starts the threads.
 
 use std::{
     collections::BTreeSet,

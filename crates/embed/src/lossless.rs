@@ -1,8 +1,8 @@
 //! Finds values that would not survive a round trip through MessagePack.
 //!
 //! MessagePack writes `None` and `()` as *nil*, and writes `Some(x)` like `x`. So `Some(None)` and
-//! `Some(())` are read back as `None`. If a state contains such a value, a node that restores this
-//! state would differ from the nodes that have the original state.
+//! `Some(())` are read back as `None`. If a node restored a state with such a value, its state
+//! would differ from the original state on the other nodes.
 
 use std::fmt;
 

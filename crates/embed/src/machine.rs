@@ -19,8 +19,9 @@ use crate::lossless;
 /// - **Do not panic.** A panic in `apply` stops the node. The other nodes apply the same command,
 ///   so they stop too. After a restart, each node applies the command again. Report an invalid
 ///   command in the reply instead.
-/// - **Clone completely.** A node saves a clone of the state while it applies further commands. So
-///   a clone must not share changeable data with the original, such as an open database.
+/// - **Clone completely.** While a node saves a clone of the state, it applies further commands to
+///   the original. So the clone and the original must not share mutable data, such as an open
+///   database.
 /// - **Save completely.** A restarted node continues with the saved state. So the saved state must
 ///   contain everything that [`apply`](Self::apply) reads. For example, do not use `#[serde(skip)]`
 ///   for a field that `apply` reads.
@@ -36,15 +37,15 @@ use crate::lossless;
 /// Commands and state are stored in the [MessagePack](https://msgpack.org) format, with the names
 /// of fields and variants. So a new version of your program can add variants, and can add fields
 /// with `#[serde(default)]`. Install the new version on all nodes before you use the new variants
-/// and fields. A node with an older version stops at an unknown variant. But such a node ignores an
-/// unknown field, so its state would differ from the state of the other nodes. To make the node
-/// stop at unknown fields too, put `#[serde(deny_unknown_fields)]` on your commands.
+/// and fields. A node with an older version stops when it reads an unknown variant. But such a node
+/// ignores an unknown field, so its state would differ from the state of the other nodes. To make
+/// the node stop at unknown fields too, put `#[serde(deny_unknown_fields)]` on your commands.
 ///
 /// Never change the effect of an existing command, not even to correct a mistake. After a restart,
 /// a node applies its most recent commands again, now with the new version. Other nodes have
-/// applied them with the old version, so the states would differ. Add a new variant instead. The
-/// only exception is a command that makes the old version panic, because no node has applied such a
-/// command.
+/// applied them with the old version, so the states would differ. Add a new variant instead. There
+/// is one exception: you may change a command that makes the old version panic. This is safe
+/// because no node has applied such a command.
 pub trait Machine: Save + Clone + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send;
@@ -56,7 +57,7 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
 }
 
 /// Saves and restores a state. Every type with serde's `Serialize` and `Deserialize` implements
-/// this trait automatically, so such a type cannot have its own implementation.
+/// this trait automatically. So you cannot implement `Save` yourself for such a type.
 ///
 /// To use a format other than MessagePack, implement this trait for a type without serde's traits,
 /// such as a struct that wraps your state.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::ReadRounds;
 use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Time};
 
-/// Number of successive idle heartbeats before the leader asks its followers to sleep. A heartbeat
-/// counts if the group is idle when the leader sends it.
+/// The leader asks its followers to sleep once it has found the group idle at this many successive
+/// heartbeats.
 const IDLE_BEATS: u32 = 3;
 
 /// Maximum number of nodes for which a replica remembers the host's last liveness report. The
@@ -39,32 +39,33 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///
 /// # Invariants
 ///
-/// 1. A follower sleeps only if all of these hold: its leader asked it to sleep, the leader's node
-///    is alive, and the follower holds all entries of the leader and knows that they are committed.
-///    The follower reports to the leader that it sleeps.
+/// 1. A follower sleeps only if its leader has asked it to sleep and the leader's node is alive.
+///    The follower must also hold all entries of the leader, and know that they are committed. The
+///    follower reports to the leader that it sleeps.
 /// 2. A leader sleeps only after it has asked all followers to sleep, and every follower on a live
 ///    node has reported that it sleeps. Together with the leader, these followers must be a quorum.
 /// 3. A sleeping replica treats another replica as alive as long as the host reports the other
-///    replica's node as alive. So a follower ignores candidates, and a leader does not step down.
+///    replica's node as alive. So a sleeping follower ignores candidates, and a sleeping leader
+///    does not step down, although no heartbeats are sent.
 ///    [`next_deadline`](crate::Consensus::next_deadline) is `None`, except in the case of invariant
 ///    5 and for retries of reads.
 /// 4. A follower wakes if its leader's node is no longer alive or has restarted, or if its leader
 ///    sends any message other than a request to sleep. It also wakes if its leader asks for votes,
 ///    because this request shows that the leader no longer leads.
-/// 5. The leader's replica can stop while its node stays alive. So if another replica looks for a
-///    leader, a sleeping follower sends a message to its own leader. If the leader still runs, it
-///    wakes and sends a heartbeat. If the follower hears nothing from its leader for an election
-///    timeout, the follower wakes and no longer ignores candidates. The follower also wakes if it
-///    has asked its leader for a read slot and hears nothing. If followers did not wake in these
-///    cases, a group could stay without a leader forever. But a follower must first send the
-///    message and wait for an answer. Otherwise the group could replace a leader that is merely
-///    asleep.
+/// 5. The leader's replica can stop while its node stays alive. So a sleeping follower checks its
+///    leader when another replica tries to start an election: the follower sends a message to the
+///    leader. If the leader still runs, it wakes and sends a heartbeat. If the follower hears
+///    nothing from its leader for an election timeout, the follower wakes and no longer ignores
+///    candidates. The follower also wakes if it has asked its leader for a read slot and hears
+///    nothing. If followers did not wake in these cases, a group could stay without a leader
+///    forever. But a follower must not wake before it has contacted its leader and waited for an
+///    answer. Otherwise the group could replace a leader that is merely asleep.
 /// 6. A leader wakes if too few members are on live nodes, or if a node restarts or becomes alive
 ///    again. It also wakes for every request, and for every message from another replica, unless
 ///    this message reports that the sender sleeps.
 /// 7. Safety does not depend on sleep. A sleeping leader might not know that another leader has
 ///    replaced it. But then the sleeping leader can commit nothing, and it serves no stale read.
-///    Its lease ends on time, because no heartbeat renews it, and every read without the lease
+///    Its lease ends on time, because no heartbeat renews the lease. Without the lease, every read
 ///    needs the answers of other replicas.
 ///
 /// # The host's duties
@@ -72,11 +73,10 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 /// * The host sends `Input::Peer` in three cases: it hears from a node for the first time, the
 ///   epoch of the node changes, or `alive_until` has passed without a message from the node. The
 ///   host can delay the reports for a sleeping core until it steps that core for another reason.
-///   There is one exception: the host must report a silent node immediately if the core leads, or
-///   if the core's leader is on that node.
-/// * Before the host steps a sleeping core with any other input, it sends a new `Input::Peer` for
-///   each node of the group. The earlier reports may have expired, which would wake the core
-///   unnecessarily.
+///   There is one exception, for a node that has become silent. The host must report this node
+///   immediately if the core leads, or if the core's leader is on this node.
+/// * The host sends a sleeping core a new `Input::Peer` for each node of the group before it sends
+///   any other input. Otherwise an expired report could wake the core unnecessarily.
 /// * A node must send heartbeats only while its host can step the cores of its groups. A node whose
 ///   disk or host thread hangs must go silent.
 #[derive(Clone, Debug, Default)]
@@ -210,8 +210,8 @@ impl Sleep {
 }
 
 impl Sleeper<'_> {
-    /// Whether the replicas that this replica relies on are alive. A follower relies on its leader,
-    /// and a leader relies on enough followers.
+    /// For a follower, whether its leader is alive. For a leader, whether enough followers are
+    /// alive.
     fn relies_on(&self, lives: impl Fn(ReplicaId) -> bool) -> bool {
         match self.leader {
             Some(leader) if leader == self.replica => {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use crate::Mutant;
 use crate::{Effect, Membership, Outcome, ProposalId, ReplicaId, StepError, Time};
 
-/// Minimum time between two attempts to transfer leadership to a replica of higher priority, in
-/// election timeouts.
+/// Minimum number of election timeouts between two attempts to transfer leadership to a replica of
+/// higher priority.
 const PREFER_ELECTIONS: u32 = 4;
 
-/// The transfers of leadership that a leader starts (Ongaro's thesis, section 3.10), at most one at
-/// a time.
+/// The transfers of leadership that a leader starts (Ongaro's thesis, section 3.10). At most one
+/// transfer runs at a time.
 ///
 /// During a transfer, the leader accepts no proposals, and sends the target all missing entries.
 /// Then the leader tells the target to start an election. If the target has not become the leader

@@ -1,6 +1,7 @@
-//! Stories: scripts that a group of cores executes, with a transcript of the results.
+//! Test stories. A group of cores executes the script of a story, and a transcript records the
+//! results.
 //!
-//! A story is a text file with the commands of a script and, below each command, its expected
+//! A story is a text file with the commands of a script. Each command is followed by its expected
 //! results. [`play`] executes the commands and writes the actual results in the same format, so a
 //! comparison with the file shows every difference. The format is the same for all engines, except
 //! for the [descriptions](Engine::describe) of messages. The group is a [`Cluster`].
