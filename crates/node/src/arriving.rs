@@ -35,8 +35,8 @@ const SHARE: usize = 4;
 /// little memory.
 const SHARE_BYTES_MIN: usize = 256 << 20;
 
-/// Number of bytes at the start of each message that do not count towards the memory limit. Most
-/// messages are smaller than this, so the server does not have to count them.
+/// The memory limit ignores this many bytes at the start of each message. Most messages are
+/// shorter, so the server does not have to track their memory.
 const UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// Counts the memory of all arriving requests of this process.
@@ -101,8 +101,8 @@ impl<B> LimitedBody<B> {
     }
 
     /// Wraps the body of a call whose requests are JSON objects. Each byte of the text counts as
-    /// two bytes of memory: the gateway collects the text in a buffer that can be larger than the
-    /// text, and needs more memory to convert the text.
+    /// two bytes of memory, for two reasons. The gateway's buffer can be larger than the text. The
+    /// gateway also needs memory to convert the text.
     pub(crate) fn of_json(body: B, single: bool) -> Self {
         let mut limited = Self::new(body, single);
         limited.factor = 2;
@@ -132,8 +132,8 @@ impl<B> LimitedBody<B> {
         self.messages = Messages::Ignored;
     }
 
-    /// From now on, only the last `bytes` received bytes count towards the memory limit. These
-    /// bytes belong to an incomplete message.
+    /// Stops counting complete messages towards the memory limit. The incomplete message at the end
+    /// still counts. `bytes` says how much of this message has arrived.
     pub(crate) fn keep(&mut self, bytes: usize) {
         self.received_bytes = bytes;
         let counted_bytes = self.needed_bytes().min(self.counted_bytes);
@@ -150,7 +150,7 @@ impl<B> LimitedBody<B> {
         self.received_bytes.saturating_sub(UNCOUNTED_BYTES) * self.factor
     }
 
-    /// Whether a message is incomplete, so that its next bytes must arrive soon.
+    /// Whether a message is incomplete. If so, its next bytes must arrive soon.
     fn is_within_message(&self) -> bool {
         match self.messages {
             Messages::One => true,
@@ -180,8 +180,8 @@ impl<B> LimitedBody<B> {
         if used_bytes <= self.memory.bytes_max {
             return Ok(());
         }
-        // etcd sends this text with the code `Unknown`. Conclave sends `ResourceExhausted`, which
-        // tells every gRPC client that it can retry.
+        // etcd sends the same error text, but with the code `Unknown`. Conclave uses the code
+        // `ResourceExhausted`, which tells every gRPC client that it can retry.
         Err(Status::resource_exhausted(EtcdError::TooManyRequests.text()))
     }
 }
@@ -291,9 +291,9 @@ mod tests {
         )
     }
 
-    /// A body that sends the first `bytes` bytes of a message in parts of 64 KiB. After that, the
-    /// body sends nothing, but does not end. The prefix of the message contains the highest
-    /// possible length, so the message never becomes complete.
+    /// A body that sends the start of a message in parts of 64 KiB, up to a total of `bytes`. After
+    /// that, the body sends nothing, but does not end. The prefix of the message contains the
+    /// highest possible length, so the message never becomes complete.
     fn endless(
         memory: &'static Memory,
         bytes: usize,

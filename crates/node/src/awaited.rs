@@ -43,8 +43,8 @@ impl Waiting {
     /// the last call. The first call considers all changes since the registration.
     pub async fn changed(&mut self) {
         if self.changed.changed().await.is_err() {
-            // An error means that the sender is dropped, which happens only when the node stops. No
-            // key changes after that, so wait forever.
+            // An error means that the sender is dropped, which happens only when the node stops.
+            // After that, keys can no longer change, so wait forever.
             std::future::pending::<()>().await;
         }
     }

@@ -95,8 +95,8 @@ impl Backups {
             sleep(pause).await;
             let (began, began_at) = (Instant::now(), utc::now().as_secs());
             // Apply all acknowledged writes first. After a restart, this member's state can lack
-            // writes that its last back-up contains. If catching up takes too long (for example,
-            // without a leader), save the current state anyway.
+            // writes that its last back-up contains. Catching up can take too long, for example if
+            // there is no leader. In that case, save the current state anyway.
             let _ = timeout(CATCH_UP_MAX, group.read_barrier()).await;
             match save(self.files.clone(), &group).await {
                 Ok((file, size_bytes)) => {
@@ -212,7 +212,7 @@ impl Files {
         saved.map(|(file, ())| file)
     }
 
-    /// Saves data to a new file with `write`, and deletes old files. Returns the path of the new
+    /// Calls `write` to create a new file, and then deletes old files. Returns the path of the new
     /// file, and the result of `write`.
     fn save<T>(
         &self,

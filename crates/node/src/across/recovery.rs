@@ -86,7 +86,7 @@ pub(crate) struct PreparedPart {
 }
 
 /// Unfinished transactions that one task handles together. Batches are independent, so a slow
-/// coordinator or a slow deciding store delays only its own batch.
+/// coordinator or a slow anchor delays only its own batch.
 enum Batch {
     /// Overdue parts of transactions with the same coordinator and the same anchor. The anchor is
     /// the store that decides the outcome.
@@ -217,8 +217,8 @@ impl Across {
                 stream::iter(commits)
                     .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(anchor, commit)))
                     .await;
-                // Reset the ages of these commits. If a store did not answer, this delays the next
-                // attempt until the commits are overdue again.
+                // Reset the ages of these commits. If a store did not answer, the next attempt then
+                // begins only when the commits are overdue again.
                 self.recovery.commits.lock().renew(&work, Instant::now());
             }
         }
@@ -237,8 +237,8 @@ impl Across {
         }
     }
 
-    /// Removes the parts that the coordinator is still handling, and returns the rest. For these
-    /// remaining parts, this node must ask the deciding store (the anchor) for the outcome.
+    /// Removes the parts that the coordinator is still handling, and returns the rest. This node
+    /// must ask the anchor for the outcomes of the returned parts.
     fn without_running(&self, mut parts: Vec<Work>, running: &Running, now: Instant) -> Vec<Work> {
         let Recovery { pace, parts: ages, .. } = &self.recovery;
         let ages = ages.lock();
@@ -251,8 +251,8 @@ impl Across {
         parts
     }
 
-    /// Asks the anchor, which is the store whose log records the decision, for the outcome of a
-    /// transaction. Sends the outcome to `store`.
+    /// Asks the anchor for the outcome of a transaction, and sends the outcome to `store`. The
+    /// anchor is the store whose log records the decision.
     async fn resolve(&self, store: u64, txn: TxnId) -> Result<(), AnyError> {
         let decision = self.anchors.store(txn.epoch.log().into()).resolve(txn).await?;
         tracing::info!(%txn, store, outcome = ?decision.outcome, "a store learns the outcome of a transaction whose coordinator does not answer");
@@ -276,7 +276,8 @@ impl Across {
                 }
             }
         };
-        // Wait for all stores, so that one store without a leader does not delay the others.
+        // Call all stores concurrently, and do not stop at the first error. Otherwise, a store
+        // without a leader would delay the other stores.
         join_all(listeners.into_iter().map(deliver))
             .await
             .into_iter()
@@ -289,7 +290,7 @@ impl Across {
     }
 }
 
-/// Tries to finish a transaction. Each call to a store has the time limit of a request. If the
+/// Tries to finish a transaction. Each call to a store has the same time limit as a request. If the
 /// attempt fails, `recover` tries again later.
 async fn attempt(finishing: impl Future<Output = Result<(), AnyError>>) {
     if let Err(error) = finishing.await {

@@ -8,14 +8,15 @@ use tokio::time::Instant;
 /// Maximum number of stores in a transaction.
 pub(crate) const PARTS_MAX: usize = 32;
 
-/// Age at which an unfinished commit is overdue. The leader of the deciding store (the *anchor*)
-/// then sends the outcome to the other stores. Usually the other stores ask for the outcome much
-/// earlier, and so release their locks before the commit is overdue.
+/// Age at which an unfinished commit is overdue. The anchor's leader then sends the outcome to the
+/// other stores. Usually these stores ask for the outcome much earlier. So they release their locks
+/// before the commit is overdue.
 pub(super) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
-/// Timeouts that determine how soon the stores release a transaction's locks after its coordinator
-/// is lost. The timeouts are derived from the election timeout, which the operator has already
-/// adapted to the slowest member and network.
+/// Timeouts for the recovery after a coordinator is lost. They determine how soon the stores
+/// release the locks of this coordinator's transactions. They are derived from the election
+/// timeout, because the operator has already adapted that timeout to the slowest member and
+/// network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     /// Pause before the node looks again for unfinished transactions.
@@ -25,9 +26,9 @@ pub(super) struct Pace {
     pub(super) part_overdue: Duration,
     /// A coordinator that does not answer within this time counts as lost.
     pub(super) answer_max: Duration,
-    /// Maximum time for a coordinator to deliver an outcome that it has already decided. The time
-    /// starts when the part is prepared, and is long enough for an election. After this time, the
-    /// store's leader asks the deciding store (the anchor) for the outcome.
+    /// Maximum time for a coordinator to deliver an outcome that it has already decided. This
+    /// period is long enough for an election. It starts when the part is prepared. After this
+    /// period, the store's leader asks the anchor for the outcome.
     ///
     /// The leader does not ask earlier, because the client gets the store's response only if the
     /// coordinator delivers the outcome.
@@ -50,8 +51,8 @@ impl Pace {
 const PROMPT_ATTEMPTS: u32 = 3;
 
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all
-/// transactions wait for locks in the order of the store ids, and the anchor must be the last store
-/// in this order. So the anchor is the store with the highest id.
+/// transactions wait for locks in the order of the store ids. The anchor must be the last store in
+/// this order. So the anchor is the store with the highest id.
 pub(super) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
     stores.into_iter().max()
 }
@@ -87,8 +88,8 @@ impl<K> Default for Ages<K> {
 }
 
 impl<K: Eq + Hash> Ages<K> {
-    /// Replaces the tracked items with `work`. New items start at `now`, known items keep their
-    /// age, and all other items are removed.
+    /// Replaces the tracked items with `work`. The age of a new item is counted from `now`. Known
+    /// items keep their age. Items that are not in `work` are removed.
     pub(super) fn update(&mut self, work: impl IntoIterator<Item = K>, now: Instant) {
         let mut known = std::mem::take(&mut self.0);
         let since = |work: K| {
@@ -98,7 +99,7 @@ impl<K: Eq + Hash> Ages<K> {
         self.0 = work.into_iter().map(since).collect();
     }
 
-    /// Resets the age of each of these pieces of work to 0.
+    /// Resets the age of each item in `work` to 0.
     pub(super) fn renew(&mut self, work: &[K], now: Instant) {
         for work in work {
             if let Some(since) = self.0.get_mut(work) {

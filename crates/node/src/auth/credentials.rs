@@ -25,7 +25,7 @@ pub struct Secured {
 }
 
 /// The data with which a request identifies its user. The member checks the credentials again at
-/// each use. So a long-running stream ends after its user is deleted.
+/// each use. So if a user is deleted, this user's long-running streams end.
 #[derive(Clone, Debug)]
 pub(crate) enum Credentials {
     /// The request names no user.
@@ -47,8 +47,9 @@ impl Credentials {
     }
 
     /// Reads the credentials from the metadata of a request. If the metadata contains no token, the
-    /// certificate of the connection identifies the user. As in etcd, the token is in `token` or in
-    /// `authorization`. In `authorization`, the word `Bearer` can precede the token.
+    /// certificate of the connection identifies the user. As in etcd, the metadata key for the
+    /// token is `token` or `authorization`. In `authorization`, the word `Bearer` can precede the
+    /// token.
     pub(crate) fn read(metadata: &HeaderMap, extensions: &Extensions) -> Self {
         let Some(given) = metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) else {
             let secured = extensions.get::<Secured>().filter(|_| !metadata.contains_key(GATEWAY));
@@ -72,7 +73,8 @@ impl Credentials {
 mod tests {
     use super::*;
 
-    /// The credentials of a request over a connection with the certificate of `alice`.
+    /// Reads the credentials of a request with this metadata. The request's connection uses the
+    /// certificate of `alice`.
     fn found(metadata: &[(&'static str, &'static str)]) -> String {
         let metadata = metadata.iter().map(|(key, value)| {
             (http::HeaderName::from_static(key), HeaderValue::from_static(value))

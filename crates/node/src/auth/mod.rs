@@ -28,8 +28,8 @@ use crate::config::{AuthTokens, Config};
 /// The SHA-256 of a secret or a token.
 type Fingerprint = [u8; 32];
 
-/// Identifies the user of each request. Uses this member's local copy of the users, which can lag
-/// behind the leader's.
+/// Identifies the user of each request. Uses this member's local copy of the users. This copy can
+/// lag behind the leader's copy.
 pub(crate) struct Authenticator {
     reader: Reader,
     tokens: Tokens,
@@ -59,7 +59,8 @@ impl Tokens {
 pub(crate) enum NewToken {
     /// The token is valid immediately.
     Signed(String),
-    /// The token becomes valid when the members have applied a command with the token's digest.
+    /// The token becomes valid when the members have applied the command that contains the token's
+    /// digest.
     Secret(Secret),
 }
 
@@ -87,7 +88,7 @@ impl Authenticator {
     }
 
     /// The authenticator of a store other than `default`. `store` is the id of this store. Each
-    /// store has its own users and tokens. All stores share the threads for passwords.
+    /// store has its own users and tokens. All stores share the threads that hash passwords.
     pub(crate) fn of_store(&self, config: &Config, reader: &Reader, store: u64) -> Self {
         Self {
             reader: reader.clone(),

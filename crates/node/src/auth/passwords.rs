@@ -1,7 +1,7 @@
 //! Hashes passwords with bcrypt.
 //!
 //! bcrypt is slow on purpose: one password takes about 50 ms at the default cost. The hash function
-//! runs on separate threads, on at most half of the CPU cores, so that logins do not slow down
+//! runs on separate threads, which use at most half of the CPU cores. So logins do not slow down
 //! other requests.
 
 use std::sync::{Arc, OnceLock};
@@ -68,8 +68,9 @@ impl Passwords {
         hashed.map(Bytes::from).map_err(|error| Status::internal(format!("bcrypt: {error}")))
     }
 
-    /// Whether a password matches a hash. Without a hash, the result is `false`, but the check
-    /// takes as long as with a hash. So the duration does not reveal which users exist.
+    /// Whether a password matches a hash. If `hash` is `None`, for example because the user does
+    /// not exist, the result is `false`. The check still takes the usual time. So the duration does
+    /// not reveal which users exist.
     ///
     /// # Errors
     /// Fails if too many other passwords wait for a thread.

@@ -34,8 +34,8 @@ const TOKENS_MAX: usize = 100_000;
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// Maximum tolerated difference between the clocks of two members. With a larger difference, a
-/// member can refuse valid tokens. The tolerance also covers rounding: the log records a token's
-/// issue time in whole seconds.
+/// member can refuse valid tokens. The tolerance also covers a rounding error: the time at which a
+/// token was issued is stored in the log in whole seconds.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// A member with fewer tokens than this does not search for expired tokens.
@@ -52,7 +52,7 @@ struct Token {
 #[derive(Debug)]
 struct Known {
     tokens: BTreeMap<Fingerprint, Token>,
-    /// The number of tokens at which the member next removes expired tokens.
+    /// When the number of tokens reaches this value, the member removes the expired tokens.
     swept_at: usize,
 }
 
@@ -93,8 +93,8 @@ impl Secret {
         IssueToken { user, digest, auth_revision, issued_unix_seconds: utc::now().as_secs() }
     }
 
-    /// The token that the client gets. `slot` is the log position of the command with the token's
-    /// digest, or a later position.
+    /// The token that the client gets. `slot` is a position in the log. The command that contains
+    /// the token's digest must be at this position or before it.
     pub(crate) fn token(&self, slot: u64) -> String {
         SimpleToken { secret: &self.0, slot }.to_string()
     }
@@ -224,8 +224,8 @@ mod tests {
         assert!(!knows(&tokens, &issue(&tokens, late)));
     }
 
-    /// The log has the issue time in whole seconds. So a new token can seem to be a second old when
-    /// a member reads it from the log.
+    /// The time at which a token was issued is stored in the log in whole seconds. So a new token
+    /// can seem to be a second old when a member reads it from the log.
     #[tokio::test(start_paused = true)]
     async fn a_token_with_a_lifetime_of_one_second_is_accepted() {
         let tokens = tokens_for(Duration::from_secs(1));

@@ -24,8 +24,8 @@ pub enum FeatureError {
     /// Some members run a version that does not support the feature.
     #[error("etcdserver: not capable: these members run an older version of conclave: {0}")]
     OlderVersion(String),
-    /// Some members do not answer. Both the first use of a feature and a downgrade need the answers
-    /// of all members.
+    /// Some members do not answer. All members must answer before a downgrade, and before the first
+    /// use of a feature.
     #[error("etcdserver: these members do not answer; start them or remove them: {0}")]
     NoAnswer(String),
     /// The first released version cannot read the data of some members.

@@ -1,4 +1,5 @@
-//! Defines the interface between the services and the node behind them: one object-safe trait.
+//! Defines the interface through which the services use the node. The interface is one object-safe
+//! trait.
 //!
 //! The services do not take part in consensus. A service proposes a command and gets the state
 //! machine's reply, or it waits for a read barrier and then reads the store. The node implements
@@ -47,8 +48,9 @@ pub trait Backend: Send + Sync {
     /// See [`ProposeError`]. The error says whether the command can still take effect.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>>;
 
-    /// Waits until [`reader`](Self::reader) shows every write that any member acknowledged at least
-    /// `age` before this call. With an `age` of zero, a read after the barrier is linearizable.
+    /// Waits until [`reader`](Self::reader) shows every write that any member acknowledged up to
+    /// the time `now - age`. Here, `now` is the time of this call. With an `age` of zero, a read
+    /// after the barrier is linearizable.
     ///
     /// # Errors
     /// See [`BarrierError`].
@@ -56,7 +58,7 @@ pub trait Backend: Send + Sync {
 
     /// An upper bound for how far this member's copy of the store lags behind. For example, two
     /// seconds means that the copy contains every write that any member acknowledged at least two
-    /// seconds ago. `None` if the bound is unknown, which is the default.
+    /// seconds ago. `None` if the bound is unknown. The default implementation returns `None`.
     fn state_age(&self) -> Option<Duration> {
         None
     }
@@ -140,7 +142,8 @@ pub trait Backend: Send + Sync {
     fn lease_left(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>>;
 
     /// Like [`lease_left`](Self::lease_left), for several leases. The result is shorter than `ids`
-    /// if the leader does not answer. By default, this asks for one lease after the other.
+    /// if the leader does not answer. The default implementation calls `lease_left` for one lease
+    /// after the other.
     fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>> {
         let ids = ids.to_vec();
         Box::pin(async move {
@@ -159,8 +162,8 @@ pub trait Backend: Send + Sync {
         conclave_catalog::DEFAULT.0
     }
 
-    /// The store's quota (its maximum size) in bytes, if the quota differs from
-    /// `--quota-backend-bytes`.
+    /// The maximum size of the store in bytes, if the store has its own quota. Otherwise,
+    /// `--quota-backend-bytes` applies.
     fn quota_bytes(&self) -> Option<u64> {
         None
     }
@@ -185,8 +188,8 @@ pub trait Backend: Send + Sync {
         Room::Enough
     }
 
-    /// Whether new data would soon fail to reach a quorum, because too many other members have
-    /// almost full disks. The services call this method for every command, so it must be cheap. The
+    /// Whether too many other members have almost full disks. If so, new data would soon fail to
+    /// reach a quorum. The services call this method for every command, so it must be cheap. The
     /// default is false.
     fn others_are_full(&self) -> bool {
         false

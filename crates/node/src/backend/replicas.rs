@@ -33,8 +33,9 @@ pub trait Replicas: Send + Sync {
     fn is_removed(&self, store: u64) -> BoxFuture<'_, bool>;
 
     /// This node's replicas whose stores may have unfinished transactions. A transaction is
-    /// unfinished in a store if the store's part is still prepared. It is also unfinished if the
-    /// store has decided to commit it, and other stores may not have applied this commit yet.
+    /// unfinished in a store in two cases. In the first case, the store's part is prepared and has
+    /// no outcome yet. In the second case, the store has decided to commit, but does not know yet
+    /// that all other stores have applied the commit.
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>>;
 
     /// Completes when [`in_transactions`](Self::in_transactions) may contain a new replica.
@@ -50,14 +51,16 @@ pub trait Replica: Send + Sync {
     /// example because the store is deleted.
     fn backend(&self) -> Option<Arc<dyn Backend>>;
 
-    /// Replicates a command of a member (not of a client). Returns the reply of the state machine.
-    /// Retries for a limited time, but only if the failed attempt certainly had no effect.
+    /// Replicates a command that comes from a member, not from a client. Returns the reply of the
+    /// state machine. Retries for a limited time, but only if the failed attempt certainly had no
+    /// effect.
     ///
     /// # Errors
     /// The errors of etcd.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, EtcdError>>;
 
-    /// The reader of the store's state, as far as this node has applied the log.
+    /// The reader of the store's state. The state contains only the entries that this node has
+    /// applied.
     fn reader(&self) -> &Reader;
 
     /// Whether this node leads the store.

@@ -36,8 +36,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
     fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>>;
 
     /// Returns the id of the store with this name, if clients can use the store. If this node does
-    /// not know the store, waits for a read barrier on the catalog. The default implementation
-    /// [opens](Self::open) the store.
+    /// not know the store, the method waits for a read barrier on the catalog. The default
+    /// implementation [opens](Self::open) the store.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -54,14 +54,14 @@ pub trait Stores: Send + Sync + fmt::Debug {
 
     /// The other members that have a replica of a store, in the order in which this node should ask
     /// them. Empty if this node knows no such store. The server calls this method for each request
-    /// to a store that does not run on this node, so the method must be cheap. By default, there
-    /// are none.
+    /// to a store that does not run on this node, so the method must be cheap. By default, the list
+    /// is empty.
     fn elsewhere(&self, _name: &str) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Opens a stream to another member. The server forwards calls of clients on this stream. By
-    /// default, this is not supported.
+    /// Opens a stream to another member. The server uses this stream to forward the calls of
+    /// clients. The default implementation returns an error.
     fn tunnel(&self, _member: u64) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
@@ -93,9 +93,9 @@ pub trait Stores: Send + Sync + fmt::Debug {
         0
     }
 
-    /// Whether this node may report that it is ready. After a start, the node waits a limited time
-    /// for all stores to have all their replicas. Once the result is true, it stays true, even if
-    /// replicas move later. By default, the result is always true.
+    /// Whether this node may report that it is ready. After a start, the node waits until every
+    /// store has all its replicas, but only for a limited time. Once the result is true, it stays
+    /// true, even if replicas move later. By default, the result is always true.
     fn is_ready(&self) -> bool {
         true
     }
@@ -120,8 +120,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
 
     /// Creates a store from a snapshot in etcd's format. The file ends with its SHA-256. If
     /// `revision_bump` is not 0, the store's revision increases by this number, and all earlier
-    /// revisions count as compacted. Returns the entry in the catalog. By default, this is not
-    /// supported.
+    /// revisions count as compacted. Returns the store's entry in the catalog. The default
+    /// implementation returns an error.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -187,8 +187,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
         refused(EtcdError::NotCapable.into())
     }
 
-    /// Changes the settings of a node. Returns the node's new entry in the catalog. By default,
-    /// this is not supported.
+    /// Changes the settings of a node. Returns the node's new entry in the catalog. The default
+    /// implementation returns an error.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -208,7 +208,8 @@ pub struct NewStore {
     /// Maximum size of the store in bytes. With 0, the nodes' flags determine the quota.
     pub quota_bytes: u64,
     /// Restricts the store to clients whose certificate has one of these names. If the list is
-    /// empty, the store serves every client that is not in the list of another store.
+    /// empty, the store serves all clients except those that another store lists in its
+    /// `client_names`.
     pub client_names: Vec<String>,
     /// The number of replicas. 0 selects the default of three, or fewer in a smaller cluster.
     pub replica_count: u32,
@@ -350,8 +351,8 @@ impl From<StoreError> for Status {
                 Refusal::Name(_) | Refusal::ClientNames | Refusal::ReplicaCount | Refusal::Invalid,
             ) => Self::invalid_argument(text),
             StoreError::Refused(Refusal::TooMany(_)) => Self::resource_exhausted(text),
-            // etcd also returns the code `FailedPrecondition` if a member, user or lease already
-            // exists.
+            // The code for `Refusal::Exists` follows etcd. If a member, user or lease already
+            // exists, etcd returns `FailedPrecondition`.
             StoreError::Default
             | StoreError::Leaving
             | StoreError::NoStores
