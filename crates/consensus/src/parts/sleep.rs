@@ -61,8 +61,9 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    forever. But a follower must not wake before it has contacted its leader and waited for an
 ///    answer. Otherwise the group could replace a leader that is merely asleep.
 /// 6. A leader wakes if too few members are on live nodes, or if a node restarts or becomes alive
-///    again. It also wakes for every request, and for every message from another replica, unless
-///    this message reports that the sender sleeps.
+///    again. It also wakes for every request, except a read that it serves under its lease. A
+///    message from another replica wakes the leader too, unless this message reports that the
+///    sender sleeps.
 /// 7. Safety does not depend on sleep. A sleeping leader might not know that another leader has
 ///    replaced it. But then the sleeping leader can commit nothing, and it serves no stale read.
 ///    Its lease ends on time, because no heartbeat renews the lease. Without the lease, every read
