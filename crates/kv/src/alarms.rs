@@ -10,8 +10,8 @@
 //! refuse the same commands. Checkpoints and snapshots contain the alarms, but the history and its
 //! hashes do not.
 //!
-//! A refused command has no effect, and a retry can succeed later. So the store does not record the
-//! refusal as the outcome of the request id.
+//! A refused command has no effect. The store does not record the refusal as the outcome of the
+//! request, so a retry with the same request id can succeed later.
 //!
 //! The members themselves raise `CORRUPT` if they compare their data and find a difference
 //! ([`Alarm::by_comparison`]). Unlike a `CORRUPT` alarm from a client, this alarm refuses no
@@ -57,8 +57,8 @@ pub const ALARMS_MAX: usize = 2 * NODES_MAX;
 /// for members that do not exist.
 const ALARMS_OF_CLIENTS_MAX: usize = ALARMS_MAX - NODES_MAX;
 
-/// The kind of an alarm, the id of its member, and `by_comparison`. `by_comparison` is true if the
-/// members raised the alarm because their data differs.
+/// The kind of an alarm, the id of its member, and the flag `by_comparison`. This flag is true if
+/// the members raised the alarm because their data differs.
 type Key = (AlarmType, u64, bool);
 
 #[derive(Debug, Default)]
@@ -181,7 +181,8 @@ impl Alarms {
     }
 }
 
-/// The limit that applies to `alarm`: the group refuses it if this many alarms are already active.
+/// The limit that applies to `alarm`. If this many alarms are already active, the group refuses
+/// `alarm`.
 fn places(alarm: &Alarm) -> usize {
     let is_of_member = alarm.by_quota || alarm.by_comparison;
     if is_of_member { ALARMS_MAX } else { ALARMS_OF_CLIENTS_MAX }
@@ -292,7 +293,8 @@ impl Reader {
     /// Checks whether the store would refuse a command because of an alarm.
     ///
     /// # Errors
-    /// `NoSpace`, `Corrupt`, and [`KvError::Malformed`] for an invalid command.
+    /// `NoSpace` or `Corrupt` if an alarm refuses the command. [`KvError::Malformed`] if the
+    /// command is invalid.
     pub fn check_alarms(&self, command: &Bytes) -> Result<(), KvError> {
         if self.has_alarms() {
             let operation = command::decode(command.clone())?.operation;

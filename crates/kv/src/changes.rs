@@ -38,7 +38,7 @@ use crate::{
 /// Number of changes that a reader copies before it releases the lock of the state, so that other
 /// threads can take this lock.
 const SLICE_CHANGES: usize = 1024;
-/// Estimated memory of a change in addition to its key and value.
+/// Estimated memory overhead of each change. The key and the value are counted separately.
 const CHANGE_COST_BYTES: usize = 128;
 
 /// Receives a notification when readers can see a new revision. The apply thread calls the
@@ -177,15 +177,14 @@ pub struct Changes {
     span: Span,
     is_from_engine: bool,
     /// A clone of [`State::pages`]. While this clone exists, the state knows that this page may
-    /// still share the payloads of changes with the state. `None` if the page shares no payloads
-    /// with the state.
+    /// still use some of the state's payloads. `None` if the page uses none of these payloads.
     ///
     /// Keep this field last: it must be dropped after the payloads, and Rust drops fields in order.
     _pages: Option<Arc<()>>,
 }
 
-/// A change whose data is incomplete. `at` is the index of the change in the page. `before` says
-/// whether the previous state of the key is also missing.
+/// A change whose data is incomplete. `at` is the index of the change in the page. `before` is true
+/// if the previous state of the key is missing and a watch needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Need {
     pub(crate) at: usize,
@@ -222,8 +221,8 @@ impl Changes {
     }
 }
 
-/// The result of copying some changes from the [`head`](crate::head), which is in memory, into a
-/// page.
+/// The result of copying some changes into a page. The changes come from the [`head`](crate::head),
+/// which is in memory.
 enum Slice {
     /// There may be more changes in memory, from this position on.
     More(u64),
@@ -241,9 +240,9 @@ impl Reader {
         observers.push(Arc::downgrade(observer));
     }
 
-    /// Reads the history from a revision on. The page contains whole revisions and takes about
-    /// `bytes_max` bytes of memory. If the first revision alone needs more memory, the page
-    /// contains only this revision. The method can read from the engine.
+    /// Reads one page of the history, starting at the revision `from`. The page contains whole
+    /// revisions and takes about `bytes_max` bytes of memory. If the first revision alone needs
+    /// more memory, the page contains only this revision. The method can read from the engine.
     ///
     /// # Errors
     /// `Compacted` if part of the requested history was removed, and errors of the state engine.
@@ -436,8 +435,8 @@ fn oldest(state: &State) -> i64 {
     state.compacted.max(0)
 }
 
-/// Copies changes from the head (the newest changes, in memory) into a page, starting at the
-/// position `from`.
+/// Copies changes from the head into a page. The *head* holds the newest changes in memory. The
+/// copy starts at the position `from` in the head.
 fn copy(
     state: &State,
     from: u64,

@@ -1,7 +1,7 @@
-//! Prepares checkpoints. A checkpoint writes to the state engine all changes that are only in
-//! memory, in the [`head`](crate::head). In the same atomic write, it [removes](crate::removal) a
-//! part of the compacted data. A *generation* is the result of one change of one key. The *index*
-//! contains the newest generation of each key.
+//! Prepares checkpoints. New changes are at first only in memory, in the [`head`](crate::head). A
+//! checkpoint writes all these changes to the state engine. In the same atomic write, the
+//! checkpoint [removes](crate::removal) a part of the compacted data. A *generation* is the result
+//! of one change of one key. The *index* contains the newest generation of each key.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -29,8 +29,8 @@ const ARENA_BYTES: usize = 64 << 10;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
-/// Bytes of pending changes that a large store waits for, per key in the store, before it begins a
-/// checkpoint. A change is *pending* while it is only in memory. See [`bytes_min`].
+/// Before a large store begins a checkpoint, it waits until the pending changes reach this many
+/// bytes per key in the store. A change is *pending* while it is only in memory. See [`bytes_min`].
 const PENDING_BYTES_A_KEY: u64 = 12;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
@@ -55,8 +55,8 @@ pub(crate) struct CheckpointJob {
     pub(crate) meta: SnapshotMeta,
     pub(crate) record: CheckpointRecord,
     pub(crate) entries: Arc<Vec<HeadEntry>>,
-    /// Whether this checkpoint stores a newly created key (version 1) only in the index. If false,
-    /// the checkpoint also writes that version as a separate key-value pair.
+    /// Whether this checkpoint may store version 1 of a key only in the index. If false, the
+    /// checkpoint also writes that version as a separate key-value pair.
     pub(crate) stores_once: bool,
     pub(crate) outcomes: Arc<Frozen>,
     /// The lease records to write to the state engine, in ascending key order. `None` removes a
@@ -151,9 +151,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
         scheduling::yield_periodically();
         keymap::common_bytes(&first.key()[..shared], entry.key())
     });
-    // Sort by digest (eight bytes of the key) first, which decides most comparisons. Comparing
-    // digests is faster than comparing keys: the digests lie side by side in this list, while the
-    // keys are scattered over memory.
+    // Sort by digest first. A digest is eight bytes of the key, and these bytes decide most
+    // comparisons. Comparing digests is faster than comparing keys: the digests lie side by side in
+    // this list, while the keys are scattered over memory.
     let mut order: Vec<(u64, u32)> = (0..)
         .zip(entries)
         .map(|(at, entry)| (keymap::digest(entry.key(), shared_bytes), at))
@@ -187,9 +187,9 @@ fn order_of(entries: &[HeadEntry]) -> Order {
     Order { order: order.into_iter().map(|(_, at)| at).collect(), firsts, superseded }
 }
 
-/// Preserves the old versions that this checkpoint replaces in the index. If such a version is
-/// stored only in the index, it would be lost. So the function returns these versions as separate
-/// key-value pairs, which the checkpoint must write too.
+/// Preserves the old versions that this checkpoint replaces in the index. Some of these versions
+/// are stored only in the index, so they would be lost. The function returns each such version as a
+/// separate key-value pair, which the checkpoint must write too.
 fn replaced_alone(
     store: &dyn StateStore,
     entries: &[HeadEntry],
@@ -198,9 +198,9 @@ fn replaced_alone(
     let mut moved = Vec::new();
     for first in firsts {
         let HeadEntry { numbers, .. } = &entries[*first as usize];
-        // Only version 1 of a key can be stored in the index alone. So look up the key only if this
-        // change can replace version 1. That is true for version 2, and for any deletion, because a
-        // deletion does not record which version it deletes.
+        // Every version of a key except version 1 always has a separate pair outside the index. So
+        // look up the key only if this change can replace version 1. That is true for version 2,
+        // and for any deletion, because a deletion does not record which version it deletes.
         if numbers.version == 2 || numbers.is_deletion() {
             moved.extend(alone(store, entries[*first as usize].key())?);
         }

@@ -35,8 +35,9 @@ impl Reader {
     /// `range_end`.
     ///
     /// Returns `None` if a prepared transaction may write to one of the ranges. The read must then
-    /// wait, because another store may already show the transaction's changes. The store notifies
-    /// the [revision observers](crate::RevisionObserver) when its part of a transaction has ended.
+    /// wait, because another store may already show the transaction's changes. When the store's
+    /// part of a transaction has ended, the store notifies the [revision
+    /// observers](crate::RevisionObserver), so the read can try again.
     #[must_use]
     pub fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Option<View> {
         // Check the locks of transactions and choose the revision without unlocking `state` in

@@ -1,7 +1,7 @@
-//! Saves a store's state for transactions across stores in checkpoints.
+//! Saves in checkpoints the state that a store keeps for transactions across stores.
 //!
-//! Each checkpoint replaces all records, because they change with almost every transaction. Usually
-//! there are only a few records.
+//! This state is stored as records. Almost every transaction changes the records, so a checkpoint
+//! replaces all of them together. Usually there are only a few records.
 
 use std::ops::Bound;
 
@@ -131,8 +131,8 @@ impl Across {
             .collect()
     }
 
-    /// Returns the state engine's key-value pairs that a checkpoint must replace or remove, in
-    /// ascending order.
+    /// Returns the key-value pairs that a checkpoint must replace or remove in the state engine.
+    /// The pairs are in ascending order.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         if !std::mem::take(&mut self.is_unsaved) {
             return Vec::new();

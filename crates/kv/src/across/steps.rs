@@ -85,8 +85,8 @@ impl Execution<'_> {
             Ok(None) => {}
             Ok(Some(Promise::Prepared(vote))) => return Ok(Some(Answer::Prepared(vote))),
             Ok(Some(Promise::Refused(refusal))) => return Ok(Some(Answer::Refused(refusal))),
-            // An earlier request already waits for the locks of this part. This client gets the
-            // same answer.
+            // An earlier request already waits for the locks of this part. This client later gets
+            // the same answer as the earlier request.
             Ok(Some(_)) | Err(_) => {
                 state.across().add_client(txn, entry.id);
                 return Ok(None);

@@ -67,9 +67,9 @@ impl Execution<'_> {
         }
     }
 
-    /// Whether the store would really run this command. False if the store would refuse it, or if
-    /// it repeats a request with a known outcome. A command that would not run does not need to
-    /// wait for locks.
+    /// Whether the store would really run this command. False if the store would refuse the
+    /// command, or if the command repeats a request with a known outcome. A command that would not
+    /// run does not need to wait for locks.
     fn would_run(&mut self, state: &mut StateGuard<'_>, command: &Decoded) -> bool {
         let is_new = command.id.is_none_or(|id| self.past(state, id) == Past::Fresh);
         is_new && state.check(command.caller.as_ref(), &command.operation).is_ok()
@@ -114,8 +114,8 @@ impl Execution<'_> {
         };
         let revoked_keys = locks::revoked_keys(&operation, &state.leases);
         if revoked_keys.iter().any(|key| owner.revoked_keys.binary_search(key).is_err()) {
-            // While this command waited, an earlier command added keys to the lease. Other
-            // transactions may have locked the new keys, so wait for their locks too.
+            // While this command waited, an earlier command added keys to the lease. Transactions
+            // may have locked the new keys, so the command must also get the locks for these keys.
             let (txn, clients) = (owner.txn, owner.clients.clone());
             let locks = locks::of_operation(&operation, &revoked_keys);
             let across = state.across();

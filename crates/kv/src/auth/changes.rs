@@ -208,8 +208,9 @@ impl Auth {
         self.record_change(RecordKey::Role(role.into()));
     }
 
-    /// Queues a user's new token for the observers of the store. Does not check the user's
-    /// password, because the member that proposed the command has already checked it.
+    /// Adds a user's new token to a queue, which the store later passes to its token observers.
+    /// Does not check the user's password, because the member that proposed the command has already
+    /// checked it.
     fn issue_token(&mut self, token: IssueToken) -> Result<(), EtcdError> {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);

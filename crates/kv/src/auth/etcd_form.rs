@@ -12,7 +12,7 @@ use super::{
     records::{RecordKey, messages},
 };
 
-/// All data about users in the form that etcd stores.
+/// All data about users, in etcd's storage format.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct EtcdAuth {
     pub(crate) enabled: bool,

@@ -35,8 +35,8 @@
 //! The first released version does not know the commands that change users, roles and permissions.
 //! These commands take effect only once the feature level has reached
 //! [`Feature::Users`](crate::feature::Feature::Users). Below this level, authentication is
-//! disabled, so the caller of a command does not matter. A store without users stores the same data
-//! as in the first released version.
+//! disabled, so the caller of a command does not matter. If a store has no users, it writes the
+//! same data as in the first released version.
 //!
 //! [`command::change_auth`]: crate::command::change_auth
 
@@ -64,8 +64,8 @@ pub use self::reader::{Access, AuthStatus, Permit, StoredPassword, TokenObserver
 use self::records::RecordKey;
 use crate::{interval::Interval, validate::KEY_BYTES_MAX};
 
-/// The name of the user that always exists while authentication is enabled, and of the role that
-/// allows everything.
+/// The name of both a user and a role. The user always exists while authentication is enabled. The
+/// role allows everything.
 pub const ROOT: &str = "root";
 
 /// Maximum length of the name of a user or role, in bytes. The name is part of a key in the state
@@ -184,8 +184,8 @@ impl Auth {
         }
     }
 
-    /// Looks up the caller's `User`, to check its access to keys. Refuses a caller with an outdated
-    /// auth revision.
+    /// Looks up the caller's `User` for a permission check on keys. Refuses a caller with an
+    /// outdated auth revision.
     fn user_of_keys(&self, caller: Option<&Caller>) -> Result<&User, EtcdError> {
         let caller = identified(caller)?;
         if caller.auth_revision < self.revision {

@@ -11,7 +11,7 @@ use crate::interval::{Bounds, Interval, successor};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ranges(Vec<Range>);
 
-/// The keys from `from`, inclusive, to `to`, exclusive.
+/// The keys in the half-open range `from..to`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Range {
     from: Bytes,

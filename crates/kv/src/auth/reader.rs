@@ -158,8 +158,8 @@ impl Reader {
     /// before the read. Call [`confirm`](Self::confirm) after the read.
     ///
     /// # Errors
-    /// `UserEmpty` without a caller, `AuthOldRevision` if permissions have changed since the caller
-    /// was identified, `UserNotFound` and `PermissionDenied`.
+    /// `UserEmpty` if there is no caller. `AuthOldRevision` if permissions have changed since the
+    /// caller was identified. The other possible errors are `UserNotFound` and `PermissionDenied`.
     pub fn authorize(
         &self,
         caller: Option<&Caller>,

@@ -91,8 +91,8 @@ impl Auth {
         self.changed.len() * CHANGE_COST_BYTES
     }
 
-    /// Returns the state engine's key-value pairs that a checkpoint must replace or remove, in
-    /// ascending order. The next call returns only later changes.
+    /// Returns the key-value pairs that a checkpoint must replace or remove in the state engine.
+    /// The pairs are in ascending order. The next call returns only later changes.
     pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|key| (key.encode(), self.record(&key))).collect()

@@ -13,8 +13,8 @@ use crate::{
 };
 
 /// Maximum number of keys that one read returns. If a read finds a folder, the next read asks for
-/// only one key. That key is probably in another folder, whose other keys the list would skip
-/// anyway.
+/// only one key. This key is probably in a folder too, and the list needs only the first key of
+/// each folder.
 const KEYS_MAX: usize = 256;
 
 /// A request for one page of a list of keys and folders.
@@ -24,7 +24,7 @@ pub struct Listing {
     pub prefix: Bytes,
     /// The bytes that end the name of a folder. If this is empty, there are no folders.
     pub separator: Bytes,
-    /// The key at which the list begins. Empty for the first key.
+    /// The key at which the list begins. If this field is empty, the list begins at the first key.
     pub from: Bytes,
     /// Maximum number of rows.
     pub rows_max: usize,

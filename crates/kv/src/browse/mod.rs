@@ -1,8 +1,8 @@
 //! Provides the reads that a person needs to browse a store: folders of keys, and the history of
 //! one key.
 //!
-//! These reads return excerpts of the values, because a list of keys can have values of many
-//! megabytes.
+//! These reads return only excerpts of the values, because the whole values in one list can take
+//! many megabytes.
 
 mod folders;
 mod past;

@@ -40,8 +40,8 @@ impl Reader {
     /// The changes of a key before the revision `before`, newest first. To get the next page, pass
     /// the revision of the last returned change as `before`.
     ///
-    /// The list has at most one change at or below the compaction revision: the newest one, unless
-    /// it is a deletion.
+    /// Among the changes at or below the compaction revision, the list includes only the newest
+    /// one. If that change is a deletion, the list omits it too.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -96,10 +96,10 @@ impl Reader {
         past: &mut Past,
     ) -> Result<(), KvError> {
         let store = &*self.shared.store;
-        // The key's newest stored change may exist only in the index (the newest state of each
-        // key), without a separate key-value pair. A checkpoint can move this change from the index
-        // to a separate pair at any time. Read the index first, so that the read cannot miss the
-        // change.
+        // The index holds the newest state of each key. The newest stored change of this key may
+        // exist only there, without a separate key-value pair. A checkpoint can move this change
+        // from the index to a separate pair at any time. Read the index first, so that the read
+        // cannot miss the change.
         if may_be_alone(store.checkpoint().as_ref())?
             && let Some((found, stored)) = alone(store, wanted.key)?
             && let (_, modified) = layout::split_generation_key(&found)?
