@@ -178,8 +178,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
         Box::pin(std::future::ready(Ok(NodeList::default())))
     }
 
-    /// Stops or resumes the moves of replicas in the whole cluster. By default, this is not
-    /// supported.
+    /// Stops or resumes the moves of replicas in the whole cluster. The default implementation
+    /// returns an error.
     ///
     /// # Errors
     /// See [`StoreError`].
