@@ -36,17 +36,16 @@ use crate::{
 
 /// The revision of an empty store.
 const FIRST_REVISION: i64 = 1;
-/// Maximum size of a store that may be unloaded from memory, counted in keys plus leases. A store
-/// of this size loads again within a few milliseconds. A larger store stays in memory.
+/// A store may be unloaded from memory only if it has at most this many keys and leases in total. A
+/// store of this size loads again within a few milliseconds. A larger store stays in memory.
 const UNLOADED_MAX: u64 = 10_000;
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
-/// Minimum capacity of the value cache, in bytes for each key of the store. With a lower capacity,
-/// the store stops caching new values, because eviction would have to examine many keys to find one
-/// cached value.
+/// The store caches new values only if the capacity of the cache is at least this many bytes per
+/// key. With a smaller cache, eviction would have to examine many keys to find one cached value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
-/// The compaction revision of a store that was never compacted. The value is below 0, so that a
-/// client can begin with a compaction to revision 0, as in etcd.
+/// The compaction revision of a store that was never compacted. The value is below 0, so that the
+/// first compaction can be a compaction to revision 0, as in etcd.
 pub(crate) const NEVER_COMPACTED: i64 = -1;
 
 /// The newest generation of a key, which is the result of the key's last change. A deleted key
@@ -64,7 +63,7 @@ pub(crate) struct Newest {
 
 impl Newest {
     /// Number of bytes that the value takes in the cache. The result is 0 while the value is still
-    /// in `head`, because the map then only shares the memory of `head`.
+    /// in `head`. During this time, the map and `head` share one copy of the value.
     fn cached_bytes(&self, head: &Head) -> usize {
         match &self.payload {
             Some(payload) if head.has_retired(self.position) => cost_bytes(payload),
@@ -131,8 +130,8 @@ pub(crate) struct State {
     pub(crate) head: Head,
     /// Size in bytes of the cached values. Values that are still in the `Head` do not count.
     cached_bytes: usize,
-    /// Maximum size in bytes of the cached values plus the changes since the last completed
-    /// checkpoint.
+    /// Maximum total size, in bytes, of two kinds of data: the cached values, and the changes since
+    /// the last completed checkpoint.
     cached_bytes_max: usize,
     /// The key at which the next call of [`evict`](Self::evict) starts.
     evict_from: Box<[u8]>,
@@ -145,8 +144,9 @@ pub(crate) struct State {
     /// The compaction revision up to which the state engine has removed all compacted data.
     pub(crate) removed_to: i64,
     /// The revision of the newest deletion that the map has dropped. The map drops a deleted key
-    /// once the state engine has stored the deletion. A read at an older revision must also search
-    /// the state engine, because a dropped key may have existed at that revision.
+    /// once the state engine has stored the deletion. A read at a revision below `forgotten` must
+    /// also search the state engine, because a dropped key may have existed at the revision of the
+    /// read.
     pub(crate) forgotten: i64,
     /// The revision of the last deletion.
     pub(crate) last_deletion: i64,
@@ -156,8 +156,9 @@ pub(crate) struct State {
     pub(crate) alarms: Alarms,
     /// What this group knows about the stores of the cluster.
     pub(crate) stores: Stores,
-    /// The last applied [`Mark`] (a log position at which replicas compare checksums). `None` if no
-    /// mark was applied since the store was opened or replaced by a snapshot.
+    /// The last applied [`Mark`]. A mark is a log position at which replicas compare checksums.
+    /// `None` if the store has applied no mark since it was opened or since it installed a
+    /// snapshot.
     pub(crate) mark: Option<Mark>,
     /// The group's feature level, which determines the allowed commands.
     pub(crate) feature_level: u32,
@@ -177,9 +178,10 @@ pub(crate) struct State {
     /// The number of installed snapshots. If this number changes during a read, the read must start
     /// again.
     pub(crate) incarnation: u64,
-    /// Counts the readers that share payloads (keys and values) with the [`Head`]. Readers of
-    /// history pages, checksums and backups each hold a clone of this `Arc`.
-    /// [`retire`](Self::retire) checks the reference count to see whether any payloads are shared.
+    /// Counts the readers that share payloads with the [`Head`]. A payload is a key with its value.
+    /// A reader holds a clone of this `Arc` when it reads a history page, calculates a checksum or
+    /// makes a backup. [`retire`](Self::retire) checks the reference count to see whether any
+    /// payloads are shared.
     pub(crate) pages: Arc<()>,
     /// Reusable buffer to join key and value.
     joint: Vec<u8>,
@@ -341,9 +343,9 @@ impl State {
         true
     }
 
-    /// Examines at most `keys_max` keys of a range and deletes those that exist. Each deletion gets
-    /// the next operation index within the revision. Returns the number of deleted keys. If the
-    /// range may have more keys, also returns the key at which to continue.
+    /// Examines at most `keys_max` keys of a range and deletes those that exist. `index` numbers
+    /// the changes within the revision, and increases with each deletion. Returns the number of
+    /// deleted keys. If the range may have more keys, also returns the key at which to continue.
     pub(crate) fn delete_some(
         &mut self,
         interval: &Interval,
@@ -388,7 +390,7 @@ impl State {
         interval.bounds().into_iter().flat_map(|bounds| self.keys.range(bounds))
     }
 
-    /// The newest generation (the result of the last change) of a key, if the key is in the map.
+    /// The newest generation of a key, or `None` if the key is not in the map.
     pub(crate) fn newest(&self, key: &[u8]) -> Option<&Newest> {
         self.keys.get(key)
     }
@@ -420,10 +422,10 @@ impl State {
         for _ in 0..entries_max {
             let Some((position, entry)) = self.head.retire() else { return false };
             let is_deletion = entry.numbers.is_deletion();
-            // The entry is the newest version of its key if `self.keys` still shares its payload.
-            // While no reader holds payloads, a reference count above 1 means that `self.keys`
-            // shares this payload. Reading the count avoids a lookup in `self.keys`, which costs
-            // about a third as much as applying the entry.
+            // If `self.keys` still shares the entry's payload, the entry is the newest version of
+            // its key. While no reader holds payloads, a reference count above 1 means that
+            // `self.keys` shares this payload. Reading the count avoids a lookup in `self.keys`.
+            // Such a lookup costs about a third as much as applying the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
                     newest.position == position && (is_deletion || newest.payload.is_some())
@@ -441,7 +443,8 @@ impl State {
         true
     }
 
-    /// Maximum size, in bytes, of the cached values that are not in the head (the latest changes).
+    /// The number of bytes that are available for cached values. Values that are still in the
+    /// `Head` do not count as cached.
     fn room_bytes(&self) -> usize {
         self.cached_bytes_max.saturating_sub(self.head.pending_bytes())
     }
@@ -454,8 +457,8 @@ impl State {
     /// need a lookup in the map for each value.
     pub(crate) fn evict(&mut self) {
         let room_bytes = self.room_bytes();
-        // Do not evict anything if the map has only few cached values. In a large map, it takes too
-        // long to find them.
+        // Do not evict anything if the cache holds only a little data. In a large map, the search
+        // for a few cached values takes too long.
         if self.cached_bytes <= room_bytes.max(self.cached_bytes_max / 32) {
             return;
         }
@@ -560,8 +563,8 @@ pub(crate) fn read_record(record: &[u8]) -> Result<CheckpointRecord, StateError>
 pub(crate) struct Shared {
     pub(crate) state: StateLock,
     pub(crate) store: Arc<dyn StateStore>,
-    /// How many values and older versions of keys were read from the state engine. Used for
-    /// metrics.
+    /// How often the store has read a value or an older version of a key from the state engine.
+    /// Used for metrics.
     pub(crate) engine_reads: AtomicU64,
     /// Observers of the newest revision.
     pub(crate) observers: Observers,

@@ -4,8 +4,8 @@
 //!   *founders*. The founders are recorded in the store `default`. Only the first
 //!   [`command::found_catalog`] has an effect.
 //! - When a store other than `default` is deleted, its group is *sealed* ([`command::seal`]). From
-//!   then on, all replicas refuse the commands of clients. So a node that does not know of the
-//!   deletion yet cannot write to the store. The leases of a sealed store can still end.
+//!   then on, all replicas refuse the commands of clients. So no node can write to the store, even
+//!   if the node has not learned of the deletion yet. The leases of a sealed store can still end.
 //!
 //! This data is replicated state, like the registered nodes. Checkpoints and snapshots contain it,
 //! but the history and its hashes do not.
@@ -72,10 +72,10 @@ impl Stores {
         Ok(())
     }
 
-    /// Seals or unseals the store. A sealed store refuses its clients. The method ignores `seal`
-    /// unless it has a higher version than the current seal. The version of a seal is the version
-    /// of the store's entry in the catalog. So if a deleted store was restored, a delayed seal from
-    /// the deletion has no effect.
+    /// Seals or unseals the store. A sealed store refuses its clients. `seal` replaces the current
+    /// seal only if `seal` has a higher version. A seal takes its version from the store's entry in
+    /// the catalog. So the seal of a deletion has no effect if it arrives after the store was
+    /// restored.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::OldSealWins.is_on() {
@@ -127,8 +127,8 @@ pub(crate) fn is_refusal(error: EtcdError) -> bool {
     error == SEALED
 }
 
-/// Whether the store is sealed (deleted, so that it refuses clients). Readers can check this flag
-/// without locking the state.
+/// Whether the store is sealed. A sealed store is deleted and refuses clients. Readers can check
+/// this flag without locking the state.
 #[derive(Debug, Default)]
 pub(crate) struct SealFront(AtomicBool);
 

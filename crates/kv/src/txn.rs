@@ -1,5 +1,5 @@
-//! Evaluates the commands that change keys, except plain puts, which the state machine applies
-//! directly.
+//! Evaluates the commands that change keys. Plain puts are an exception: the state machine applies
+//! them directly.
 //!
 //! A transaction runs in three steps. First, all comparisons, including nested ones, are evaluated
 //! on the state before the transaction. Then the chosen operations are checked, so that none can
@@ -41,8 +41,8 @@ pub(crate) struct Evaluation<'a> {
     revision: i64,
     /// The index of the next change within the revision.
     index: u32,
-    /// Whether a caller waits for the answer. If this is false, the evaluation skips all reads that
-    /// only the answer needs.
+    /// Whether a caller waits for the answer. If no caller waits, the evaluation skips all reads
+    /// that are needed only for the answer.
     answers: bool,
 }
 
@@ -152,8 +152,9 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates the comparisons of `part`, this store's share of a [transaction across
-    /// stores](crate::across). Returns whether the comparisons hold. Also returns the error, if
-    /// any, that each branch (success and failure) would cause.
+    /// stores](crate::across). Returns whether the comparisons hold. Also returns two optional
+    /// errors: the error that the success branch would cause, and the error that the failure branch
+    /// would cause.
     pub(crate) fn judge(&self, part: &TxnRequest) -> Result<(bool, [Option<KvError>; 2]), KvError> {
         let error_of = |succeeds| {
             let mut path = Vec::new();
@@ -166,8 +167,9 @@ impl<'a> Evaluation<'a> {
         Ok((self.all_hold(part)?, [error_of(true)?, error_of(false)?]))
     }
 
-    /// Runs either the success or the failure operations of a store's part of a transaction.
-    /// [`judge`](Self::judge) must have returned no error for these operations.
+    /// Runs the success branch or the failure branch of `part`, this store's share of a
+    /// transaction. Call this method only if [`judge`](Self::judge) has returned no error for that
+    /// branch.
     pub(crate) fn branch(
         &mut self,
         part: &TxnRequest,
@@ -180,8 +182,8 @@ impl<'a> Evaluation<'a> {
         Ok(response)
     }
 
-    /// Evaluates the comparisons of a transaction, which choose a branch. Then does the same for
-    /// each transaction nested in this branch. For each transaction, appends to `path` whether its
+    /// Evaluates the comparisons of a transaction to choose its branch. Then does the same for each
+    /// transaction nested in this branch. For each transaction, appends to `path` whether its
     /// comparisons hold.
     fn choose(&self, request: &TxnRequest, path: &mut Vec<bool>) -> Result<(), KvError> {
         self.choose_nested(request, self.all_hold(request)?, path)
@@ -296,8 +298,8 @@ impl<'a> Evaluation<'a> {
             }
             rest = page.resume.map(|key| interval.rest(key));
         }
-        // If the key is missing, a comparison of its value fails. Other comparisons treat its
-        // revisions, version and lease as zero.
+        // If no key exists in the range, a comparison of the value fails. Other comparisons use
+        // zero for the revisions, the version and the lease.
         Ok(any || (!by_value && relates(compare, &KeyValue::default())))
     }
 }
@@ -306,8 +308,9 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &request.success } else { &request.failure }
 }
 
-/// Whether a key satisfies a comparison. If the operand has the wrong type for the target, the
-/// comparison uses zero or an empty value instead.
+/// Whether a key satisfies a comparison. The comparison's *target* says which field of the key is
+/// compared. If the operand's type does not match the target, zero or an empty value replaces the
+/// operand.
 fn relates(compare: &Compare, kv: &KeyValue) -> bool {
     let given = compare.target_union.as_ref();
     let order = match (CompareTarget::try_from(compare.target), given) {

@@ -6,12 +6,13 @@
 //!
 //! # Rules
 //!
-//! 1. A store is unloaded only if the last checkpoint contains all changes of its keys, leases and
-//!    recorded request outcomes. So loading never needs the log.
-//! 2. [`StateLock::read`] and [`StateLock::write`] load an unloaded store first. So no reader ever
-//!    sees a state without its keys. Only a caller of [`StateLock::peek`] can see such a state.
-//! 3. Unloading changes no answer. So requests and watches can continue. The deadlines of leases
-//!    stay valid, because they are not part of this state.
+//! 1. A store is unloaded only if the last checkpoint contains all changes to the store's keys, to
+//!    its leases and to the recorded outcomes of requests. So loading never needs the log.
+//! 2. [`StateLock::read`] and [`StateLock::write`] load an unloaded store first. So the callers of
+//!    these two methods never see a state without its keys. Only a caller of [`StateLock::peek`]
+//!    can see such a state.
+//! 3. Unloading does not change the answer to any request. So requests and watches can continue.
+//!    The deadlines of leases stay valid, because they are not part of the unloaded data.
 
 use std::sync::{
     Arc,
@@ -182,8 +183,8 @@ impl Reader {
     }
 
     /// Loads the keys of an unloaded store into memory. This can take a few milliseconds. Other
-    /// methods also load the keys if they need them, but these methods panic if the state engine
-    /// fails.
+    /// methods also load the keys when necessary. But unlike this method, they panic if the state
+    /// engine fails.
     ///
     /// # Errors
     /// Errors of the state engine.

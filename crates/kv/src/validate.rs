@@ -26,10 +26,9 @@ pub const KEY_BYTES_MAX: usize = 32_000;
 /// Limits for requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of comparisons in a transaction, and of operations in each of its branches
-    /// (default 128). A nested transaction has a lower limit. Its parent has three lists: the
-    /// comparisons and the two branches. The length of the longest list is subtracted from the
-    /// parent's limit.
+    /// Maximum length of each list in a transaction. Default 128. A transaction has three lists:
+    /// the comparisons, the success operations and the failure operations. A nested transaction has
+    /// a lower limit: the parent's limit minus the length of the parent's longest list.
     pub txn_ops_max: usize,
     /// Maximum length of an encoded request in bytes. Default 1.5 MiB.
     pub request_bytes_max: usize,
@@ -43,8 +42,9 @@ impl Default for Limits {
 
 impl Limits {
     /// Maximum length in bytes of a gRPC message that a server should accept: the request limit
-    /// plus 512 KiB, as in etcd. So a request slightly above its limit still reaches the server,
-    /// and gets the error "request is too large". gRPC itself rejects larger messages.
+    /// plus 512 KiB, as in etcd. So a request that slightly exceeds the request limit still reaches
+    /// the server, and gets the error "request is too large". gRPC itself rejects messages that
+    /// exceed the message limit.
     #[must_use]
     pub fn message_bytes_max(&self) -> usize {
         self.request_bytes_max.saturating_add(512 << 10)
@@ -101,8 +101,8 @@ pub fn validate_range_stream(request: &RangeRequest) -> Result<(), KvError> {
 /// Whether a request has no sort order, or sorts by ascending key. If so, `limit` selects the first
 /// keys in key order.
 ///
-/// As in etcd, a request with a sort target but no order sorts only the first `limit` + 1 keys. But
-/// if the request also has revision filters, it sorts all keys.
+/// As in etcd, if a request has a sort target but no sort order, the store sorts only the first
+/// `limit` + 1 keys. But if such a request also has revision filters, the store sorts all keys.
 pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order() == SortOrder::None
         || (request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend)

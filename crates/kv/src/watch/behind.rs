@@ -3,15 +3,16 @@
 //! The *next revision* of a watch is the first revision that it has not received yet. Watches with
 //! the same next revision form a *cohort*. The cohorts take turns. In its turn, a cohort reads one
 //! page. The page also serves all other cohorts whose next revision is in the page. Afterwards, all
-//! these watches have the same next revision and form one cohort. So no watch waits until another
-//! watch has read its whole history, and watches with nearby revisions share the reads.
+//! these watches have the same next revision and form one cohort. So a watch never has to wait
+//! until another watch has completely caught up. Also, watches with nearby revisions share the
+//! pages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Debug, Default)]
 pub(super) struct Cohorts {
-    /// The watches of each cohort. A cohort is the set of watches with the same next revision,
-    /// which is the key of this map. An empty cohort stays in the map until its turn comes.
+    /// The watches of each cohort. A cohort is the set of watches with the same next revision. This
+    /// revision is the key in the map. An empty cohort stays in the map until its turn comes.
     by_revision: BTreeMap<i64, BTreeSet<u32>>,
     /// The keys of `by_revision`, in the order in which the cohorts take turns to read the history.
     /// No revision occurs twice.
@@ -34,9 +35,9 @@ impl Cohorts {
         }
     }
 
-    /// Returns the revision at which the next page must start. This is the next revision of the
-    /// *cohort* whose turn it is. A cohort is the set of watches with the same next revision. The
-    /// turn ends with the call of [`take`](Self::take).
+    /// Returns the revision at which the next page must start. A *cohort* is the set of watches
+    /// with the same next revision. The cohorts take turns, and the page starts at the next
+    /// revision of the current cohort. The turn ends with the call of [`take`](Self::take).
     pub(super) fn turn(&mut self) -> Option<i64> {
         loop {
             let next = *self.turns.front()?;
@@ -78,7 +79,8 @@ mod tests {
         for watch in [1, 3, 4] {
             cohorts.insert(21, watch);
         }
-        // The watches at revision 21 are farther behind, but now it is the turn of the next cohort.
+        // The cohort at revision 50 has its turn now, although the watches at revision 21 are
+        // farther behind.
         assert_eq!(cohorts.turn(), Some(50));
         assert_eq!(cohorts.take(50, 60), [(50, 2)]);
         cohorts.insert(61, 2);

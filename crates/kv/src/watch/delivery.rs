@@ -41,7 +41,7 @@ impl Hub {
         }
     }
 
-    /// Finds the data that is missing from `page`, but that a watch needs. The caller must read
+    /// Finds the data that the watches need but `page` does not contain yet. The caller must read
     /// this data and then call [`advance`](Self::advance). If a watch is created between the two
     /// calls, the page may still lack data for it. That watch gets the affected changes later, from
     /// the history.
@@ -118,8 +118,8 @@ impl Hub {
         self.answer_progress();
     }
 
-    /// Ends the watches that need the page of `work`. Call this if a compaction has removed the
-    /// changes of the page. `oldest` is the oldest available revision.
+    /// Ends all watches that are waiting for the page described by `work`. Call this if a
+    /// compaction has removed the changes of the page. `oldest` is the oldest available revision.
     pub fn lost(&mut self, work: Work, oldest: i64) {
         let ended: Vec<u32> = match work {
             Work::Newest(_) => {

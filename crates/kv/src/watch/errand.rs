@@ -1,12 +1,12 @@
 //! Reads a page of the history for the [`Hub`], which manages the watches. The hub requests the
-//! page, and later sends its changes to the watches.
+//! page, and later sends the page's changes to the watches.
 //!
 //! ```text
 //!   hub.work ──> fetch (store) ──> ask (hub) ──> complete (store) ──> deliver (hub)
 //! ```
-//! The steps are separate so that the caller locks the hub only briefly, and does not hold this
-//! lock while it reads the store. Between two steps, the hub and the store can change, and a
-//! snapshot can even replace the store. Each step still works correctly after such a change.
+//! The steps are separate, so that the caller needs to lock the hub only briefly. The hub stays
+//! unlocked while the caller reads the store. Between two steps, the hub and the store can change,
+//! and a snapshot can even replace the store. Each step still works correctly after such a change.
 
 use conclave_storage::StateError;
 

@@ -11,8 +11,8 @@ use crate::changes::Change;
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 
 /// Encodes a change as one of the `events` of a watch response, with its tag and length. The events
-/// of a response can then be written one after another. Returns `None` if data of the change is
-/// missing.
+/// of a response can then be written one after another. Returns `None` if `change` lacks data that
+/// the event needs.
 pub(super) fn encoded(change: &mut Change, with_before: bool) -> Option<Bytes> {
     if let Some(encoded) = &change.encoded[usize::from(with_before)] {
         return Some(encoded.clone());

@@ -1,10 +1,11 @@
 //! Finds the watches that cover a key. Watches of single keys are in a map, and watches of ranges
 //! are in a tree.
 //!
-//! The tree is a treap, ordered by start and end of the ranges. Each node stores the greatest range
-//! end in its subtree (Cormen et al., *Introduction to Algorithms*, interval trees). So a search
-//! for the ranges that contain a key skips each subtree whose ranges all end before this key. The
-//! priorities are random numbers with a fixed seed, so two runs build the same tree.
+//! The tree is a treap: a binary search tree that uses random priorities to stay balanced. It
+//! orders the ranges by start, then by end. Each node stores the greatest range end in its subtree
+//! (Cormen et al., *Introduction to Algorithms*, interval trees). So the search for a key can skip
+//! a subtree if all ranges in the subtree end before the key. The priorities are random numbers
+//! with a fixed seed, so two runs build the same tree.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -110,8 +111,8 @@ impl Index {
         }
     }
 
-    /// Calls `each` with the numbers of the watches that cover a key, until a call returns true.
-    /// Returns whether a call returned true.
+    /// For every watch that covers `key`, calls `each` with the watch's number. Stops when a call
+    /// returns true. Returns whether a call returned true.
     pub(super) fn any(&self, key: &[u8], mut each: impl FnMut(u32) -> bool) -> bool {
         self.keys.get(key).is_some_and(|numbers| numbers.any(&mut each))
             || self.ranges.any(key, &mut each)

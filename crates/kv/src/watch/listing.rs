@@ -22,8 +22,9 @@ pub struct OpenWatch {
 }
 
 impl Hub {
-    /// Lists at most `watches_max` watches, ordered by stream and id. To continue a list, pass the
-    /// stream and id of its last watch as `after`. This works even if that watch has ended.
+    /// Lists at most `watches_max` watches, ordered by stream and id. To get the next part of the
+    /// list, set `after` to the stream and id of the last listed watch. This works even if that
+    /// watch has ended.
     #[must_use]
     pub fn list(&self, after: Option<(usize, i64)>, watches_max: usize) -> Vec<OpenWatch> {
         let first = after.map_or(0, |(stream, _)| stream);

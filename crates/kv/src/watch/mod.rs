@@ -3,11 +3,11 @@
 //! # Vocabulary
 //!
 //! A client opens a *stream*. The stream has *watches*, and a queue of [`Frame`]s to send. The hub
-//! delivers new changes in the order of their revisions. Its *cursor* is the last revision that it
-//! has delivered, or has skipped because no watch was waiting for new changes. A watch is *synced*
-//! if it has received everything up to the cursor. A watch is *behind* if it must still receive
-//! older changes from the history. A watch is *parked* if it is behind and the queue of its stream
-//! is full.
+//! delivers new changes in the order of their revisions. The hub's *cursor* is the last revision
+//! that the hub has delivered or skipped. The hub skips revisions while no watch waits for new
+//! changes. A watch is *synced* if it has received everything up to the cursor. A watch is *behind*
+//! if it must still receive older changes from the history. A watch is *parked* if it is behind and
+//! the queue of its stream is full.
 //!
 //! | from | to | when |
 //! |---|---|---|
@@ -19,14 +19,14 @@
 //!
 //! # Invariants
 //!
-//! 1. A watch receives every change of its keys that passes its filters, from its start revision
-//!    on, exactly once and in order. If this is no longer possible, the watch ends, and its client
-//!    receives a message about the end.
-//! 2. The changes of one revision are in one frame, or in consecutive fragments if the watch allows
-//!    them.
+//! 1. Beginning at its start revision, a watch receives all changes of its keys, except the changes
+//!    that its filters exclude. It receives them exactly once and in order. If this is no longer
+//!    possible, the watch ends, and its client receives a message about the end.
+//! 2. The changes of one revision are in one frame. If the watch allows fragments, these changes
+//!    can instead be split into consecutive fragments.
 //! 3. The first message of a watch confirms its creation.
-//! 4. A progress message comes after all changes up to the revision that it reports. This revision
-//!    is never above the cursor, and never 0.
+//! 4. A progress message reports a revision. The client receives all changes up to this revision
+//!    before the message. This revision is never above the cursor, and never 0.
 //! 5. A queue that has [`Options::queue_bytes_max`] bytes or more takes no further events. If a
 //!    client does not read its stream, its watches are parked. A parked watch stores only its next
 //!    revision, and no other watch waits for it.
@@ -37,16 +37,17 @@
 //!    stream are [`create`](Hub::create), [`cancel`](Hub::cancel) and
 //!    [`ask_progress`](Hub::ask_progress).
 //! 2. As long as [`work`](Hub::work) requests a page, read and deliver this page with an
-//!    [`Errand`]. The hub requests the newest changes before older ones. So watches that are behind
-//!    delay synced watches by at most one page.
+//!    [`Errand`]. The hub requests the newest changes before older ones. So a synced watch waits
+//!    for at most one page of older changes.
 //! 3. [`ready`](Hub::ready) returns the streams that have frames to [`take`](Hub::take).
 //!
 //! # Deviations from etcd
 //!
 //! * A watch of a key longer than [`KEY_BYTES_MAX`](crate::KEY_BYTES_MAX) is refused as too large.
 //!   Such a key cannot exist.
-//! * A progress request stays pending until all watches of the stream are synced; etcd drops it.
-//! * One response can have events of several revisions, even for watches that keep up.
+//! * If a stream has watches that are not synced, a progress request waits until they are synced.
+//!   etcd drops the request in this case.
+//! * One response can have events of several revisions, even if the watch is synced.
 
 mod behind;
 mod delivery;
@@ -90,9 +91,9 @@ pub struct Options {
     pub queue_bytes_max: usize,
     /// Maximum size, in bytes, of a response that combines several revisions. Default 256 KiB.
     pub response_bytes_max: usize,
-    /// Maximum total size, in bytes, of the events of one revision in a single response. Above this
-    /// size, the events are split into fragments, if the watch allows fragments. Default 2 MiB, as
-    /// in etcd.
+    /// Size limit, in bytes, for the events of one revision. If these events reach the limit and
+    /// the watch allows fragments, the hub splits them into several responses. Default 2 MiB, as in
+    /// etcd.
     pub fragment_bytes_max: usize,
     /// Maximum size of a page of the history, in bytes. Default 256 KiB.
     pub page_bytes: usize,
@@ -135,10 +136,10 @@ pub struct Now {
 /// page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// The changes from this revision on, for synced watches. A watch is *synced* if it has
-    /// received all changes before this revision.
+    /// The changes that synced watches need, starting at this revision. A watch is *synced* if it
+    /// has received all changes before this revision.
     Newest(i64),
-    /// Older changes from this revision on, for watches that are behind.
+    /// Older changes, starting at this revision. They are for watches that are behind.
     History(i64),
 }
 
@@ -338,9 +339,10 @@ impl Hub {
         };
         let number = self.watches.insert(watch);
         of.watches.insert(id, number);
-        // A watch that starts at the oldest available revision must first read the history. Its
-        // first events must omit the previous value, because that value is compacted. Only pages of
-        // `Work::History` omit the previous value. Pages of `Work::Newest` would include it.
+        // A watch that starts at the oldest available revision must first read the history. The
+        // events of that revision must omit the key's previous value, because a compaction has
+        // removed this value. Only pages of `Work::History` omit the previous value. Pages of
+        // `Work::Newest` would include it.
         let place = if next <= now.revision.min(now.oldest) {
             WatchState::Behind
         } else {
@@ -372,10 +374,11 @@ impl Hub {
     }
 
     /// Sends a progress message to each idle watch that has requested regular progress messages. A
-    /// watch is idle if it has received no events since the last call for its stream.
+    /// watch is idle if it has received no events since this method last handled the watch's
+    /// stream.
     ///
-    /// To spread the messages over time, a call handles only the streams with
-    /// `number % parts == part`.
+    /// To spread the messages over time, a call handles a stream only if the stream's number modulo
+    /// `parts` equals `part`.
     pub fn tell_progress(&mut self, part: usize, parts: usize) {
         let due: Vec<u32> = self
             .streams
@@ -546,7 +549,8 @@ impl Hub {
         }
     }
 
-    /// Answers each pending progress request whose stream is up to date and has room in its queue.
+    /// Answers the pending progress requests of all streams that are up to date and have room in
+    /// their queues.
     fn answer_progress(&mut self) {
         let asking = std::mem::take(&mut self.asking);
         for number in asking {

@@ -10,8 +10,8 @@ use conclave_api::{
 use super::index::Target;
 use crate::validate::KEY_BYTES_MAX;
 
-/// The reason why the [`Hub`](super::Hub) refuses to create a watch. The client receives the same
-/// text as from etcd.
+/// The reason why the [`Hub`](super::Hub) refuses to create a watch. The error texts are the same
+/// as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The range ends at or before its start.

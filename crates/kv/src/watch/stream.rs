@@ -22,8 +22,8 @@ pub struct Frame {
     pub body: Body,
 }
 
-/// The watch id in a response that answers a progress request or refuses a watch. The hub never
-/// assigns this id to a watch.
+/// A special watch id for two kinds of responses: the answer to a progress request, and the refusal
+/// of a watch. The hub never assigns this id to a watch.
 pub const ALL_WATCHES: i64 = -1;
 
 /// The content of a response.

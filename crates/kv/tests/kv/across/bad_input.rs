@@ -1,5 +1,5 @@
-//! Tests which requests about transactions a store refuses, and what happens at the limits of the
-//! store.
+//! Tests that a store refuses bad requests in transactions across stores. Also tests what happens
+//! when the store reaches its limits.
 
 use bytes::Bytes;
 use conclave_api::{

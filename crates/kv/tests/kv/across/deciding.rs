@@ -103,9 +103,9 @@ fn the_first_decision_stands() {
     assert_eq!(store.texts(), ["b=1"]);
 }
 
-/// A store can be the anchor (the deciding store) of transaction A and an ordinary participant of
-/// transaction B. So B can hold locks that the store needs to decide A. The anchor of B is then a
-/// store with a higher id.
+/// A store can be the anchor of transaction A and an ordinary participant of transaction B. This
+/// happens if B also involves a store with a higher id. B can then hold locks that the anchor of A
+/// needs for its decision.
 #[test]
 fn a_decision_waits_for_the_locks_of_its_part() {
     let (mut store, first, _) = anchor();

@@ -27,9 +27,9 @@ pub(crate) struct Operation {
 /// The values of all keys, by store.
 pub(crate) type Model = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 
-/// One store's part of an operation, after the store has applied it. A part that writes is ordered
-/// by the revision of its changes. A read-only part is ordered directly after the changes that it
-/// has read.
+/// One store's part of an operation, after the store has applied it. The check sorts the parts of
+/// each store by revision. A part that writes has the revision of its changes. A read-only part
+/// comes directly after the changes that it has read.
 struct AppliedPart<'a> {
     operation: usize,
     revision: i64,
@@ -47,8 +47,8 @@ pub(crate) fn check(operations: &[Operation]) -> Model {
     let applied: Vec<usize> =
         (0..operations.len()).filter(|at| !operations[*at].responses.is_empty()).collect();
     for operation in applied.iter().map(|at| &operations[*at]) {
-        // If a store's part only reads, the store's response can be missing. If the coordinator
-        // crashes, such a store may never learn of the commit.
+        // If a store's part only reads, the store's response can be missing. The reason is that
+        // such a store may never learn of the commit if the coordinator crashes.
         let is_done = |store: &usize| {
             operation.responses.contains_key(store) || !writes(&operation.parts[store])
         };
@@ -76,8 +76,9 @@ pub(crate) fn check(operations: &[Operation]) -> Model {
     model
 }
 
-/// Maps each operation to the operations that must come before it, because they changed or read the
-/// same keys earlier.
+/// Maps each operation to the earlier operations that conflict with it. These operations must come
+/// first. Two operations conflict if they use the same key and at least one of them writes this
+/// key.
 fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTreeSet<usize>> {
     let mut stores: BTreeMap<usize, Vec<AppliedPart<'_>>> = BTreeMap::new();
     let mut revisions: BTreeSet<(usize, i64)> = BTreeSet::new();
@@ -130,7 +131,8 @@ fn conflicts(operations: &[Operation], applied: &[usize]) -> BTreeMap<usize, BTr
     before
 }
 
-/// The operations of the branch that the store has run (success or failure), with their responses.
+/// The operations that the store has run, with their responses. They come from the success branch
+/// or from the failure branch.
 fn done<'a>(
     part: &'a TxnRequest,
     response: &'a TxnResponse,

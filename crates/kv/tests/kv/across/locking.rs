@@ -224,8 +224,8 @@ fn seal_quota_and_permissions_are_checked_again_after_the_wait() {
     }
 }
 
-/// If a command could wait for locks although its user lacks permission, this user could block the
-/// keys of other users.
+/// A command must not wait for locks if its user lacks permission. Otherwise, this user could block
+/// the keys of other users.
 #[test]
 fn a_command_without_permission_does_not_wait() {
     let mut store = Store::new();

@@ -1,5 +1,5 @@
-//! Tests transactions across stores: what a store checks before it promises to carry out its part,
-//! and how it then commits or aborts this part.
+//! Tests how a store prepares its part of a transaction across stores. The tests cover the checks
+//! before the store promises to carry out the part. They also cover the later commit or abort.
 
 use conclave_api::{
     errors::EtcdError,

@@ -77,8 +77,7 @@ struct World {
     now: u64,
     stores: Vec<Store>,
     waiting: BTreeMap<(usize, ProposalId), ((usize, u64), Asking)>,
-    /// Maps each anchor (a store that decides transactions) to its coordinator and the
-    /// coordinator's restart count.
+    /// For each anchor store: its coordinator, and how often this coordinator has restarted.
     coordinators: BTreeMap<usize, (Coordinator, u64)>,
     messages: Vec<Message>,
     operations: Vec<Operation>,
@@ -383,7 +382,8 @@ impl World {
         }
     }
 
-    /// Makes the current coordinators finish the unfinished commits of crashed coordinators.
+    /// Makes the current coordinators complete the commits that crashed coordinators have left
+    /// unfinished.
     fn adopt(&mut self) {
         for anchor in 1..STORES {
             let Some(epoch) = self.coordinators[&anchor].0.status().epoch else { continue };

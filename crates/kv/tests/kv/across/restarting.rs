@@ -13,8 +13,8 @@ use conclave_twopc::{Epoch, ParticipantId, Patience, Proposal, TxnId, Verdict};
 use super::store::{Store, is, part, put, txn, writes};
 use crate::harness::Replica;
 
-/// A store with a prepared part of a transaction, and with commands that wait for locks: another
-/// part, a decision and two puts.
+/// Creates a store that has prepared its part of a transaction. Four commands wait for locks in
+/// this store: the part of another transaction, a decision and two puts.
 fn busy() -> Store {
     let mut store = Store::new();
     store.step(across::open_epoch(3, b"me"));
