@@ -1,4 +1,4 @@
-//! The common interface of all algorithms: the node of a key, or several distinct nodes.
+//! The common interface of all algorithms. It maps a key to one node, or to several distinct nodes.
 
 use std::fmt;
 
@@ -55,9 +55,10 @@ impl TooFewNodes {
 /// the rest of `out` from the list of all nodes.
 const DRAWS_A_PLACE: u64 = 16;
 
-/// Fills `out` with distinct nodes. The lookup `node` returns only one node per key, so this
-/// function repeats the lookup with other hashes of the key, a limited number of times. If `out` is
-/// still not full, takes nodes from `all` in order, starting at a position that depends on the key.
+/// Fills `out` with distinct nodes. The closure `node` returns only one node per key, so this
+/// function calls it again with other hashes of the key. The number of calls is limited. If `out`
+/// is still not full, the function takes nodes from `all` in order, starting at a position that
+/// depends on the key.
 pub(crate) fn redraw(
     key: KeyHash,
     all: &[NodeId],

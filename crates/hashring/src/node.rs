@@ -35,8 +35,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The share of a node relative to other nodes, in thousandths of a normal node's share: from 1 to
-/// [`Weight::MAX`].
+/// The share of a node relative to other nodes. The unit is one thousandth of a normal node's
+/// share. The range is from 1 to [`Weight::MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Weight(u32);
 
@@ -49,7 +49,7 @@ impl Weight {
     /// A weight relative to a normal node, rounded to thousandths.
     ///
     /// # Errors
-    /// If the value is not a number, less than a thousandth, or more than [`Weight::MAX`].
+    /// If the rounded value is below one thousandth, is above [`Weight::MAX`], or is NaN.
     pub fn new(weight: f64) -> Result<Self, WeightError> {
         let thousandths = (weight * 1_000.0).round();
         if (1.0..=f64::from(Self::MAX.0)).contains(&thousandths) {
@@ -59,7 +59,7 @@ impl Weight {
         }
     }
 
-    /// The weight in thousandths of a normal node.
+    /// The weight in thousandths. For a normal node, the result is 1,000.
     #[must_use]
     pub fn thousandths(self) -> u32 {
         self.0
@@ -169,7 +169,7 @@ pub(crate) fn check(nodes: &[Node], max: usize) -> Result<(), NodesError> {
     }
 }
 
-/// Checks that all weights are equal, for structures without weights.
+/// Checks that all weights are equal. Structures that do not support weights need this check.
 pub(crate) fn check_alike(nodes: &[Node]) -> Result<(), NodesError> {
     match nodes.iter().find(|node| node.weight != nodes[0].weight) {
         Some(node) => Err(NodesError::Weighted(node.id)),

@@ -4,9 +4,10 @@
 //!
 //! Every node draws a pseudorandom number for every key, and the node with the best draw gets the
 //! key. When a node leaves, each of its keys goes to the second best node, and no other key moves.
-//! If the sum of all weights is `W`, a node of weight `w` gets `w/W` of the keys on average. The
-//! best R nodes hold the R replicas. When another node joins or leaves, the order of these nodes
-//! does not change. The score of a draw `u` is `−ln(u)/w`, and the lowest score wins.
+//! If the sum of all weights is `W`, a node of weight `w` gets `w/W` of the keys on average. If a
+//! key has R replicas, the best R nodes hold them. These nodes keep their relative order when
+//! another node joins or leaves. To compare nodes, a lookup converts each draw `u` to the *score*
+//! `−ln(u)/w`. The lowest score wins.
 //!
 //! A lookup visits every node, but computes a logarithm for only a few nodes. If the lowest score
 //! so far is `best`, a node with `1 − u ≥ best · w` cannot win, because `−ln(u) ≥ 1 − u`. For many

@@ -2,13 +2,13 @@
 //!
 //! A *place* is the position of one replica in the row of a slot. `load` is the number of places
 //! that a node has and can keep. Each additional place that the node gets costs one change of the
-//! table. So each node's target starts as its `load`, clamped to the lower and the upper bound for
-//! this node.
+//! table. To avoid changes, each node's target starts as its `load`. If `load` is outside the
+//! node's bounds, the target starts at the nearest bound.
 //!
 //! The targets are then adjusted until their sum equals the number of places. If the sum is too
 //! low, the nodes with the lowest load relative to their share get more places. If the sum is too
-//! high, the nodes with the highest relative load lose places. The choice of these nodes changes
-//! only the balance, not the number of changes.
+//! high, the nodes with the highest relative load lose places. The choice of these nodes affects
+//! only the balance. The number of changes stays the same.
 
 use std::{
     cmp::{Ordering, Reverse},

@@ -1,10 +1,11 @@
 //! Finds chains of moves for places that the planner cannot fill directly because of zone limits. A
 //! *place* is the position of one replica of a slot in the table.
 //!
-//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits do
-//! not let any node below its target take a certain place. In that case, a node at its target takes
-//! the place and gives away another slot. The chain continues until it reaches a node below its
-//! target. This is an augmenting path, as in a flow from slots through zones to nodes.
+//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits
+//! block a place for all nodes that are below their targets. In that case, a node that has reached
+//! its target takes the place, and gives away another slot. The chain continues until it reaches a
+//! node below its target. This is an augmenting path, as in a flow from slots through zones to
+//! nodes.
 //!
 //! The search prefers chains that change the fewest places of the table. Moving a place costs
 //! nothing extra if the plan already changes this place.
@@ -17,8 +18,8 @@ use crate::{key::Slot, table::VACANT};
 /// Maximum number of chains that the planner tries for one place.
 ///
 /// A retry can succeed because a failed chain still makes progress. The planner carries out a chain
-/// backwards from its end, and keeps the moves made before the failure. These moves free room in a
-/// node nearer to the start.
+/// backwards from its end, and keeps the moves made before the failure. After these moves, a node
+/// that is nearer to the start of the chain has room.
 const TRIES_MAX: u32 = 64;
 
 /// One link of a chain of moves: the node `to` takes the cell, which is one place of the table. If
@@ -49,8 +50,8 @@ pub(super) fn finish(problem: &mut Problem) -> Result<(), PlanError> {
     let mut search = Search::new(problem);
     for cell in vacant {
         // The search tries three limits for a node's load, in this order: its target, its upper
-        // bound, and no limit. The search without a limit is needed because, with pinned slots, all
-        // candidates for the cell may be full.
+        // bound, and no limit. The last attempt has no limit, because all candidates for the cell
+        // may be full if slots are pinned.
         let limits: [fn(&Problem, usize) -> u32; 3] =
             [|p, node| p.aim[node], |p, node| p.bounds[node].most, |p, _| p.rows as u32];
         if !limits.iter().any(|limit| search.extend(problem, Start::Vacant(cell), limit)) {
@@ -88,8 +89,8 @@ impl Search {
         Self { held, cost: vec![0; nodes], link: vec![None; nodes], had: problem.load.clone() }
     }
 
-    /// Fallback if some nodes cannot reach their targets: at least brings each node's load between
-    /// its lower and its upper bound.
+    /// Tries to bring each node's load within its bounds. This is the fallback if some nodes cannot
+    /// reach their targets.
     ///
     /// - A node above its upper bound gives slots to any node with room.
     /// - A node below its lower bound takes slots from any node above its lower bound.
@@ -136,8 +137,8 @@ impl Search {
         false
     }
 
-    /// Finds the nearest node with room. After the call, the entries of `link` lead from this node
-    /// back to the start of the chain.
+    /// Finds the cheapest chain from `start` to a node with room, and returns that node. After the
+    /// call, the entries of `link` lead from that node back to the start of the chain.
     fn shortest(
         &mut self,
         problem: &Problem,

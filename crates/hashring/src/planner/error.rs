@@ -9,8 +9,9 @@ use crate::{
     table::TableError,
 };
 
-/// Why there is no plan. The text of an error contains no ids, because an id is usually the hash of
-/// a name. [`Cluster::explain`] describes an error with the names of the nodes.
+/// Why there is no plan. The text of an error contains no node ids. An id is usually the hash of a
+/// name, so it would not help the reader. [`Cluster::explain`] describes an error with the names of
+/// the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanError {
     /// Every node is draining, or there is no node.
@@ -35,8 +36,8 @@ pub enum PlanError {
         /// The number of zones with a node that is not draining.
         zones: usize,
     },
-    /// A pin is impossible: its slot or its node does not exist, or its node is draining. A pin
-    /// demands that a slot has a replica on a certain node.
+    /// A pin is impossible. A pin demands that a slot has a replica on a certain node. Here, the
+    /// slot or the node does not exist, or the node is draining.
     Pin {
         /// The pinned slot.
         slot: Slot,

@@ -4,8 +4,9 @@
 //!
 //! Both steps use rendezvous hashing: for each slot, every node gets a pseudorandom number, its
 //! *draw*. The candidates for a place are the nodes that are below their target and fit into the
-//! row. The candidate with the best draw gets the place. As an exception, a node comes first if the
-//! later rows have too little room for it: see [`pressing`](super::pressing).
+//! row. The candidate with the best draw gets the place. There is one exception: a node has
+//! priority if it cannot reach its target with the later rows alone. See
+//! [`pressing`](super::pressing).
 
 use super::{
     Reason,
@@ -18,8 +19,9 @@ use crate::{
     table::VACANT,
 };
 
-/// Base length of a row's shortlist of best nodes. On average, the list has `LISTED + 2 * replicas`
-/// nodes. If the listed nodes cannot fill the row, the planner computes the scores of all nodes.
+/// Determines the length of the list of best nodes that the planner makes for each row. On average,
+/// the list has `LISTED + 2 * replicas` nodes. If the listed nodes cannot fill the row, the planner
+/// computes the scores of all nodes.
 const LISTED: usize = 6;
 /// Threshold for recomputing the limits in [`BelowTarget`]. They are recomputed when
 /// `weight < WEIGHT_LEFT * weight_then`.
@@ -30,8 +32,8 @@ const WEIGHT_LEFT: f64 = 0.8;
 /// For each row, every node gets a pseudorandom number, its *draw*. The draw and the node's weight
 /// give its *score*, and the lowest score is the best. Each score needs a logarithm, but only the
 /// few scores below the threshold `horizon` matter. So the planner first compares each draw with a
-/// precomputed limit, and computes the score only if this comparison shows that the score can be
-/// below `horizon`. The limit depends on the node's weight, but not on the row.
+/// precomputed limit, which shows whether the score can be below `horizon`. The planner computes
+/// the score only in that case. The limit depends on the node's weight, but not on the row.
 ///
 /// If the total weight of the nodes is `W`, on average `W · t` nodes have a score below `t`.
 struct BelowTarget {

@@ -1,5 +1,5 @@
-//! Removes unnecessary moves that the planner added because of zones. The unnecessary moves are
-//! found as cycles with a negative cost, as in a minimum-cost flow.
+//! Removes unnecessary moves that the planner added because of zones. To find these moves, the
+//! planner searches for cycles with a negative cost, as in a minimum-cost flow problem.
 //!
 //! In the graph of this flow, an edge from one node to another is a possible move of a slot. Call a
 //! node *original* if it had the slot before the plan. A move costs:
@@ -147,8 +147,8 @@ impl Graph {
         }
     }
 
-    /// Finds a cycle of moves whose total cost is negative. Uses the algorithm of Bellman and Ford,
-    /// from all vertices at once.
+    /// Finds a cycle of moves whose total cost is negative. Uses the Bellman-Ford algorithm, with
+    /// every vertex as a source.
     fn gaining_cycle(&mut self, work_max: u64) -> Option<Vec<(usize, usize, usize)>> {
         let vertices = self.vertices;
         let mut distance = vec![0_i32; vertices];

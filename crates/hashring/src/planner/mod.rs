@@ -8,8 +8,8 @@
 //!    - A node's *share* is `slots × replicas × weight / total`, where `total` is the weight of all
 //!      nodes. The share is lower if the node or its zone cannot hold that many slots: for example,
 //!      a node can hold each slot only once.
-//!    - The upper bound is the greater of `⌈share⌉` and `⌊(1 + ε) share⌋`, and the lower bound is
-//!      `⌊(1 − ε) share⌋`, where ε is the cluster's `slack`. Without a lower bound, a new node
+//!    - Let ε be the cluster's `slack`. The upper bound is the greater of `⌈share⌉` and
+//!      `⌊(1 + ε) share⌋`. The lower bound is `⌊(1 − ε) share⌋`. Without a lower bound, a new node
 //!      could stay empty.
 //!    - A *pin* demands that a slot has a replica on a certain node. Pins have precedence over
 //!      zones, and zones have precedence over bounds. If pins or zones make a bound impossible, the
@@ -18,18 +18,18 @@
 //!    zones than replicas, the replicas are spread over the zones as evenly as possible. A node
 //!    without a zone counts as a separate zone.
 //! 4. The number of changed places is the minimum that these rules allow. If zones block many
-//!    places, the number can be slightly higher, because the work of `improve` is limited. If a
-//!    place cannot keep its node, the place goes to the node with the best
-//!    [rendezvous](crate::Rendezvous) draw among the nodes that should get more slots.
+//!    places, the number can be slightly higher, because the planner limits its search for
+//!    unnecessary moves. If a place needs a new node, the candidates are the nodes that should get
+//!    more slots. The candidate with the best [rendezvous](crate::Rendezvous) draw gets the place.
 //!
 //! The modules, in the order in which a plan uses them:
 //!
 //! * `vacancy` decides how many replicas get a node if there are too few nodes or zones.
 //! * `share` computes the bounds.
-//! * `aim` computes the target loads that need the fewest changes, as close to the shares as
-//!   possible.
-//! * `fill` fills vacant places, first with the nodes that would not fit later (`pressing`). Then
-//!   it takes places from nodes above their targets.
+//! * `aim` computes the target loads that need the fewest changes. Among such loads, it prefers
+//!   those closest to the shares.
+//! * `fill` fills vacant places, and then takes places from nodes above their targets. `pressing`
+//!   tells `fill` which nodes must get a vacant place first, because they would not fit later.
 //! * `chain` finds the shortest chain of moves (an augmenting path) if zones block a place.
 //! * `improve` removes unnecessary moves that the chains added.
 //! * `steps` orders the moves and groups them into steps of limited size.
@@ -37,9 +37,9 @@
 //! The planner uses only integer arithmetic and the four basic floating-point operations, which
 //! IEEE 754 defines exactly. So every machine computes the same plan.
 //!
-//! Memory during planning: about 25 bytes per slot and replica, 300 per node, and 120 per changed
-//! place. The finished plan keeps about 60 bytes per changed place. If zones block places and there
-//! are at most 1,100 nodes, the planner also needs 12 bytes per pair of nodes.
+//! Memory during planning: about 25 bytes per place, 300 bytes per node, and 120 more bytes per
+//! changed place. The finished plan keeps about 60 bytes per changed place. If zones block places
+//! and there are at most 1,100 nodes, the planner also needs 12 bytes per pair of nodes.
 
 mod aim;
 mod chain;
@@ -76,7 +76,7 @@ use problem::Problem;
 pub struct Member {
     /// The node's id.
     pub id: NodeId,
-    /// The node's name in explanations.
+    /// The node's name. It appears in the explanations of moves and errors.
     pub name: String,
     /// The node's weight.
     pub weight: Weight,
@@ -256,7 +256,7 @@ impl Plan {
     /// # Errors
     /// See [`PlanError`]. An error about too few nodes or zones is still possible in two cases:
     ///
-    /// - A pin needs another node.
+    /// - The available nodes and zones cannot satisfy a pin.
     /// - A slot already has several replicas in one zone, and sharing a zone is not allowed.
     pub fn best_effort(
         table: &Table,
@@ -343,7 +343,7 @@ fn compute(
     Ok((steps, bounds.collect()))
 }
 
-/// A node's name, or its id if the node is no longer a member.
+/// A node's name, or its id if the plan does not know the name.
 struct Name<'a>(Option<NodeId>, Option<&'a str>);
 
 impl fmt::Display for Name<'_> {

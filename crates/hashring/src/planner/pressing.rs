@@ -12,9 +12,10 @@
 //! because each node belongs to only one zone. If rows are partly filled, this is only a heuristic,
 //! and [`chain`](super::chain) fills the places that remain vacant.
 //!
-//! The planner does not look for pressing nodes and zones at every row. Each filled row reduces a
-//! zone's room by at most the zone's limit. So one check shows the earliest row at which the zone
-//! or node can become pressing. The next check is at that row.
+//! The planner does not look for pressing nodes and zones at every row. In each row, a node can
+//! miss at most one place, and a zone can miss at most as many places as its limit. So one check
+//! shows the earliest row at which the node or zone can become pressing. The next check is at that
+//! row.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 

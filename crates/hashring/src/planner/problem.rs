@@ -14,9 +14,9 @@ use crate::{
 };
 
 /// The table and the cluster as the planner sees them. A row of the table belongs to one slot, and
-/// has `replicas` places. A *cell* is one place of one row. It has the index
-/// `row * replicas + place`. Each node has an index, too: first come the members in the order of
-/// their ids, then the nodes that are only in the table.
+/// has `replicas` places. A *cell* is one place of one row. The index of a cell is
+/// `row * replicas + place`. Each node has an index, too. The members have the lowest indices, in
+/// the order of their ids. The nodes that are only in the table follow them.
 pub(super) struct Problem {
     pub(super) rows: usize,
     pub(super) replicas: usize,
@@ -35,11 +35,11 @@ pub(super) struct Problem {
     /// For each zone, the maximum number of replicas of one slot.
     pub(super) zone_limits: Vec<u32>,
 
-    /// The node of each cell (a place in a row of the table) before the plan.
+    /// The node that each cell had before the plan. A cell is one place in a row of the table.
     pub(super) before: Vec<u16>,
     /// The current node of each cell.
     pub(super) cells: Vec<u16>,
-    /// For each cell, whether a pin forces its node to keep it.
+    /// For each cell, whether the cell must keep its node because of a pin.
     pub(super) fixed: Vec<bool>,
     /// Why the previous node lost the cell.
     pub(super) reasons: Vec<Reason>,
@@ -181,7 +181,7 @@ impl Problem {
         if zones < self.replicas && !may_share {
             return Err(PlanError::TooFewZones { replicas, zones });
         }
-        // If the replicas do not fit with any lower limit, the limit is `replicas`. With that
+        // If no limit below `replicas` is high enough, use `replicas` as the limit. With that
         // limit, one zone can hold all replicas.
         let holds = |limit: u32| sizes.iter().map(|size| (*size).min(limit)).sum::<u32>();
         let limit = (1..u32::from(replicas)).find(|limit| holds(*limit) >= u32::from(replicas));
@@ -249,8 +249,8 @@ impl Problem {
                 _ => return Err(PlanError::PinsCollide(Slot(row as u32))),
             }
         }
-        // The loop above skips nodes that already hold their pinned slot. So check the zone limits
-        // for all pinned cells here.
+        // The loop above checks the zone limit only for nodes that did not hold their pinned slot
+        // yet. So check the zone limits for all pinned cells here.
         for row in 0..self.rows {
             for cell in self.places(row).filter(|cell| self.fixed[*cell]) {
                 let zone = self.zone[usize::from(self.cells[cell])];
@@ -294,7 +294,7 @@ impl Problem {
         Ok(())
     }
 
-    /// How far each load is outside its bounds, in slots, summed over all nodes.
+    /// Computes by how many slots each node's load is outside its bounds, and returns the sum.
     fn distance_from_bounds(&self, loads: &[u32]) -> u64 {
         let beside = |node: usize| loads[node].abs_diff(self.bounds[node].clamp(loads[node]));
         self.takers().map(|node| u64::from(beside(node))).sum()
@@ -382,8 +382,8 @@ impl Problem {
         self.places(row).filter(|cell| self.zone_of(*cell) == Some(zone)).count() as u32
     }
 
-    /// Whether the node can take the cell (one place in a row). The node must not be in the row
-    /// yet, and the node's zone must have room for another replica of this slot.
+    /// Whether the node can take the cell, which is one place in a row. The node must not be in the
+    /// row yet, and the node's zone must have room for another replica of this slot.
     #[inline]
     pub(super) fn fits(&self, cell: usize, node: usize) -> bool {
         let (row, zone) = (cell / self.replicas, self.zone[node]);

@@ -8,7 +8,8 @@
 //! - A node holds at least its pinned slots.
 //!
 //! If a limit reduces a node's share, the other nodes get the difference in proportion to their
-//! weights (water-filling). Each share is stored as a fraction of integers.
+//! weights. This method is known as *water-filling*. Each share is stored as a fraction of
+//! integers.
 
 use super::problem::Problem;
 
@@ -113,8 +114,8 @@ pub(super) fn compute(problem: &Problem) -> (Vec<Share>, Vec<Bounds>) {
 }
 
 /// Distributes the places in proportion to the weights of the nodes. If a limit reduces a node's
-/// share, the other nodes get the difference (water-filling). If `floor[node]` is true, the node
-/// gets exactly its pinned slots.
+/// share, the other nodes get the difference. If `floor[node]` is true, the node gets exactly its
+/// pinned slots.
 fn fill(problem: &Problem, floor: &[bool]) -> Vec<Share> {
     let rows = problem.rows as u64;
     let mut fixed: Vec<Option<u64>> = (0..problem.ids.len())

@@ -16,8 +16,8 @@ use crate::table::TableError;
 ///   get several in one step.
 /// - The number of a slot's replicas in one zone is at most
 ///   `max(zone limit, number before the plan)`.
-/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: if the target
-///   nodes of all remaining moves are full and must exchange slots, one of these nodes gets one
+/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: all remaining
+///   moves may lead to full nodes, which must exchange slots. Then one of these nodes gets one
 ///   extra slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -80,8 +80,8 @@ fn urgency(reason: Reason) -> u8 {
 /// Counts the moves of the plan's current step, and records which step last changed each row and
 /// node.
 struct Filling {
-    /// For each row (the replicas of one slot), the first step that changed it. Steps are numbered
-    /// from 1.
+    /// For each row, the first step that changed it. A row holds the replicas of one slot. Steps
+    /// are numbered from 1.
     row_begun: Vec<u32>,
     /// For each row, the last step that changed it.
     row_changed: Vec<u32>,
@@ -197,7 +197,7 @@ pub(super) fn schedule(
         blocked.append(&mut waiting);
         waiting = blocked;
         if taken.is_empty() {
-            // The target nodes of all remaining moves are full and wait for each other. To break
+            // All remaining moves lead to full nodes, and these nodes wait for each other. To break
             // the deadlock, one of them must exceed its limit by one slot. Choose a node that is
             // not above its limit yet; there is always at least one.
             let at = waiting
