@@ -1,5 +1,5 @@
-//! Finds the services of a domain (SRV) and the names of an IP address (`/etc/hosts`, then PTR).
-//! The standard library has no functions for these lookups.
+//! Finds the services of a domain in SRV records. Finds the names of an IP address in `/etc/hosts`,
+//! or else in PTR records. The standard library has no functions for these lookups.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
@@ -25,8 +25,8 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub(crate) struct NameServers(Vec<SocketAddr>);
 
-/// Returns the names of an IP address. As in the system's own resolver, this asks name servers only
-/// if `/etc/hosts` does not list the address.
+/// Returns the names of an IP address. Like the system's own resolver, this function queries name
+/// servers only if `/etc/hosts` does not list the address.
 pub(crate) async fn names_of(ip: IpAddr) -> Vec<String> {
     let reading = tokio::task::spawn_blocking(move || {
         let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();

@@ -42,8 +42,8 @@ pub(crate) struct Durable {
     pub(crate) epoch: Epoch,
     engine: LsmEngine,
     node: NodeId,
-    /// The states of all groups that this node has opened. An open state keeps the data directory
-    /// in use, even after the log is closed.
+    /// The states of all groups that this node has opened. The data directory is in use as long as
+    /// one of these states is open, even if the log is already closed.
     states: Mutex<Vec<Weak<dyn StateStore>>>,
     /// Number of times that the node has opened a group since its start.
     opened: AtomicU64,

@@ -18,8 +18,8 @@ use crate::{
 
 /// Why a node did not start or had to halt.
 ///
-/// This type gets no new variants, because programs may match all variants. New kinds of errors are
-/// returned as a [`ConfigError`] or a [`DataDirError`].
+/// This type gets no new variants, because they would break programs that match on it exhaustively.
+/// New kinds of errors are returned as a [`ConfigError`] or a [`DataDirError`].
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// The configuration is invalid.
@@ -117,7 +117,7 @@ impl From<DiscoveryError> for NodeError {
     }
 }
 
-/// Returns advice for the operator of a member that the other members refuse.
+/// Returns advice for the operator if the other members refuse this member.
 fn advice(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::Replaced(_) => {

@@ -70,8 +70,8 @@ pub enum DataDirError {
     /// The flags do not describe a valid member.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The directory belongs to another cluster. No longer returned: after the first start, the
-    /// directory determines the cluster.
+    /// The directory belongs to another cluster. The node no longer returns this error, because
+    /// after the first start the directory determines the cluster.
     #[error(
         "the data directory {} belongs to cluster {found:x} (member {name:?}), not to cluster {expected:x} that the flags describe",
         .path.display()
@@ -99,8 +99,8 @@ pub enum DataDirError {
         /// The engine that the flags select.
         configured: Engine,
     },
-    /// The quorum sizes in the directory differ from those in the flags. No longer returned, like
-    /// [`OtherCluster`](Self::OtherCluster).
+    /// The quorum sizes in the directory differ from those in the flags. The node no longer returns
+    /// this error. See [`OtherCluster`](Self::OtherCluster).
     #[error(
         "the cluster of the data directory {} has other quorum sizes than --elect-quorum={} and --commit-quorum={}: leave both flags out, \
          because only the first start of a cluster uses them",
@@ -112,8 +112,8 @@ pub enum DataDirError {
         /// The quorum sizes that the flags set.
         configured: Quorums,
     },
-    /// The directory belongs to another member of the cluster. No longer returned, like
-    /// [`OtherCluster`](Self::OtherCluster).
+    /// The directory belongs to another member of the cluster. The node no longer returns this
+    /// error. See [`OtherCluster`](Self::OtherCluster).
     #[error(
         "the data directory {} belongs to member {found:x} ({name:?}) of this cluster, not to member {expected:x}",
         .path.display()
@@ -130,8 +130,8 @@ pub enum DataDirError {
     },
 }
 
-/// Further reasons why a member cannot use a directory. They were added after Conclave's first
-/// release.
+/// Errors about a directory that a member cannot use. These errors were added after Conclave's
+/// first release, so they are not variants of `DataDirError`.
 #[derive(Debug, Error)]
 pub(crate) enum Unusable {
     /// The member is new, but the log's directory is not empty.

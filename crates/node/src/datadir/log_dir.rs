@@ -97,8 +97,8 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
     path.ancestors().find_map(real).unwrap_or_else(|| path.clone())
 }
 
-/// Removes the files of a log, the newest file first. So if the node crashes in the meantime, the
-/// remaining files are still a valid log.
+/// Removes the files of a log, from the newest to the oldest. With this order, the remaining files
+/// are still a valid log if the node crashes halfway.
 pub(super) fn clear(log_dir: &Path) -> Result<(), DataDirError> {
     let mut files = log_files(log_dir).unwrap_or_default();
     files.sort();

@@ -12,8 +12,8 @@
 //! As in etcd, the directory determines the member and its cluster after the first start. The node
 //! ignores flags that contradict the directory. The node refuses a directory that belongs to etcd
 //! or to another engine, has a newer format, or holds files of unknown origin. The node does not
-//! change a directory that it refuses. The operating system releases the lock when the process
-//! ends, even if it is killed.
+//! change a directory that it refuses. The operating system releases the lock on the directory when
+//! the process exits or is killed.
 
 mod contents;
 mod default_quota;
@@ -48,14 +48,14 @@ use crate::layout::{FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NE
 /// The oldest format that this version reads. A directory has this format until it needs a newer
 /// one.
 pub const FORMAT: u32 = 2;
-/// The format that a directory gets if its log is elsewhere (`--wal-dir`), or if its member has
-/// left its cluster (`--force-new-cluster`). Older versions must not open such a directory.
+/// The format of a data directory in two cases: `--wal-dir` places the log elsewhere, or the member
+/// has left its cluster with `--force-new-cluster`. Older versions must not open such a directory.
 const FORMAT_MOVED: u32 = 3;
 /// The newest format that this version reads.
 pub const FORMAT_MAX: u32 = format_at(feature::LEVEL);
 
-/// Returns the directory format for `feature_level`. A version of Conclave without this level does
-/// not know the format, and so refuses the directory.
+/// Returns the directory format for `feature_level`. If a version of Conclave does not support this
+/// level, the format is unknown to that version. So that version refuses the directory.
 const fn format_at(feature_level: u32) -> u32 {
     feature_level + 2
 }
@@ -147,7 +147,8 @@ impl StoredMember {
 
     /// Whether this member must leave its cluster and continue alone (`--force-new-cluster`).
     ///
-    /// - The flag takes effect only once. To use it again, first start the member without it.
+    /// - The flag takes effect only once. Before the flag can take effect again, the member must
+    ///   start once without the flag.
     /// - If a crash interrupted the change, the next start completes it, even without the flag.
     pub(crate) fn must_leave_cluster(&self, config: &Config) -> bool {
         match self.record.forced {
@@ -166,8 +167,8 @@ impl DataDir {
         Self::claim_with_log_dir(path, None)
     }
 
-    /// [Claims](Self::claim) a data directory. If `wal_dir` is inside it, `wal_dir` does not count
-    /// as foreign data.
+    /// [Claims](Self::claim) a data directory. The data directory may contain `wal_dir`: the method
+    /// does not treat `wal_dir` as data of another program.
     pub(crate) fn claim_with_log_dir(
         path: &Path,
         wal_dir: Option<&Path>,
@@ -227,8 +228,8 @@ impl DataDir {
     /// Updates the identity file after the member has started:
     ///
     /// - Stores the current directory of the log.
-    /// - If `--force-new-cluster` is not set, removes the note that this flag has already taken
-    ///   effect. The node ignores the flag as long as this note exists.
+    /// - Removes the mark `Forced::Done` if `--force-new-cluster` is not set. This mark says that
+    ///   the flag has already taken effect. The node ignores the flag as long as the mark exists.
     pub(crate) fn record_start(&mut self, config: &Config) -> Result<(), DataDirError> {
         let Some(mut record) = self.record.as_ref().map(|record| record.lock()) else {
             return Ok(());
@@ -242,8 +243,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records that this member begins to leave its cluster. From now on, it is the only member of
-    /// a new cluster, whose id is `next`. Repeated calls have no further effect.
+    /// Records that this member begins to leave its cluster. From now on, this member is the only
+    /// member of a new cluster. `next` is the id of the new cluster. Repeated calls have no further
+    /// effect.
     pub(crate) fn leave_cluster(&mut self, next: u64) -> Result<(), DataDirError> {
         match self.record.as_ref().map(|record| record.lock()) {
             Some(mut record) if record.forced != Some(Forced::Begun) => {
@@ -342,7 +344,7 @@ impl DataDir {
 }
 
 /// Creates the directory if it is missing. Returns whether the directory was created. Also syncs
-/// the parent directory. Without this, a power failure could remove the new directory.
+/// the parent of a new directory, so that the new directory survives a power failure.
 fn create(path: &Path) -> Result<bool, DataDirError> {
     if path.is_dir() {
         return Ok(false);

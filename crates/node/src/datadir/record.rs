@@ -61,7 +61,8 @@ pub(super) struct Record {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_clusters: Vec<String>,
     /// The progress of `--force-new-cluster`. The flag takes effect only if this field is `None`.
-    /// After the flag has taken effect, the next start without the flag resets the field to `None`.
+    /// After the change is complete, the field returns to `None` when the member starts without the
+    /// flag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) forced: Option<Forced>,
     /// Whether the other members have proved that this member's data is wrong.
@@ -175,8 +176,8 @@ impl Record {
         }
         let identity =
             Identity { cluster_id: id(&self.cluster_id)?, member_id: id(&self.member_id)? };
-        // When `--force-new-cluster` is complete, this member is the only one. Until then, this
-        // list keeps the other members, because the configuration in the log still contains them.
+        // Remove the other members from `members` only after `--force-new-cluster` is complete.
+        // Until then, the membership in the log still contains them.
         if !self.former_clusters.is_empty() && self.forced != Some(Forced::Begun) {
             members.retain(|member| member.id == identity.member_id);
         }

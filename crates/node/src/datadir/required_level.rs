@@ -1,8 +1,8 @@
 //! Stores the feature level that a version of Conclave must support to open a data directory.
 //!
-//! An older version skips the commands of newer features, so a member with this version would get a
-//! different state than the other members. To prevent this, each member gives its directory a
-//! format that older versions refuse. It does so before the cluster uses a newer feature.
+//! A member that runs an older version would skip the commands of newer features. Its state would
+//! then differ from the state of the other members. So before the cluster uses a newer feature,
+//! each member gives its directory a format that older versions refuse.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -27,9 +27,9 @@ impl RequiredLevel {
         self.level.load(Ordering::Acquire)
     }
 
-    /// Whether the first released version of Conclave can open the directory. While another thread
-    /// changes the identity file, returns false immediately, because callers must not wait for the
-    /// disk.
+    /// Whether the first released version of Conclave can open the directory. If another thread is
+    /// changing the identity file, this method returns false immediately, because callers must not
+    /// wait for the disk.
     pub(crate) fn is_readable_by_first_version(&self) -> bool {
         self.shared.record.try_lock().is_some_and(|record| record.is_readable_by_first_version())
     }

@@ -1,11 +1,11 @@
 //! Supports downgrades: an operator replaces the binary of each member with the first released
 //! version, one member after the other.
 //!
-//! While a downgrade is enabled, the members do not begin to use newer features. Their state keeps
-//! a layout that the first released version can read. The log does not record that a downgrade is
-//! enabled, because the first released version would skip such a command. Each member remembers
-//! only in memory that a downgrade is enabled, and forgets this at a restart. Newer features stay
-//! blocked as long as the downgrade is enabled on at least one member.
+//! While a downgrade is enabled, the members do not begin to use newer features. The members also
+//! keep their state in a layout that the first released version can read. The log does not record
+//! that a downgrade is enabled, because the first released version would skip such a command. Each
+//! member remembers only in memory that a downgrade is enabled, and forgets this at a restart.
+//! Newer features stay blocked as long as the downgrade is enabled on at least one member.
 
 use std::sync::atomic::Ordering;
 
@@ -34,8 +34,8 @@ impl Features {
     /// member's data, the downgrade stays disabled.
     pub(super) fn set_downgrade(&self, enabled: bool) {
         let enabled = enabled && self.is_readable_by_first_version();
-        // Check the layout again, because the state may have changed to a newer layout since the
-        // check above.
+        // The state may have changed to a newer layout since the call of
+        // `is_readable_by_first_version`. So also check the result of `keep_first_layout`.
         let enabled = self.group.reader.keep_first_layout(enabled) && enabled;
         self.downgrade_enabled.store(enabled, Ordering::Release);
         if enabled {

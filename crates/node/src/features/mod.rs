@@ -6,8 +6,8 @@
 //! 1. The leader asks every member which level it supports. If a member runs an older version or
 //!    does not answer, the request fails, and nothing changes.
 //! 2. Each member *promises* to refuse older versions: it raises the [`RequiredLevel`] of its data
-//!    directory. Older versions then cannot open the directory, and the member refuses new
-//!    connections from them.
+//!    directory. Older versions then cannot open the directory. The member also refuses new
+//!    connections from members that run an older version.
 //! 3. The leader proposes the new level.
 //!
 //! Until the first promise, every member can return to the older version. If a member stops during
@@ -19,8 +19,8 @@
 //!    promises, a quorum could restart with the older version and skip the newer commands in the
 //!    log. The leader reads the membership and proposes the new level in the same *ballot* (one
 //!    period of leadership). So no other leader can change the membership in between.
-//! 2. When a member that has promised connects to one that has not, the second member promises
-//!    during the handshake. So a member that joins later promises before it gets any data. Existing
+//! 2. If two members connect and only one of them has promised, the other member promises during
+//!    the handshake. So a member that joins later promises before it gets any data. Existing
 //!    connections stay open.
 //! 3. While a downgrade is enabled on a member, the member refuses requests to promise.
 
@@ -118,8 +118,8 @@ impl Features {
     }
 
     /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the
-    /// store `default`, regardless of the store's size at startup. If this member has no such
-    /// record, it asks the others, because it may have been down when they made their records.
+    /// store `default`, regardless of the store's size at startup. This member may have been down
+    /// when the other members recorded this. So if it has no record, it asks the other members.
     pub(crate) async fn has_default_quota(&self) -> bool {
         self.default_quota.applies()
             || self.ask_members(None).await.values().flatten().any(|status| status.default_quota)
@@ -213,7 +213,8 @@ impl Features {
         let members = self.members.list();
         let name = |node: &NodeId| {
             let member = members.iter().find(|member| member.id == node.0);
-            // A member that has never answered has no known name, so show its id.
+            // If the member is not in `members`, show its id. If its name is empty, show its peer
+            // addresses.
             member.map_or_else(
                 || format!("{:x}", node.0),
                 |member| match member.name.as_str() {

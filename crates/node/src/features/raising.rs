@@ -18,14 +18,14 @@ use super::{
 };
 use crate::{backend::FeatureError, group::Group};
 
-/// Maximum time that a client's request waits until the cluster can use a feature. It is shorter
-/// than the timeout of `etcdctl`, so that a failed request shows its reason to the user instead of
-/// timing out.
+/// Maximum time that a client's request waits until the cluster can use a feature. This time is
+/// shorter than the timeout of `etcdctl`. So the user sees why the request failed, and not a
+/// timeout of `etcdctl`.
 const REQUEST_MAX: Duration = Duration::from_secs(4);
 /// Maximum time of one attempt to raise the level.
 const ATTEMPT_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum time for which the leader retries a member that does not answer. The leader retries
-/// because the member may just be restarting.
+/// Maximum time for which the leader repeats its request if a member does not answer. The leader
+/// tries again because the member may be restarting.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Pause before the next request to the members or the leader.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
@@ -37,8 +37,9 @@ type Raised = Result<(), FeatureError>;
 pub(super) type Attempt = WeakShared<BoxFuture<'static, Raised>>;
 
 impl Features {
-    /// Waits until every member has promised to support a feature, and this member's store is
-    /// allowed to use it. Later calls for the same feature return immediately.
+    /// Waits until every member has promised to support `feature`, and until this member's replica
+    /// of the store `default` may use the feature. Later calls for the same feature return
+    /// immediately.
     ///
     /// # Errors
     /// See [`FeatureError`].
@@ -98,8 +99,9 @@ impl Features {
     }
 
     /// Joins the current attempt to raise the level, or starts one. This member therefore sends
-    /// only one request to the leader, even if many clients need the feature. One request per
-    /// client could crowd out other requests to the leader, such as lease renewals.
+    /// only one request to the leader, even if many clients need the feature. With a separate
+    /// request for each client, there might be no room for other requests to the leader, such as
+    /// lease renewals.
     fn share_attempt(self: &Arc<Self>, level: u32) -> Shared<BoxFuture<'static, Raised>> {
         let mut current = self.attempt.lock();
         if let Some(attempt) = current.as_ref().and_then(WeakShared::upgrade) {
@@ -154,8 +156,9 @@ impl Features {
             let others: BTreeSet<NodeId> =
                 config.nodes.into_values().filter(|node| !promised.contains(node)).collect();
             if others.is_empty() {
-                // Propose only in `ballot`, in which the leader read the membership. In a later
-                // ballot, the group could have a new member that has not promised.
+                // The leader has read the membership during `ballot`, so propose only in that
+                // ballot. In a later ballot, the group could have a new member that has not
+                // promised.
                 let command = command::raise_feature_level(level);
                 self.group.propose_in(ballot, command).await.map_err(error_of)?;
                 tracing::info!(level, "newer features are in use; older versions are refused");

@@ -140,8 +140,8 @@ impl Member {
         self.apply(command::put(Revision::Next, &put)).await;
     }
 
-    /// Waits until this member has applied all writes that were acknowledged before this call, and
-    /// returns its keys.
+    /// Waits until this member has applied all writes that were acknowledged before this call. Then
+    /// returns the member's keys.
     async fn keys(&self) -> String {
         self.backend().read_barrier(Duration::ZERO).await.unwrap();
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };

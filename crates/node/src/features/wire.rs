@@ -35,7 +35,7 @@ pub(super) enum Request {
     /// Raise the feature level of the cluster to this number. Only the leader gets this request.
     #[prost(uint32, tag = "2")]
     RaiseLevel(u32),
-    /// Enable a downgrade on the member that gets this request, or end it.
+    /// Enable or end a downgrade on the member that gets this request.
     #[prost(bool, tag = "3")]
     SetDowngrade(bool),
     /// Remember that the [default quota](crate::datadir::DefaultQuota) applies. The value is always

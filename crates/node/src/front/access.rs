@@ -5,8 +5,8 @@
 //! - A foreign page can read a response only if the response allows the page's origin. The node
 //!   allows only the origins in its list.
 //! - A foreign page can send a request even if it cannot read the response. So the console's API
-//!   refuses foreign origins that are not in the list. The gateway does the same, but only if a
-//!   list of origins is configured.
+//!   refuses a request from a foreign origin, unless the list contains that origin. The JSON
+//!   gateway does the same, but only if the list is not empty.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -76,9 +76,9 @@ impl Access {
 
 /// Whether the web page that sent the request comes from this node.
 fn is_own<B>(origin: &HeaderValue, request: &Request<B>) -> bool {
-    // Use the browser's header `sec-fetch-site` if it is present. It is more reliable than a
-    // comparison of host names, because a node behind a proxy does not know which host name the
-    // browser uses. Browsers send this header only over TLS or to `localhost`.
+    // Use the browser's header `sec-fetch-site` if it is present. A comparison of host names is
+    // less reliable, because a node behind a proxy does not know which host name the browser uses.
+    // Browsers send this header only over TLS or to `localhost`.
     if let Some(verdict) = request.headers().get("sec-fetch-site") {
         return verdict == "same-origin";
     }

@@ -1,4 +1,5 @@
-//! Checks that a cluster refuses the binary of the first release once it uses a newer feature.
+//! Checks that a cluster refuses the binary of the first release after the cluster has begun to use
+//! a newer feature.
 //!
 //! `cargo xtask prove upgrade` builds that binary and runs these tests.
 

@@ -69,7 +69,7 @@ struct Cluster {
     /// Whether the first member, which raises the feature level, has lost the leadership without
     /// knowing it.
     is_deposed: bool,
-    /// The members that have answered the first member, which raises the feature level.
+    /// The members that have answered the first member's request to support the new feature level.
     answered: BTreeSet<usize>,
     /// Whether the first member has seen the joining member in the membership.
     saw_joined: bool,
