@@ -18,7 +18,7 @@ use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput};
 use crate::journal::Journal;
 use crate::utc;
 
-/// The path that selects systemd's journal, as in etcd.
+/// If a log file has this path, the log goes to systemd's journal instead of a file, as in etcd.
 const JOURNAL: &str = "systemd/journal";
 
 /// The reasons why logging cannot start.

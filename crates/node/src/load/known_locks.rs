@@ -15,11 +15,11 @@ use conclave_kv::queue::keys_of;
 use conclave_kv::{KvError, Reader};
 use parking_lot::Mutex;
 
-/// A search must read at least this many leases and keys, or its result is not cached. A smaller
-/// search is cheap to repeat.
+/// The result of a search is cached only if the search has read at least this many leases and keys.
+/// A smaller search is cheap to repeat.
 const READS_CHEAP: u32 = 5_000;
-/// How long a result stays in the cache, for each lease or key that the search has read. In total,
-/// this is about a thousand times as long as the search took.
+/// Each lease or key that a search reads adds this duration to the time for which the result is
+/// cached. The total is about a thousand times the duration of the search.
 const KEPT_PER_READ: Duration = Duration::from_micros(250);
 /// Maximum time for which the result of a search is kept.
 const KEPT_MAX: Duration = Duration::from_secs(60);

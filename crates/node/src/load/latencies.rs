@@ -33,7 +33,7 @@ fn bucket(micros: u64) -> usize {
     usize::try_from(at).unwrap_or(usize::MAX).min(BUCKETS - 1)
 }
 
-/// The longest duration of a bucket, in microseconds.
+/// The inclusive upper bound of a bucket, in microseconds.
 fn bound(bucket: usize) -> u32 {
     let parts = 1 << PARTS_LOG2;
     if bucket < parts {

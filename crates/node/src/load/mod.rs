@@ -103,7 +103,7 @@ impl Load {
         }
     }
 
-    /// Decides whether to sample a request that begins.
+    /// Decides whether to sample a new request.
     pub(crate) fn sample(&self, from: Option<IpAddr>) -> Option<Sample> {
         let weight = self.stride.load(Relaxed).max(1);
         // Scramble the counter (Fibonacci hashing). If requests follow a regular pattern, sampling
@@ -127,7 +127,7 @@ mod tests {
         for requests in [10, 1_000, 40_000, 1_000_000] {
             let load = Load::default();
             load.adapt(requests);
-            // Each client sends every fourth request.
+            // Four clients send the requests, always in the same order.
             let mut clients = [0; 4];
             let mut samples = 0;
             for request in 0..requests as usize {

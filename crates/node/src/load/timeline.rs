@@ -41,8 +41,8 @@ impl Timeline {
         moments.push_back(Moment { time_ms, revision });
     }
 
-    /// Returns the approximate time at which the store reached a revision. Returns 0 if this was
-    /// before the first record.
+    /// Returns the approximate time at which the store reached a revision. Returns 0 if the store
+    /// reached the revision before the first record or after the last record.
     pub(crate) fn time_ms(&self, revision: i64) -> u64 {
         let moments = self.0.lock();
         let at = moments.partition_point(|moment| moment.revision < revision);

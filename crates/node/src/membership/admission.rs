@@ -1,7 +1,7 @@
 //! Decides which nodes can connect to this node, and answers nodes that ask about the cluster.
 //!
-//! This module must work even before the node's group runs. The reason is that a member that starts
-//! without data first asks the others whether it has run before
+//! This module must work even before the node's group runs. This is necessary because a member
+//! without data begins by asking the others whether it has run before
 //! ([`recognition`](super::recognition)).
 
 use std::{

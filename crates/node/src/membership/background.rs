@@ -78,9 +78,9 @@ impl Members {
         }
     }
 
-    /// Registers the first members of a new cluster, promotes learners that were added as voters
-    /// and have caught up, and deletes the registrations of removed members. If a step fails, the
-    /// next call retries it.
+    /// Registers the first members of a new cluster, and deletes the registrations of removed
+    /// members. Also promotes each learner that has caught up, if it is registered as a future
+    /// voter. If a step fails, the next call retries it.
     async fn complete_changes(&self, orphans: &mut BTreeMap<u64, u32>) {
         let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
         let Some(status) = self.group.status().await else { return };
@@ -177,7 +177,8 @@ impl Members {
     }
 }
 
-/// Whether a learner answers and holds enough of the leader's log to become a voter.
+/// Whether a learner can become a voter: it must be in contact with the leader, and have enough of
+/// the leader's log.
 fn has_caught_up(status: &Status, replica: ReplicaId) -> bool {
     status.progress.iter().any(|peer| peer.replica == replica && is_close(peer, status.last))
 }

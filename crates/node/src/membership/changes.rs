@@ -23,8 +23,8 @@ use crate::{
     identity,
 };
 
-/// Pause before this member retries a request to the leader, or a change that must wait for another
-/// change.
+/// Pause before this member retries a request to the leader. The same pause applies if a change
+/// must wait for another change.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of pauses while the leader waits for a change to complete. A change is complete
 /// when a quorum of the old voters is no longer needed. At the limit, the leader reports success
@@ -34,8 +34,8 @@ const COMPLETION_PAUSES: u32 = 60;
 impl Members {
     /// Runs on the leader, and executes a change that another member has requested.
     pub(super) async fn answer_change(&self, change: Change, respond: Responder) {
-        // The requesting member stops waiting after this time, so a longer attempt would only block
-        // later changes.
+        // The requesting member stops waiting after `request_timeout`, so a longer attempt would
+        // only block later changes.
         let outcome = timeout(self.settings.request_timeout, self.change_as_leader(change)).await;
         let outcome = outcome.unwrap_or(Err(EtcdError::Timeout));
         respond.send(ChangeResult::of(outcome).encode_to_vec().into());
@@ -80,8 +80,8 @@ impl Members {
                     // reads on this member also see the change.
                     let barrier = || self.group.read_barrier();
                     return match wait_until_visible(deadline, timeout_error, barrier).await {
-                        // The change has removed this member itself, so the error `Stopped` means
-                        // success.
+                        // The change has removed this member, and a removed member stops. So the
+                        // error `Stopped` means success.
                         Err(EtcdError::Stopped) if removed == Some(self.own().0) => Ok(id),
                         seen => seen.map(|()| id),
                     };
@@ -134,8 +134,9 @@ impl Members {
             .and_then(|answer| ChangeResult::decode(answer).ok())
             .ok_or(EtcdError::Timeout)?;
         match answer.outcome() {
-            // Here `Stopped` means that the leader stopped before it knew the result. The client
-            // would think that this member has stopped, so return a different error.
+            // Here `Stopped` means that the leader stopped before it knew the result. If the client
+            // got `Stopped`, it would think that this member has stopped. So return a different
+            // error.
             Err(EtcdError::Stopped) => Err(EtcdError::TimeoutDueToLeaderFail),
             outcome => outcome,
         }
@@ -143,9 +144,8 @@ impl Members {
 
     async fn change_as_leader(&self, change: Change) -> Result<u64, EtcdError> {
         let _one_at_a_time = self.changing.lock().await;
-        // Check the leadership only now that the lock is held, because an earlier change may have
-        // removed this leader. After the error `NotLeader`, the requester looks for the next
-        // leader.
+        // Check the leadership after taking the lock, because an earlier change may have removed
+        // this leader. After the error `NotLeader`, the requester looks for the next leader.
         let status = self.status_as_leader().await?;
         match change {
             Change::Add(add) => self.add(&status, add).await,
@@ -236,9 +236,9 @@ impl Members {
 
     async fn remove(&self, status: &Status, id: u64) -> Result<u64, EtcdError> {
         let replica = self.check_removal(status, id)?;
-        // A member leaves the group of the store `default` last. So first wait until all other
-        // groups have removed their replicas from the member. Skip this step if the member is down,
-        // because its replicas are not running anyway.
+        // The last group that a member leaves is the group of the store `default`. So first wait
+        // until all other groups have removed their replicas from the member. Skip this step if the
+        // member is down, because its replicas are not running anyway.
         if is_active(status.replica, &status.progress, replica)
             && let Some(departures) = self.departures.get().and_then(Weak::upgrade)
         {
@@ -288,8 +288,9 @@ impl Members {
         membership.voters.len() + membership.learners.iter().filter(learns).count()
     }
 
-    /// Whether the voters that have started are still a majority if one voter is added that has not
-    /// started yet. Always true for a cluster of one member, which could otherwise never grow.
+    /// Whether the started voters are still a majority after one more voter is added. The new voter
+    /// counts as not started. Always true for a cluster of one member, which could otherwise never
+    /// grow.
     fn has_started_majority_after_addition(&self, voters: &[u64]) -> bool {
         let started = voters.iter().filter(|id| self.is_started(**id)).count();
         (started == 1 && voters.len() == 1) || started > voters.len().div_ceil(2)
@@ -385,7 +386,7 @@ fn has_quorum_after_addition(membership: &Membership, active: usize) -> bool {
     voters == 1 || active >= quorum_max(membership, voters + 1)
 }
 
-/// Checks peer addresses, and returns them in their normalized notation and order.
+/// Checks peer addresses, and returns them normalized and sorted.
 fn normalize_urls(urls: &[String]) -> Result<Vec<String>, EtcdError> {
     if urls.is_empty() || urls.len() > registry::PEER_URLS_MAX {
         return Err(EtcdError::MemberBadUrls);
@@ -431,8 +432,8 @@ async fn propose(group: &Group, command: bytes::Bytes) -> Result<(), EtcdError> 
 }
 
 /// Waits until the cluster no longer needs a quorum of the old voters. Answering the client earlier
-/// would be misleading. For example, a cluster grows from two to three members. While it still
-/// needs the old quorum, it cannot survive the loss of a member.
+/// would be misleading. For example, suppose that a cluster grows from two to three members. While
+/// the cluster still needs the old quorum, it cannot survive the loss of an old member.
 async fn until_complete(group: &Group) {
     for _ in 0..COMPLETION_PAUSES {
         // If this member is no longer a voter, it cannot see the end of the change.
@@ -441,7 +442,8 @@ async fn until_complete(group: &Group) {
             return;
         }
         // Probe with an empty change, which the engine always refuses. The kind of error shows
-        // whether the previous change or its election is still in progress.
+        // whether the previous change is still in progress. Under Multi-Paxos, this includes the
+        // election that ends the change.
         match group.reconfigure(&[]).await {
             Err(
                 ReconfigureError::InProgress

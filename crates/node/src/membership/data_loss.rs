@@ -3,8 +3,8 @@
 //! A member without data normally asks the other members whether it has run before
 //! ([`recognition`](super::recognition)). A sole founder knows nobody to ask. But members that were
 //! added later know its address, and keep connecting to it. So a sole founder without data listens
-//! for connections before it starts. It listens for longer than the pause between two connection
-//! attempts.
+//! for connections before it starts. This wait is longer than the pause between two connection
+//! attempts of another member.
 //!
 //! If a member connects, but the founder has no record of adding any member, the founder must have
 //! lost its data. The founder then stops, and sends nothing to that member.
@@ -61,8 +61,8 @@ fn has_added_members(membership: &Membership) -> bool {
 }
 
 impl PeerAdmission {
-    /// Waits so that other members have time to connect, in case they already know this member.
-    /// `listening` is the time at which this member began to listen.
+    /// Waits for connections from other members that already know this member. `listening` is the
+    /// time at which this member began to listen.
     ///
     /// # Errors
     /// Fails if another member connects. That proves that this member has run before and lost its

@@ -2,15 +2,16 @@
 //!
 //! A member asks each of the other members for its introduction until that member answers. After
 //! that, it asks again every [`REFRESH`]. Each request also carries the sender's own introduction.
-//! So the others know a member as soon as it starts, including any new `--advertise-client-urls`.
+//! So the others get a member's introduction as soon as the member starts. This also tells them
+//! about any change of `--advertise-client-urls`.
 //!
 //! The exchange has three further uses:
 //!
-//! - It measures the round trip time, because members answer immediately.
-//! - It compares clocks, because each answer contains the time. Members with different clocks can
-//!   refuse each other's tokens and certificates.
-//! - It reports whether the sender's disk is almost full. A member tells all others at once if this
-//!   changes.
+//! - It measures the round trip time. This works because members answer immediately.
+//! - It compares clocks, using the time that each answer contains. Members with different clocks
+//!   can refuse each other's tokens and certificates.
+//! - It reports whether the sender's disk is almost full. If this state changes, a member
+//!   immediately tells all others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +49,8 @@ pub(super) struct Introductions {
     this: u64,
     own: Introduction,
     received: Mutex<BTreeMap<u64, Introduction>>,
-    /// Whether the disk of at least one other member is almost full. This flag saves callers from
-    /// locking `received`.
+    /// Whether the disk of at least one other member is almost full. Callers can read this flag
+    /// without locking `received`.
     any_disk_full: AtomicBool,
     /// The members that did not answer the last request, and have sent no request since then.
     silent: Mutex<BTreeSet<u64>>,
@@ -115,8 +116,8 @@ impl Introductions {
         received.iter().filter(|(_, said)| said.disk_full).map(|(id, _)| *id).collect()
     }
 
-    /// The members that did not answer the last request. A restart between two requests goes
-    /// unnoticed.
+    /// The members that did not answer the last request. If a member restarts between two requests,
+    /// this function does not report it.
     pub(super) fn silent(&self) -> BTreeSet<u64> {
         self.silent.lock().clone()
     }
@@ -164,8 +165,8 @@ impl Introductions {
     }
 
     /// Compares a member's clock with this machine's clock. `meanwhile` is the period from the
-    /// request to the answer, by this machine's clock. If the clocks differ, returns the difference
-    /// only the first time, so that it is logged only once.
+    /// request to the answer, measured with this machine's clock. Returns the difference only when
+    /// it first appears, so that it is logged only once.
     fn new_difference(
         &self,
         member: u64,
@@ -189,9 +190,9 @@ impl Introductions {
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
         join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
-        // Use the short pause while a disk is almost full. Without the member that has this disk, a
-        // write quorum may need members that do not answer at the moment. This member must notice
-        // soon when they answer again.
+        // Use the short pause while a disk is almost full. A member with such a disk does not count
+        // towards a write quorum. So the quorum may need members that do not answer at the moment.
+        // When they answer again, this member must notice it quickly.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }

@@ -2,8 +2,8 @@
 //! a known member id but a different directory id.
 //!
 //! A different id means that the member has lost its disk, and so has forgotten its votes. If it
-//! voted again, the cluster could elect a second leader and lose acknowledged writes. So it must
-//! come back as a new member.
+//! voted again, the cluster could elect a second leader and lose acknowledged writes. So such a
+//! node must come back as a new member.
 //!
 //! Each data directory gets a random id when it is created. Members exchange these ids when they
 //! connect. Each member records the other's id before it accepts the first message.

@@ -11,11 +11,11 @@
 //!
 //! # Additions and removals
 //! A new member is first registered and then added as a learner. These two steps need no contact
-//! with the new member, because the operator starts it later. If the member is to become a voter,
-//! the leader promotes it when it is connected and has nearly caught up. So a member that never
-//! starts does not affect the others. To remove a member, the leader first takes it out of the
-//! membership. The leader deletes the registration later, so that the member has time to notice its
-//! removal.
+//! with the new member, because the operator starts it later. If the member should become a voter,
+//! the leader waits until the member is connected and has nearly caught up, and then promotes it.
+//! So a member that never starts does not affect the others. To remove a member, the leader first
+//! takes it out of the membership. The leader deletes the registration later, so that the member
+//! has time to notice its removal.
 //!
 //! # Invariants
 //! 1. The ids of a member and of its replica are never used again.
@@ -75,9 +75,9 @@ use crate::{
     metrics::HistogramSnapshot,
 };
 
-/// Prepares the removal of members. A member stops when it is removed from the group of `default`.
-/// So all other groups must first remove their replicas from the member, or they could lose their
-/// quorums.
+/// Prepares the removal of members. A member stops when it is removed from the group of the store
+/// `default`. So all other groups must first remove their replicas from the member, or they could
+/// lose their quorums.
 pub(crate) trait Departures: Send + Sync {
     /// Prepares the removal of `node`. Waits until only the group of `default` still has a replica
     /// on this node.
@@ -87,8 +87,8 @@ pub(crate) trait Departures: Send + Sync {
 /// Pause before this member checks again whether it is ready.
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Interval at which this member checks whether its disks have become full, or have space again
-/// (`Room`).
+/// Interval at which this member checks whether its disks have become full or have space again. The
+/// type `Room` describes this state.
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
 /// The members of the cluster, as this member knows them.
@@ -138,7 +138,7 @@ impl Settings {
     }
 }
 
-/// Notifies tasks of changes to the registry of nodes, and to the founders of the catalog. The
+/// Notifies tasks when the registry of nodes or the list of the catalog's founders changes. The
 /// founders are the catalog's first replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistryChanges(Arc<watch::Sender<u64>>);
@@ -196,8 +196,8 @@ impl Members {
         let _ = self.departures.set(departures);
     }
 
-    /// Returns a receiver that is notified of changes to the registry of nodes, and to the founders
-    /// of the catalog. The founders are the catalog's first replicas.
+    /// Returns a receiver that is notified when the registry of nodes or the list of the catalog's
+    /// founders changes. The founders are the catalog's first replicas.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.registry.0.subscribe()
     }
@@ -362,8 +362,8 @@ impl Members {
     /// case if both conditions hold:
     ///
     /// - Another member of the group has a full disk.
-    /// - The reachable members with enough space are not a quorum. This member always counts as one
-    ///   of them.
+    /// - The reachable members with enough space are not a quorum. This member always counts as
+    ///   reachable and as having enough space.
     ///
     /// If members are down but no disk is full, the result is false. That case causes other errors.
     pub(crate) fn have_full_disks(&self, membership: &watch::Receiver<Membership>) -> bool {
@@ -403,8 +403,8 @@ impl Members {
         }
     }
 
-    /// Waits until the `Room` of this member's disks, which says how full they are, differs from
-    /// `told`. `told` is the value at the start of the last exchange of introductions.
+    /// Waits until this member's `Room` differs from `told`. A `Room` says how full the disks are.
+    /// `told` is the value at the start of the last exchange of introductions.
     async fn until_room_differs(&self, told: Room) {
         while self.group.handle.room() == told {
             tokio::time::sleep(ROOM_PAUSE).await;
@@ -476,8 +476,8 @@ mod tests {
             let peer_urls = vec![Url::new("h", u16::try_from(replica).unwrap())];
             Peer { id: replica * 10, name: String::new(), peer_urls, replica }
         };
-        // This is member 4. It started after member 5 was added, so its initial configuration
-        // already contains member 5.
+        // The local member is member 4. It started after member 5 was added, so its initial
+        // configuration already contains member 5.
         let bootstrap = Bootstrap {
             identity: Identity { cluster_id: 1, member_id: 40 },
             members: (1..=5).map(peer).collect(),

@@ -35,12 +35,12 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to wait for an answer in `find_duplicate`, which looks for a node that runs on a
 /// copy of this member's data.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval between log lines that name the members for which this member waits.
+/// While this member waits for other members, it logs their names at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Sends an *enquiry*, a request for a description of the cluster, to the addresses of a member,
-/// one after the other. Stops when the member answers, or when a peer refuses to accept this node
-/// as a member.
+/// Sends an *enquiry* to the addresses of a member, one after the other. An enquiry is a request
+/// for a description of the cluster. Stops when the member answers, or when a peer refuses to
+/// accept this node as a member.
 ///
 /// # Errors
 /// The refusal, or the error at the last address.
@@ -150,15 +150,16 @@ pub(crate) async fn wait_until_recognised(
 /// Waits until the other members recognise this member, which has no data.
 ///
 /// A member without data cannot know whether it is new or has lost its data, so it asks the others.
-/// If it had another data directory before, they have recorded that directory's id, and refuse the
-/// member. But the record may exist on just one quorum of members. So the members that answer must
-/// overlap with every quorum. In a cluster of three, both others must answer.
+/// If the member had another data directory before, the others have recorded the id of that
+/// directory. They then refuse the member. But it is possible that only the members of one quorum
+/// have this record. So the members that answer must overlap with every quorum. In a cluster of
+/// three, both others must answer.
 ///
 /// *Founders*, the members that create the cluster, have a second way to end the wait. A founder
-/// continues if the members with an empty log overlap with every quorum. This needs
-/// `in_every_quorum` members, normally a majority. The founder itself counts as one of these
-/// members. So a new cluster can start while one founder is absent. Decision 4 in `docs/decisions`
-/// describes the drawbacks of this rule.
+/// continues if the members with an empty log overlap with every quorum. For this,
+/// `in_every_quorum` members must have an empty log. That number is normally a majority. The
+/// founder itself counts as one of these members. So a new cluster can start while one founder is
+/// absent. Decision 4 in `docs/decisions` describes the drawbacks of this rule.
 ///
 /// # Errors
 /// Fails in two cases:
@@ -286,8 +287,8 @@ pub(super) async fn ask_whether_dismissed(
                 let removed = !listed && bootstrap.replica < cluster.next_replica;
                 without_us += usize::from(removed && !cluster.members.is_empty());
             }
-            // The remaining cases prove nothing. In these cases, no node answers, another node uses
-            // the address, or the peer has lost its data.
+            // The remaining cases prove nothing: the peer does not answer, another node uses its
+            // address, or the peer has lost its data.
             Ok(_) | Err(_) => {}
         }
     }
