@@ -11,8 +11,8 @@ use crate::ApplyWork;
 ///
 /// # How to drive it
 ///
-/// Add all pending [`HostEffect::Log`](crate::HostEffect::Log) and
-/// [`HostEffect::Install`](crate::HostEffect::Install) in order. Append the
+/// Add each pending [`HostEffect::Log`](crate::HostEffect::Log) and
+/// [`HostEffect::Install`](crate::HostEffect::Install) to the batch, in order. Append the
 /// [`operations`](Self::operations) to the log, and sync the log if [`must_sync`](Self::must_sync)
 /// returns true. Then [`finish`](Self::finish) empties the batch, and returns the work that had to
 /// wait.
@@ -110,9 +110,9 @@ impl LogBatch {
     /// Chooses operations for the next sync, and moves them to the front. Returns how many elements
     /// of `operations` it has chosen. Together, the chosen elements have about `bytes_max` bytes.
     ///
-    /// If the batch is larger than `bytes_max`, the groups share these bytes equally: the first
-    /// operations of all groups come first, and their later operations follow. The operations of
-    /// one group keep their order.
+    /// If the batch is larger than `bytes_max`, each group gets an equal share of this limit. The
+    /// method moves the earliest operations of every group ahead of all later operations. The
+    /// operations of one group keep their order.
     #[must_use]
     pub fn begin_turn(&mut self, bytes_max: usize) -> usize {
         if self.operations.iter().map(size_bytes).sum::<usize>() <= bytes_max {

@@ -33,9 +33,8 @@ impl Room {
         }
     }
 
-    /// Returns the room that is left if checkpoints are also considered. `self` is the room for the
-    /// log alone. While a checkpoint waits for free space (`is_postponed`), `Enough` becomes
-    /// `Reserve`.
+    /// Combines `self`, which is the room for the log, with the room for checkpoints. While a
+    /// checkpoint waits for free space (`is_postponed`), `Enough` becomes `Reserve`.
     #[must_use]
     pub fn with_checkpoint(self, is_postponed: bool) -> Self {
         if is_postponed { self.max(Self::Reserve) } else { self }

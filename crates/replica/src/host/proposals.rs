@@ -22,7 +22,7 @@ use crate::{HostEffect, ProposeError, ReconfigureError};
 const UNPARK_AFTER: Duration = Duration::from_millis(50);
 
 impl Host {
-    /// Proposes a batch. The batch fails at `until` if no leader is found.
+    /// Proposes a batch. The batch fails if no leader is found by the time `until`.
     pub(super) fn propose(&mut self, group: GroupId, batch: Vec<Proposal>, until: Time) {
         let Some(g) = self.groups.get_mut(group) else {
             self.fail_all(&batch, ProposeError::NoGroup);
@@ -235,8 +235,8 @@ impl Host {
             self.fail(id, why);
         } else if !id.is_none() {
             // The node that forwarded the command may already have sent it again, so this report
-            // may be about an earlier copy. `ProposalId::NONE` as the first id marks such a report.
-            // A host that supports bindings (see `in_flight`) ignores marked reports.
+            // may be about an earlier copy. To mark such a report, put `ProposalId::NONE` first in
+            // `ids`. A host that supports bindings (see `in_flight`) ignores marked reports.
             let ids = vec![ProposalId::NONE, id];
             let packet = Packet::Refused { group, ids, outcome, busy: false };
             self.effects.push(HostEffect::Send { to: id.node, packet });

@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{ArrivedPiece, HostEffect, PieceRequest, Room};
 
-/// Time for which an [`UnknownNode`] must be silent before the host serves a different unknown
-/// node. The host serves only one unknown node per group at a time.
+/// The host serves only one [`UnknownNode`] per group at a time. It switches to a different unknown
+/// node only after the current one has been silent for this duration.
 const UNKNOWN_NODE_PAUSE: Duration = Duration::from_secs(10);
 
-/// Pause after a failed fetch while the disks of this node are almost full, as a multiple of
+/// Pause after a failed fetch if the disks of this node are almost full. The unit is
 /// [`HostConfig::piece_timeout`](super::HostConfig::piece_timeout). An immediate retry would
-/// probably fail too. The pause does not end early when space becomes free. That space may come
-/// only from deleting the data of the failed fetch.
+/// probably fail too. The pause does not end early when space becomes free, because this might be
+/// just the space that the failed fetch had used.
 const FULL_PAUSE: u32 = 40;
 
 /// A node that fetches a snapshot, but is not a known member of the group.
@@ -44,8 +44,8 @@ impl Host {
             fetch.offered(at_least, &sources);
             return;
         }
-        // With `Room::None`, the log waits for disk space, so it could not record the installation
-        // of a snapshot.
+        // `Room::None` means that the log waits for disk space. A fetch is then useless, because
+        // the log cannot record the installation of the snapshot.
         if sources.is_empty() || now < g.fetch_after || self.room == Room::None {
             self.feed(group, Input::SnapshotFailed);
             return;
@@ -155,7 +155,8 @@ impl Host {
         }
     }
 
-    /// Drops the received data of an ended fetch, if the data has been kept for long enough.
+    /// The host keeps the data of an interrupted fetch for some time, so that the fetch can resume.
+    /// This method drops the data when that time is over.
     pub(super) fn forget_kept_fetch(&mut self, group: GroupId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };

@@ -64,7 +64,8 @@ const SWEEP_EVERY: Duration = Duration::from_millis(250);
 /// Maximum time for which one group applies entries before the next group gets a turn. This keeps a
 /// group with many or slow entries from delaying the other groups for long.
 const TURN_MAX: Duration = Duration::from_micros(500);
-/// Number of entries after which the thread checks whether it must continue with another group.
+/// Each time the thread has applied this many entries, it checks whether it must switch to another
+/// group.
 const ENTRIES_PER_PART: usize = 32;
 
 /// Number of applied entries after which the thread reports the results of all groups. Reporting in
@@ -72,14 +73,14 @@ const ENTRIES_PER_PART: usize = 32;
 /// results.
 const ENTRIES_PER_REPORT: usize = 128;
 
-/// Number of turns to [unload](Unloading) without new work after which a group counts as idle. A
-/// state machine needs up to two turns to unload its data.
+/// A group regularly gets a turn to [unload](Unloading) its data. The group counts as idle after
+/// this many turns without new work. A state machine needs up to two turns to unload its data.
 const IDLE_TURNS: u32 = 3;
-/// Number of turns after which an idle group asks again for a shorter log. The host ignores the
-/// request while a node of the group is down.
+/// An idle group asks the host to shorten its log, and repeats the request after this many
+/// unloading turns. The host ignores the request while a node of the group is down.
 const CUT_TURNS: u32 = 32;
-/// Number of entries that an idle group keeps in its log. A hardly used group keeps its whole log,
-/// so its new replicas need no snapshot.
+/// Number of entries that an idle group keeps in its log. A group with fewer entries keeps its
+/// whole log, so its new replicas need no snapshot.
 const IDLE_ENTRIES: u64 = 128;
 
 /// Results that the thread will report together: replies for clients, and inputs for the host.
@@ -133,15 +134,17 @@ struct Applying {
     has_failed: bool,
     /// Whether the group is paused, because its checkpoint is slow or the other groups need a turn.
     is_resting: bool,
-    /// Whether the group applies nothing until the catch-up thread has loaded its data.
+    /// Whether the group waits for the catch-up thread to load the group's data. Meanwhile, the
+    /// group applies nothing.
     is_loading: bool,
     /// Whether the thread looks for due checkpoints of this group.
     is_watched: bool,
     /// Whether this replica was removed and the other replicas no longer need it. Under
-    /// Multi-Paxos, the others may still need a removed replica for some time, because it may be
-    /// the only replica that knows that the removal is chosen.
+    /// Multi-Paxos, a removed replica may be the only one that knows that its removal is chosen. So
+    /// the others may still need it for some time.
     is_released: bool,
-    /// The number of turns to unload since the group had work or unsaved changes.
+    /// The number of turns that `Unloading` has given the group since the group last had work or
+    /// unsaved changes.
     idle_turns: u32,
     /// Set if the group must end. The group ends only after its running checkpoint has finished.
     ending: Option<Ending>,

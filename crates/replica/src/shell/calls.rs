@@ -94,9 +94,9 @@ impl Calls {
         Some(receiver)
     }
 
-    /// Handles the requests and responses of services, and removes them from the packets. The
-    /// remaining packets are for the host. These packets include responses with the id [`NOTE`],
-    /// which are messages between hosts.
+    /// Handles the requests and responses of services, and removes them from `packets`. The
+    /// remaining packets are for the host. A response with the id [`NOTE`] also remains, because it
+    /// is a message between hosts.
     pub(crate) fn receive(
         &self,
         from: NodeId,

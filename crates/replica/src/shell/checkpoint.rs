@@ -18,14 +18,14 @@ pub(super) struct CheckpointJob {
 #[derive(Debug)]
 pub(super) enum CheckpointEnd {
     Durable,
-    /// The disk is full. Try this copy of the job later.
+    /// The disk is full. The value is a copy of the job, for a later retry.
     Postponed(Box<dyn Job>),
     /// The checkpoint of an [isolated](crate::isolation) group has failed. Only this group ends.
     Failed(GroupEnd),
 }
 
 /// Minimum interval at which the thread returns the allocator's unused memory to the operating
-/// system. The call is too expensive to make after every small checkpoint.
+/// system. Returning memory after every small checkpoint would be too expensive.
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes checkpoints, one at a time.
@@ -82,8 +82,8 @@ pub(super) fn run(shared: &Arc<Shared>) {
 }
 
 /// Removes and returns the next job. The shell's initial groups have priority over groups that were
-/// added later. Without this priority, thousands of added groups could delay an initial group's
-/// checkpoint until that group stops applying entries.
+/// added later. Without this priority, the checkpoint of an initial group could wait behind
+/// thousands of other jobs. After such a long wait, the group would stop applying entries.
 fn next(waiting: &mut VecDeque<CheckpointJob>) -> Option<CheckpointJob> {
     let place = waiting.iter().position(|job| !job.group.is_isolated);
     waiting.remove(place.unwrap_or(0))

@@ -31,13 +31,12 @@ pub struct ShellConfig {
     /// [`HostConfig::piece_timeout`], and the fetch gives up.
     pub serve_bytes_per_second: Option<u64>,
     /// Idle time after which a group may [unload](conclave_storage::StateMachine::unload) its data.
-    /// The actual idle time is between this value and twice this value. This setting affects only
-    /// groups that were added to the running shell. `None`, the default, means that no group
-    /// unloads its data.
+    /// The actual delay can be up to twice as long. This setting affects only groups that were
+    /// added to the running shell. `None`, the default, means that no group unloads its data.
     ///
-    /// After about three times this time without new entries or unsaved changes, such a group also
-    /// cuts its log to the last 128 entries. It does so only if all its other nodes send heartbeats
-    /// ([`HostConfig::alive_every`]).
+    /// If such a group has no new entries and no unsaved changes for about `3 * unload_after`, it
+    /// also cuts its log to the last 128 entries. The log is cut only if all other nodes of the
+    /// group send heartbeats ([`HostConfig::alive_every`]).
     pub unload_after: Option<Duration>,
     /// Receives events of the groups, for example for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,

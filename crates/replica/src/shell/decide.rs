@@ -148,8 +148,9 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
     shared.logs.push(LogJob::Depart(Departure::End(ending)));
 }
 
-/// Size limit of a joined batch of proposals, in bytes. At this size, the task passes the batch to
-/// the host. A follower forwards the batch as one packet, so the batch must not grow without limit.
+/// The task joins the proposals of a group into one batch. When the batch reaches this size in
+/// bytes, the task passes it to the host. A follower forwards the batch as one packet, so the batch
+/// must not grow without limit.
 const JOINED_BYTES: usize = 1 << 20;
 
 /// Proposals that the task took from the mailbox at the same time, joined into one batch per group.

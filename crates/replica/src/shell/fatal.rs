@@ -2,8 +2,8 @@
 
 use conclave_consensus::GroupId;
 
-/// The reason why a [`Shell`](super::Shell) has stopped by itself. The process must not continue,
-/// because an invariant is violated or it is unknown which data is durable.
+/// The reason why a [`Shell`](super::Shell) has stopped by itself. The process must not continue:
+/// either an invariant is violated, or the node does not know which data is durable.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Fatal {
     /// The log failed.

@@ -42,10 +42,11 @@ impl Handle {
         .await
     }
 
-    /// Like [`propose`](Self::propose), but only this node can propose the command, and only as the
-    /// leader of `ballot`. If the call fails with [`LeaderChanged`](ProposeError::LeaderChanged),
-    /// the command will never be chosen. The commands of concurrent calls enter the log in the
-    /// order in which the futures are first polled.
+    /// Like [`propose`](Self::propose), but never forwards the command to another node. This node
+    /// proposes the command only if it is the leader of `ballot`. If the call fails with
+    /// [`LeaderChanged`](ProposeError::LeaderChanged), the command will never be chosen. The
+    /// commands of concurrent calls enter the log in the order in which the futures are first
+    /// polled.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -81,16 +82,16 @@ impl Handle {
     /// and the number `n` of the group's other unanswered proposals. The proposal counts until the
     /// guard is dropped.
     ///
-    /// The shell accepts the proposal only if the node's limit on unanswered proposals allows this
-    /// proposal and `n` more. So one group can use at most half of this limit, even if the group
-    /// has no quorum and gets more and more proposals.
+    /// The node has a limited number of places for unanswered proposals. The shell accepts this
+    /// proposal only if `n` places remain free afterwards. So one group can use at most half of the
+    /// places, even if the group has no quorum and gets more and more proposals.
     fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, usize) {
         if self.shared.has_one_group() {
             return (None, 0);
         }
         let count = |of: &Arc<Group>| of.is_isolated.then(|| Arc::clone(&of.proposals));
         let counted = self.shared.groups.read(group, count).flatten();
-        // Subtract the two references that the group itself and this proposal hold.
+        // Subtract two references: the group itself holds one, and this proposal holds the other.
         let others = counted.as_ref().map_or(0, |all| Arc::strong_count(all).saturating_sub(2));
         (counted, others)
     }
@@ -164,8 +165,8 @@ impl Handle {
     /// there is no leader, waits for one without a time limit.
     ///
     /// # Errors
-    /// See [`BarrierError`]. The call does not fail if there is no leader, so the caller should set
-    /// a timeout.
+    /// See [`BarrierError`]. If there is no leader, the call keeps waiting and returns no error. So
+    /// the caller should set a timeout.
     pub async fn read_barrier(&self, group: GroupId) -> Result<(), BarrierError> {
         self.read_barrier_within(group, Duration::ZERO).await
     }
@@ -207,8 +208,9 @@ impl Handle {
         answer.await.ok()
     }
 
-    /// Asks this node's replica, which must lead the group, to transfer the leadership to the
-    /// replica on the node `to`. [`role`](Self::role) shows whether the transfer succeeded.
+    /// Asks this node's replica to transfer the leadership to the replica on the node `to`. This
+    /// node must be the leader of the group. [`role`](Self::role) shows whether the transfer
+    /// succeeded.
     pub fn transfer(&self, group: GroupId, to: NodeId) {
         let id = self.shared.waiters.next_id();
         self.shared.send_to_host(HostInput::Transfer { group, id, to });

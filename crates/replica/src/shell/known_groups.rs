@@ -9,8 +9,8 @@ use parking_lot::RwLock;
 use super::group::Group;
 use crate::groups::Groups;
 
-/// All groups that were added and not stopped. A value of `None` reserves the id of a stopped
-/// group, as long as the log thread is changing the group's log.
+/// All groups that were added and not stopped. While the log thread changes the log of a stopped
+/// group, the value `None` reserves the id of this group.
 #[derive(Debug, Default)]
 pub(super) struct KnownGroups(RwLock<Groups<Option<Arc<Group>>>>);
 

@@ -20,7 +20,7 @@ pub enum AddError {
     /// The data of the group is inconsistent.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The shell already has this group. The shell keeps even a group that has ended by itself,
+    /// The shell already has this group. Even if a group has ended by itself, the shell keeps it
     /// until [`Handle::stop_group`] is called.
     #[error("the node already has group {0}: stop it first")]
     Exists(GroupId),
@@ -132,8 +132,9 @@ impl Handle {
         if is_forgotten { Ok(()) } else { Err(DestroyError::NotDestroyed(group)) }
     }
 
-    /// Durably creates the log of a stopped group. The log's first slot follows the last slot of a
-    /// snapshot. After this call, write the snapshot to the group's state, and then add the group.
+    /// Durably creates the log of a stopped group. The log begins directly after the last slot of
+    /// `snapshot`. After this call, write the snapshot to the group's state, and then add the
+    /// group.
     ///
     /// # Errors
     /// See [`DestroyError`].

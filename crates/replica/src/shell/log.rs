@@ -173,8 +173,8 @@ impl<'a> Writer<'a> {
         if ready.is_empty() {
             return Ok(());
         }
-        // Sync even if nothing waits for the last operations. If the group is added again, its new
-        // core will treat everything in the log as durable.
+        // If an ended group is added again, its new core will treat everything in the log as
+        // durable. So sync the last operations even if nothing waits for them.
         let is_synced = self.sync()?
             && match self.log.sync() {
                 Err(LogError::Full) => false,
