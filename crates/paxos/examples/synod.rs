@@ -34,7 +34,7 @@ impl World {
         Self { config, acceptors }
     }
 
-    /// Runs one proposer's attempt to get a value chosen in one ballot. Returns the chosen value,
+    /// Runs one ballot, in which a proposer tries to get a value chosen. Returns the chosen value,
     /// or `None` if the attempt fails.
     fn attempt(
         &mut self,

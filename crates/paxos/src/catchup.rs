@@ -9,8 +9,8 @@
 //! # Invariants
 //!
 //! 1. No entry in a replica's log has a higher ballot than the replica's promised ballot. So the
-//!    replica stores each fetched entry with its own promised ballot. If the peer accepted the
-//!    entry in a higher ballot, the replica first promises that ballot.
+//!    replica stores each fetched entry with the ballot that the replica has promised. If the peer
+//!    accepted the entry in a higher ballot, the replica first promises that ballot.
 //! 2. A replica has at most one request of its own in flight. At any time, at most `SERVED_MAX`
 //!    requests from peers wait for the replica to read its log.
 

@@ -101,10 +101,9 @@ pub(crate) struct Leader {
     pub(crate) transfers: Transfers,
     pub(crate) lease: Lease,
     pub(crate) idle_progress: IdleProgress,
-    /// If a peer refuses this leader's ballot, the leader starts a new election, but not before
-    /// this time. The reason is that all replicas send their waiting requests just after an
-    /// election. The leader serves these requests first, because as a candidate it could not answer
-    /// reads.
+    /// The earliest time at which this leader starts a new election if a peer refuses its ballot.
+    /// Just after an election, all replicas send their waiting requests. The delay lets the leader
+    /// serve these requests first. As a candidate, it could not answer reads.
     pub(crate) anew_after: Time,
     /// Removed peers. They still receive messages for a while, so that they learn of their removal.
     pub(crate) leaving: Vec<Leaving>,
@@ -115,8 +114,8 @@ pub(crate) struct Leader {
 pub struct Paxos {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. The value is
-    /// the configured priority, because the priority in `settings` is then 0.
+    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
+    /// time, the priority in `settings` is 0, and this field saves the configured priority.
     yielded_priority: Option<u8>,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -145,9 +144,9 @@ pub struct Paxos {
     /// The time until which another candidate is probably still in phase 1. Until then, this
     /// replica waits and does not become a candidate.
     pub(crate) candidate_until: Time,
-    /// Until this time, this replica promises no ballot to a second candidate. The wait starts each
-    /// time that the replica promises a ballot, and gives the first candidate time to become the
-    /// leader.
+    /// Until this time, this replica promises no ballot to a second candidate. This wait gives the
+    /// first candidate time to become the leader. It starts each time that the replica promises a
+    /// ballot.
     pub(crate) firm_until: Time,
     pub(crate) election_due: Time,
     pub(crate) seek: Seek,
@@ -164,8 +163,8 @@ pub struct Paxos {
     pub(crate) unchosen_bytes: usize,
 
     pub(crate) own: OwnProposals,
-    /// This replica's undecided proposals whose entries are no longer in its log, by slot. Each of
-    /// these slots is now empty or holds another entry.
+    /// This replica's undecided proposals whose entries are no longer in its log. The key is the
+    /// slot that the entry had. Each of these slots is now empty or holds another entry.
     pub(crate) in_doubt: BTreeMap<Slot, ProposalId>,
     /// The deadline for proposals that were undecided when this replica stopped leading. At this
     /// time, the replica reports their outcome as `Unknown`.
@@ -186,9 +185,9 @@ impl Paxos {
     /// Boots a replica from the contents of its disk. The engine treats the contents of the log as
     /// durable.
     ///
-    /// - If the replica is the only voter of its group, it starts an election at its first tick,
-    ///   unless it may have made a lease promise.
-    /// - Any other replica searches for a leader after an election timeout.
+    /// - A replica starts an election at its first tick if it is the only voter of its group and
+    ///   its disk records no lease promise.
+    /// - In all other cases, the replica searches for a leader after an election timeout.
     /// - After a restart, a replica waits before it promises a ballot. The wait lasts until an
     ///   election timeout has passed and its earlier lease promises have ended.
     ///

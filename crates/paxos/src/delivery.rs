@@ -13,8 +13,8 @@
 //! If the replica needs a released entry again, it reads the entry back from the log.
 //!
 //! Delivered entries carry no ballot. Replicas can accept the same entry in different ballots, and
-//! the state machine must not depend on these ballots. Entries in memory carry no ballot either, so
-//! the state machine and the log share these entries, and no copies are necessary.
+//! the state machine must not depend on these ballots. The log's entries in memory carry no ballot
+//! either. So the log can share them with the state machine, without copying them.
 
 use conclave_consensus::{
     Ballot, Effect, Entries, LogReadId, LogSlice, Membership, Slot, StepError,

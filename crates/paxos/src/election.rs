@@ -40,8 +40,9 @@
 //!    - If too few replicas follow the leader, it steps down and searches again. If another leader
 //!      was elected in the meantime, the search finds too few free replicas, so it cannot depose
 //!      that leader.
-//!    - A new leader serves for at least one heartbeat interval before it starts another election,
-//!      because all replicas send their waiting proposals as soon as they know the new leader.
+//!    - A new leader serves for at least one heartbeat interval before it starts another election.
+//!      All replicas send their waiting proposals as soon as they know the new leader, and the
+//!      delay lets the leader handle these proposals first.
 //!    - The leader keeps proposals that arrive during the new election, and proposes them when it
 //!      leads again.
 //! 5. A failed candidate starts a new search before it becomes a candidate again. It needs new
@@ -51,9 +52,9 @@
 //!    before it promises another ballot. A candidate delays its promise to a rival in the same way,
 //!    as long as it can still win. Without this rule, the second candidate would immediately depose
 //!    the first candidate, and the entries that the first candidate has proposed would be lost. If
-//!    neither candidate gets enough promises, the higher ballot wins: the candidate with the lower
-//!    ballot announces that it gives up, and the replicas that promised its ballot (its
-//!    *supporters*) stop waiting.
+//!    neither candidate gets enough promises, the higher ballot wins. The candidate with the lower
+//!    ballot announces that it gives up, and its *supporters* stop waiting. The supporters are the
+//!    replicas that promised its ballot.
 
 use std::collections::BTreeMap;
 
@@ -72,8 +73,8 @@ use crate::{
 /// become a candidate first.
 const PATIENCE_BEATS: u32 = 2;
 
-/// Maximum silence of a candidate in phase 1, in heartbeat intervals. After this time, other
-/// replicas stop waiting for the candidate. The time is enough for a few round trips and syncs.
+/// Number of heartbeat intervals for which other replicas wait for a candidate that is silent in
+/// phase 1. The time is enough for a few round trips and syncs.
 const CANDIDATE_BEATS: u32 = 3;
 
 /// The order of preference among possible leaders: priority, then the last slot known to be chosen,
@@ -87,8 +88,8 @@ struct Neighbour {
     answered: Option<Time>,
     /// Whether the other replica would promise a ballot to this replica.
     free: bool,
-    /// The other replica's last announcement that it reaches a quorum but finds no leader: the time
-    /// of the announcement, and the replica's `Rank`.
+    /// `Some` if the other replica has announced that it reaches a quorum but finds no leader.
+    /// Holds the time of the last announcement, and that replica's `Rank`.
     seeks: Option<(Time, Rank)>,
 }
 
@@ -98,7 +99,8 @@ pub(crate) struct Seek {
     /// The number of the last search round. In each round, the replica sends a heartbeat to all
     /// voters. The number starts at zero at every boot.
     round: u64,
-    /// The time since which this replica has been able to reach a quorum without finding a leader.
+    /// `Some` while this replica reaches a quorum but finds no leader. Holds the time at which this
+    /// state began.
     connected_since: Option<Time>,
     neighbours: BTreeMap<ReplicaId, Neighbour>,
     /// The highest ballot round that this replica has seen.
@@ -270,8 +272,8 @@ impl Paxos {
 
     fn campaign_if_connected(&mut self) {
         if self.must_wait() {
-            // This replica has promised the ballot of another candidate. The other replicas may
-            // have sent their answers before that promise, so the answers may be outdated.
+            // This replica has promised the ballot of another candidate. The answers to this
+            // replica's search may be older than that promise, so they may be outdated.
             return;
         }
         let is_free = |replica: ReplicaId| {
@@ -371,7 +373,7 @@ impl Paxos {
         self.on_chosen_report(from, Slot(beat.chosen));
     }
 
-    /// Handles an answer to a heartbeat with which this replica searched for a leader.
+    /// Handles an answer to this replica's search for a leader.
     pub(crate) fn on_search_reply(&mut self, from: ReplicaId, ballot: Ballot, reply: BeatReply) {
         self.note_ballot(ballot);
         // Accept only answers to the current round and the previous round. All older answers are

@@ -1,7 +1,7 @@
 //! Checks incoming messages, and passes them to their handlers.
 //!
 //! *Requests* are accepted from any replica, because a new replica does not know the members yet.
-//! How this replica replies to a request depends on the ballot that it has promised. *Answers* are
+//! The reply to a request depends on the ballot that this replica has promised. *Answers* are
 //! accepted only from members, from the current leader, and from the owner of the promised ballot.
 //! A leader also accepts answers from every replica to which it sends entries, even from a removed
 //! replica. All other answers are rejected, because they must not count towards a quorum of this
@@ -9,7 +9,7 @@
 //!
 //! A request is refused with a `Nack` if its ballot is too low or belongs to a configuration that
 //! has ended. This rule prevents an old configuration from choosing more entries. The `Nack` also
-//! tells the sender up to which slot entries are chosen.
+//! reports the last slot that this replica knows to be chosen.
 
 use std::time::Duration;
 
@@ -153,8 +153,8 @@ impl Paxos {
         self.note_ballot(promised);
         if Ballot::from(nack.refused) == self.ballot() && self.ballot().replica == self.id {
             match &self.role {
-                // This leader's configuration has ended. It keeps its role only to inform the other
-                // replicas of the change.
+                // This leader's configuration has ended. The leader keeps its role only to inform
+                // the other replicas of the change.
                 Role::Leader(leader) if leader.is_over => {}
                 Role::Leader(_) => self.on_refused_as_leader(from),
                 // The configuration of the candidate's ballot has ended.

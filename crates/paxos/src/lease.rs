@@ -13,9 +13,9 @@
 //!    leader still holds. This is safe, because the old lease has ended: the election needed some
 //!    of the replicas that granted the lease, and they waited until their promises ended.
 //! 3. A lease ends with its configuration. The last entry of a configuration is its *stop*. The
-//!    leader gives up its leadership when it learns that the stop is chosen. No other replica can
-//!    learn this before the leader while the lease holds: such a replica would have to be elected
-//!    first, and an election waits for the lease promises to end.
+//!    leader gives up its leadership when it learns that the stop is chosen. While the lease holds,
+//!    the leader is always the first to learn this. Another replica could learn it earlier only by
+//!    winning an election, and an election waits for the lease promises to end.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Paxos {
         }
     }
 
-    /// Whether this leader's lease holds, so that no other replica can have been elected.
+    /// Whether this leader's lease holds. While it holds, no other replica can be elected.
     pub(crate) fn holds_lease(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let vouches_from = |replica| {

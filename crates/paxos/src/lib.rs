@@ -57,8 +57,8 @@
 //! * *Slot*: a position in the log. *Accepted*: a replica has stored a value for a slot in a
 //!   ballot. *Persisted*: durable in this replica's log.
 //! * *Chosen*: accepted by a commit quorum in one ballot. *Delivered*: passed to the driver in
-//!   `Commit`. *Applied*: carried out by the state machine. For the last slot of each kind, applied
-//!   ≤ delivered ≤ min(chosen, persisted) always holds.
+//!   `Commit`. *Applied*: carried out by the state machine. The last slots in these states are
+//!   always in this order: applied ≤ delivered ≤ min(chosen, persisted).
 //! * *Elect quorum*: replicas whose promises elect a leader. *Commit quorum*: replicas whose
 //!   acceptance chooses an entry. Each elect quorum intersects each commit quorum.
 //! * *Stop*: an entry that holds the next configuration. *Settled*: the group no longer needs the
@@ -83,12 +83,11 @@
 //!    (`recovery::a_new_leader_proposes_the_value_of_the_highest_ballot_and_fills_gaps`,
 //!    `recovery::a_chosen_value_in_a_gap_is_not_replaced_by_a_no_op`).
 //! 3. **A new leader first learns everything.** An elect quorum reports its accepted entries in
-//!    bounded pages. The candidate also fetches, from logs or a snapshot, every entry that these
-//!    replicas know to be chosen. Only after that does it propose entries and serve reads (PMMC 4).
-//!    *Else* it proposes at decided slots, or its reads are stale
-//!    (`recovery::accepted_entries_are_reported_in_bounded_pages`,
-//!    `recovery::a_candidate_fetches_missing_chosen_entries_before_it_leads`,
-//!    `wounds::a_new_leader_serves_no_read_before_it_knows_all_chosen_entries`).
+//!    bounded pages. The candidate also fetches every entry that the replicas of this quorum know
+//!    to be chosen. These entries come from logs or from a snapshot. The new leader proposes
+//!    entries and serves reads only after that (PMMC 4). *Else* it proposes at decided slots, or
+//!    its reads are stale (`recovery::accepted_entries_are_reported_in_bounded_pages`,
+//!    `recovery::a_candidate_fetches_missing_chosen_entries_before_it_leads`, `wounds::a_new_leader_serves_no_read_before_it_knows_all_chosen_entries`).
 //! 4. **An acknowledgement waits for the disk.** It travels in the field `then` of the `Persist`
 //!    effect that writes the entries. A leader counts its own acceptance only after its own disk
 //!    holds the entry. *Else* a crash loses acknowledged entries
@@ -105,8 +104,9 @@
 //!    and those without a leader form an elect quorum. After a promise, a replica waits briefly
 //!    before it promises another ballot, so that the first candidate can win. *Else* the only
 //!    replica that could lead is not elected, or the leader changes again and again (`partitions`,
-//!    with the scenarios quorum loss, constrained election, chains, and any lasting loss of links;
-//!    `partitions::the_candidate_promised_first_stays_leader`).
+//!    `partitions::the_candidate_promised_first_stays_leader`). The tests in `partitions` cover the
+//!    paper's scenarios *quorum loss*, *constrained election* and *chains*. They also cover any
+//!    lasting loss of links.
 //! 7. **A leader that gets no answers steps down**, and so does a leader whose disk hangs. For one
 //!    election timeout after a message from the leader, a replica promises no ballot to other
 //!    replicas, unless the leader itself asked for the election. *Else* a group waits for a leader
@@ -114,12 +114,12 @@
 //!    (`partitions::a_leader_that_receives_nothing_steps_down`,
 //!    `wounds::a_leader_with_a_hanging_disk_steps_down`,
 //!    `partitions::a_returning_replica_does_not_depose_the_leader`).
-//! 8. **Quorums intersect.** Elect and commit quorums can have any sizes whose sum is greater than
-//!    the number of voters (*Flexible Paxos*). The sizes are part of the configuration and are
-//!    checked with each change. A read barrier and a lease need answers from at least one replica
-//!    of every elect quorum. *Else* two values are chosen, or reads are stale
-//!    (`membership::with_small_commit_quorums_two_choose_and_four_elect`,
-//!    `membership::quorum_sizes_that_do_not_intersect_are_refused`).
+//! 8. **Quorums intersect.** An elect quorum and a commit quorum can have any sizes, as long as the
+//!    sum of the two sizes is greater than the number of voters (*Flexible Paxos*). The sizes are
+//!    part of the configuration and are checked with each change. A read barrier and a lease need
+//!    answers from at least one replica of every elect quorum. *Else* two values are chosen, or
+//!    reads are stale
+//!    (`membership::with_small_commit_quorums_two_choose_and_four_elect`, `membership::quorum_sizes_that_do_not_intersect_are_refused`).
 //! 9. **Nothing is proposed beyond a stop.** A new leader ignores entries that it finds beyond a
 //!    stop. *Else* an old configuration decides slots of the new configuration
 //!    (`recovery::nothing_is_recovered_beyond_a_stop`,
@@ -128,12 +128,12 @@
 //!     ballots are higher than all ballots of the previous configuration. Replicas that know the
 //!     new configuration refuse the old ballots. *Else* the old configuration continues to decide
 //!     slots (`membership::an_old_configuration_is_not_revived`).
-//! 11. **Removed replicas stay until the change is settled**: a commit quorum of the new
-//!     configuration holds all entries of earlier configurations, and has recorded that this
-//!     configuration is in force. *Else* the only copy of an entry can be lost with a removed
-//!     replica, or the group waits for replicas that no longer exist
-//!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`,
-//!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
+//! 11. **Removed replicas stay until the change is settled.** The change is settled when a commit
+//!     quorum of the new configuration holds all entries of earlier configurations. This quorum
+//!     must also have recorded that the new configuration is in force. *Else* the only copy of an
+//!     entry can be lost with a removed replica, or the group waits for replicas that no longer
+//!     exist
+//!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`, `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
 //! 12. **A read** waits for a round of heartbeats that begins after the read arrived. When the
 //!     round begins, the leader remembers its last chosen slot. The read is served at this slot, as
 //!     soon as at least one replica of every elect quorum has answered. If the operator has stated
@@ -175,7 +175,8 @@
 //!   and to write a slot that follows a gap.
 //! * Entries in `Commit` have the ballot `Ballot::default()`. A `SnapshotMeta` made from such an
 //!   entry has the same ballot. But `InstallSnapshot` contains the ballot that this replica's log
-//!   has at the snapshot's slot. So pass the `meta` of `InstallSnapshot` to the log unchanged.
+//!   has at the snapshot's slot. The log keeps its later entries only if it receives this ballot.
+//!   So pass the `meta` of `InstallSnapshot` to the log unchanged.
 //! * Carry out `InstallSnapshot` in order with the writes: its `LogOp::Reset` must reach the log
 //!   after every `Persist` that was drained earlier. If a drain after `SnapshotReady` gives no
 //!   `InstallSnapshot`, the engine refused the snapshot, and the driver can delete it.
@@ -189,18 +190,19 @@
 //!   replica was unreachable for longer, it learns of its removal at its next search for a leader.
 //! * If a `Transfer` fails, the engine reports `Lost` with the id of the transfer. `Dropped` means
 //!   that this replica continues to lead. `Unknown` means that this replica no longer leads, and
-//!   the effect `Role` says who leads. A successful transfer also reports `Role` and `Lost` with
-//!   `Unknown`, because the old leader cannot know which replica wins the election.
+//!   the effect `Role` says who leads. After a successful transfer, the engine also reports `Role`,
+//!   and `Lost` with the outcome `Unknown`. The reason is that the old leader cannot know which
+//!   replica wins the election.
 //!
 //! # Deviations from the papers
 //!
 //! * Replicas do not gossip ballots, and a search for a leader raises no ballot. The heartbeats of
 //!   the search also serve as pre-votes. In *Omni-Paxos* a server raises its own ballot to be
 //!   elected.
-//! * In PMMC, different processes play the different roles. Here each replica is an acceptor, a
-//!   learner and a possible leader. Its log stores what it has accepted.
-//! * The leader sends chosen entries to a lagging follower as proposals in its own ballot, not in a
-//!   separate kind of message.
+//! * In PMMC, different processes play the different roles. Here each replica accepts values,
+//!   learns the chosen values, and is a possible leader. Its log stores what it has accepted.
+//! * No separate kind of message carries chosen entries from the leader to a lagging follower. The
+//!   leader sends them as proposals in its own ballot.
 //! * A follower that accepts an entry in a ballot also promises that ballot. A replica that learns
 //!   a chosen entry with a higher ballot promises that ballot too.
 //! * The voters change through a joint configuration, although a direct change with one stop would
@@ -213,9 +215,9 @@
 //!   round trips.
 //! * If a candidate lacks entries that the other replicas have already removed from their logs, it
 //!   first fetches a snapshot. During the fetch, the group has no leader.
-//! * A value can be chosen long after it was proposed, for example after a partition has cut off
-//!   all replicas that hold it. By then the value's proposer has already received the outcome
-//!   `Unknown`.
+//! * A value can be chosen long after it was proposed. For example, a partition cuts off all
+//!   replicas that hold the value, and the value is chosen after they return. By then the value's
+//!   proposer has already received the outcome `Unknown`.
 //! * A sleeping group relies on the heartbeats that the hosts send for their nodes. A host that can
 //!   no longer call `step` for its groups must stop these heartbeats.
 

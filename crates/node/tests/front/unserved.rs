@@ -23,8 +23,8 @@ async fn unsupported_methods_return_unimplemented() {
     running.front.shutdown().await;
 }
 
-/// Only members may make these calls, because the calls apply commands without checking a user's
-/// permissions.
+/// Only members may call the service `conclave.members.Stores`, because its calls apply commands
+/// without checking a user's permissions.
 #[tokio::test]
 async fn clients_cannot_make_the_calls_of_members() {
     let running = start(|_| {});

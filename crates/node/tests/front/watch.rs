@@ -291,8 +291,8 @@ async fn a_shutdown_ends_streams_at_once() {
     tokio::time::timeout(Duration::from_secs(2), stop).await.unwrap().unwrap();
 }
 
-/// Number of writes of one kilobyte each. Their events are enough to overflow the queue of a client
-/// that reads nothing.
+/// Number of writes in `write_much`. Each write has about one kilobyte. If a client reads nothing,
+/// the events of these writes overflow its queue.
 const WRITES: i64 = 3000;
 
 async fn write_much(running: &Running) {
@@ -362,8 +362,8 @@ async fn a_slow_client_delays_no_other_and_misses_no_event() {
         (figure("watch_stream_total"), figure("watcher_total"), figure("slow_watcher_total")),
         (2, 2, 1)
     );
-    // The queue of each stream holds at most 512 KiB: the limit of 256 KiB plus one page of events,
-    // which also has 256 KiB. So each of the two streams can queue 512 events of one kilobyte.
+    // The queue of each stream holds at most 512 KiB. Its limit is 256 KiB, and one page of events
+    // can add another 256 KiB. So each of the two streams can queue 512 events of one kilobyte.
     assert!((1..=2 * 512).contains(&figure("pending_events_total")), "{metrics}");
     let mut seen = 1;
     while seen <= WRITES {

@@ -130,7 +130,7 @@ impl Wire {
         self.frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes());
     }
 
-    /// Buffers frames that allow the server to send this many more bytes.
+    /// Buffers frames that increase the server's send window by `bytes`.
     pub(crate) fn take_more(&mut self, stream: u32, bytes: u32) {
         for stream in [0, stream] {
             self.frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
