@@ -56,8 +56,8 @@ pub(crate) enum Body {
     Vote(Candidacy),
     #[prost(message, tag = "6")]
     VoteReply(VoteReply),
-    /// Entries after a given slot (Raft paper, figure 2, AppendEntries). Without entries, the
-    /// message compares the logs or reports the commit slot.
+    /// Entries after a given slot (Raft paper, figure 2, AppendEntries). A message without entries
+    /// checks whether the logs match, or reports the commit slot.
     #[prost(message, tag = "7")]
     Append(Append),
     #[prost(message, tag = "8")]
@@ -90,8 +90,8 @@ pub(crate) struct Candidacy {
     pub(crate) last_slot: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) last_term: u64,
-    /// Whether the current leader asked for this election. If so, replicas vote although they still
-    /// hear from this leader.
+    /// Whether the current leader asked for this election. If so, replicas may vote even if they
+    /// still hear from this leader.
     #[prost(bool, tag = "3")]
     pub(crate) transfer: bool,
 }
@@ -123,13 +123,13 @@ pub(crate) struct Append {
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct AppendReply {
     /// If accepted: up to this slot, the follower's log is durable and equal to the leader's log.
-    /// If rejected: the `prev_slot` of the message, at which the logs do not match.
+    /// If rejected: the `prev_slot` of the rejected `Append`. The logs do not match at that slot.
     #[prost(uint64, tag = "1")]
     pub(crate) slot: u64,
     #[prost(bool, tag = "2")]
     pub(crate) rejected: bool,
-    /// If rejected: the last slot at which the logs can match, and the term of the follower's entry
-    /// there.
+    /// If rejected: the last slot at which the logs can match. `hint_term` is the term of the
+    /// follower's entry at this slot.
     #[prost(uint64, tag = "3")]
     pub(crate) hint_slot: u64,
     #[prost(uint64, tag = "4")]
@@ -138,7 +138,8 @@ pub(crate) struct AppendReply {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Beat {
-    /// The leader's commit slot, but at most the last slot that the receiver is known to hold.
+    /// The lower of two slots: the leader's commit slot, and the last slot that the receiver has
+    /// acknowledged.
     #[prost(uint64, tag = "1")]
     pub(crate) committed: u64,
     /// The number of the leader's latest round of heartbeats ([`crate::read`]). The reply repeats

@@ -1,22 +1,22 @@
-//! Measures the CPU time and the memory of idle groups. Also measures the cost of a put when few or
-//! many active groups share the same total load.
+//! Measures the CPU time and the memory of idle groups. Also measures the cost of a put for
+//! different numbers of active groups, with the same total load.
 //!
 //! `cargo run --release -p conclave-replica --example active_groups -- [idle | CLIENTS] [SECONDS]
 //! [GROUPS ...]`
 //!
 //! Three nodes run in one process. Each node has its own threads. The nodes communicate over TCP on
 //! the loopback interface. Each node syncs its log to a temporary directory. The state machine is
-//! etcd's data model, in memory. Idle groups sleep and send no heartbeats. The nodes exchange
-//! heartbeats instead.
+//! etcd's data model, in memory. Idle groups sleep and send no heartbeats. Instead, the nodes
+//! exchange their own heartbeats.
 //!
-//! The node limits the data written since the last checkpoint, the log size in memory, and the log
-//! size on disk. Each active group gets an equal share of these limits.
+//! Each node has three limits: for the data written since the last checkpoint, for the log size in
+//! memory, and for the log size on disk. Each active group gets an equal share of these limits.
 //!
 //! With `idle`, the groups get no requests. With `CLIENTS`, that many clients put values of 256
 //! bytes. Each client sends its next put after the answer to its previous put. The clients are
 //! spread evenly over groups and nodes, so two out of three puts arrive at a follower, which
-//! forwards them. The output shows the CPU time of the whole process by thread, including the
-//! clients.
+//! forwards them. The output shows the CPU time of all threads of the process, including the
+//! threads that run the clients.
 //!
 //! Each `GROUPS` argument is a number of groups, and starts a separate measurement. With clients,
 //! the argument can also be `HOSTED:ACTIVE`: the nodes have `HOSTED` groups, and the clients use

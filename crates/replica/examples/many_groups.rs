@@ -1,12 +1,12 @@
-//! Measures the costs of many groups in one process: CPU and memory of idle groups, and the costs
-//! of a put with one or a hundred active groups.
+//! Measures the costs of many groups in one process. First it measures the CPU time and the memory
+//! of idle groups. Then it measures the cost of a put when 1 group or 100 groups are active.
 //!
 //! `cargo run --release -p conclave-replica --example many_groups`
 //!
 //! Three nodes run in one thread, with a network and a log that take no time. So the example
 //! measures only the hosts, the consensus engines, and the transfer of packets between them. The
 //! example passes each put to a host separately, and carries out the effects before the next put.
-//! So batches do not reduce the costs.
+//! So the results do not include any savings from batching.
 //!
 //! The output shows the CPU time of a put in two columns:
 //!

@@ -28,7 +28,7 @@ type Words = Arc<RwLock<BTreeMap<String, String>>>;
 const GROUP: GroupId = GroupId(1);
 
 /// The state of one replica: a map from words to their meanings. A command is `word=meaning`, and
-/// its reply is the word's previous meaning. Reads on the same node use the same map.
+/// its reply is the word's previous meaning. The node serves reads directly from this map.
 ///
 /// This state machine makes no checkpoints. So the log is never cut, and a restart replays the
 /// whole log. A state machine with more data should make checkpoints, like `conclave_kv::Machine`.

@@ -106,9 +106,9 @@ pub fn begin_epoch(log: &dyn LogStore, cluster: u64, node: NodeId) -> Result<Epo
     Ok(Epoch(record.epoch))
 }
 
-/// Reads the data from which a group's core (its consensus engine) is created. `state` is the log
-/// position of the last checkpoint. The log provides the entries after this position. If there is
-/// no checkpoint, the group starts with the membership `initial`.
+/// Reads the data that is needed to create a group's consensus engine. `state` is the log position
+/// of the last checkpoint. The log provides the entries after this position. If there is no
+/// checkpoint, the group starts with the membership `initial`.
 ///
 /// # Errors
 /// If the log is destroyed, if entries are missing between the state and the log, or if the log
@@ -154,9 +154,9 @@ pub fn boot_group(
     Ok(Boot { replica, meta: found.meta, state, entries, first, now, seed })
 }
 
-/// Durably makes the replica on this node the only member of its group. Use this only after a
-/// permanent loss of the quorum. `core` must have just been booted from `log`. After this call, do
-/// not use `core` again, but create another core from the changed log.
+/// Makes this node's replica the only member of its group, and syncs this change to the log. Use
+/// this function only after a permanent loss of the quorum. `core` must have just been booted from
+/// `log`. After this call, do not use `core` again, but create another core from the changed log.
 ///
 /// # Errors
 /// If the engine does not support this change, or the log cannot be written.

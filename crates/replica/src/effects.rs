@@ -105,7 +105,7 @@ pub enum HostInput {
         group: GroupId,
         /// The id of the fetch.
         fetch: u64,
-        /// Describes all pieces of the snapshot that are stored now.
+        /// Describes the part of the snapshot that is stored so far.
         have: SnapshotPrefix,
     },
     /// A piece of a snapshot was dropped, because it was not the next piece after the pieces that

@@ -1,7 +1,7 @@
 //! Decides whether a replica's state is recent enough for a read with bounded staleness.
 //!
 //! The decision uses the time of the last *read barrier*. In a read barrier, the replica asks the
-//! leader how far it must apply the log to be up to date.
+//! leader for a slot. The replica is up to date when it has applied this slot.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ impl Freshness {
     }
 
     /// Whether the state contains every write that was acknowledged at least `age` ago. Always
-    /// false for an age of zero, because a completed barrier says nothing about writes that were
-    /// acknowledged after its start.
+    /// false for an age of zero, because other writes may have been acknowledged since the last
+    /// barrier started.
     #[must_use]
     pub fn is_within(&self, age: Duration, now: Time) -> bool {
         #[cfg(feature = "mutants")]

@@ -1,8 +1,8 @@
 //! A map from group ids to values, with constant lookup time.
 //!
 //! The map uses hashing, because a tree is slow here: when inputs of many groups alternate, the
-//! processor mispredicts the branches of the tree search. Iteration uses a `Vec`, so its order does
-//! not depend on the hashes.
+//! processor mispredicts the branches of the tree search. The values are stored in a `Vec`, so the
+//! order of iteration does not depend on the hashes.
 
 use std::{
     collections::HashMap,

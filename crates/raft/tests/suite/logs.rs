@@ -8,8 +8,8 @@ use conclave_consensus::{
 
 use crate::RAFT;
 
-/// Fills the disk of a stopped replica: one entry for each term in `terms`, and `term` as the
-/// current term.
+/// Fills the disk of a stopped replica. `terms` lists the term of each log entry. The replica's
+/// current term is set to `term`.
 pub(crate) fn write_disk(cluster: &mut Cluster, id: ReplicaId, term: u8, terms: &[u64]) {
     let node = cluster.node(id);
     assert!(node.core.is_none() && term < 128);

@@ -114,9 +114,9 @@ fn thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed() 
         cluster.sync_all();
         assert!(cluster.deliver_at(0));
     }
-    // Only replica 2 holds the entry that removes replica 2. Replica 1 does not know this entry, so
-    // it still needs the vote of replica 2. Replica 2 refuses this vote, because its own log is
-    // longer.
+    // Only replica 2 holds the entry that removes replica 2. Replica 1 lacks this entry, so it
+    // still needs the vote of replica 2. But replica 2 has the longer log, and refuses to vote for
+    // replica 1.
     cluster.isolate(replica(2));
     cluster.network.clear();
     cluster.run(ELECTION * 3);
@@ -377,9 +377,8 @@ fn a_checkpoint_without_voters_is_refused() {
     cluster.reconfigure(replica(1), &[Change::AddLearner(NodeId(4))]).unwrap();
     cluster.run_until_idle();
     let ballot = cluster.status(replica(1)).ballot;
-    // The checkpoint has no voters, so the core must refuse it. A comparison with the real
-    // membership at slot 2 cannot reveal the error, because the core no longer knows that
-    // membership.
+    // The checkpoint has no voters, so the core must refuse it. The core no longer knows the real
+    // membership at slot 2, so it cannot find the error by comparing the two memberships.
     let meta = SnapshotMeta { slot: Slot(2), ballot, ..Default::default() };
     let now = cluster.now;
     let core = cluster.core(replica(1));

@@ -1,6 +1,6 @@
 //! An idle group *sleeps*: its replicas send no messages. These tests check how the replicas of a
-//! sleeping group enter another term. The tests that every engine with sleeping groups must pass
-//! are in `conclave_consensus::conformance::sleep`.
+//! sleeping group enter another term. `conclave_consensus::conformance::sleep` has the common tests
+//! for all engines that support sleep.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -11,8 +11,8 @@ use conclave_consensus::{
 
 use crate::RAFT;
 
-/// Sends a message with a higher term to replica `to`. In practice, this can be a late answer from
-/// a third replica.
+/// Sends a message with a higher term to replica `to`. In a real cluster, such a message can be a
+/// late answer from a third replica.
 fn raise_term(cluster: &mut Cluster, from: u64, to: u64) {
     let term = u8::try_from(cluster.status(replica(to)).ballot.round + 1).unwrap();
     let head = Bytes::from(vec![0x08, 1, 0x10, term, 0x7a, 0]);

@@ -76,9 +76,9 @@ pub(crate) fn a_completed_write_does_not_count_for_truncated_entries() {
     while cluster.status(replica(3)).last < Slot(5) {
         assert!(cluster.deliver_at(0));
     }
-    // Replica 3 is writing four entries to its disk. The other replicas crash before these entries
-    // are durable on their disks. After these replicas restart, one of them becomes the leader of a
-    // later term, and replaces the four entries with one entry.
+    // Replica 3 is writing four entries to its disk. Replicas 1 and 2 crash before they have synced
+    // these entries, and then restart. Replica 2 becomes the leader of a later term, and replaces
+    // the four entries with one entry.
     cluster.crash(replica(1));
     cluster.network.clear();
     assert_eq!(cluster.status(replica(2)).last, Slot(5));
@@ -117,8 +117,8 @@ pub(crate) fn a_truncated_entry_that_is_chosen_later_is_never_reported_dropped()
     let ids = cluster.propose(replica(1), 1).unwrap();
     cluster.run_until_idle();
     cluster.cut.clear();
-    // Replicas 1 and 2 are isolated, and replica 3 wins the next election. Its no-op reaches only
-    // replica 1, so only replica 1 overwrites the proposal's entry.
+    // Replica 3 wins the next election while replicas 1 and 2 are isolated. Then the test delivers
+    // the new leader's no-op only to replica 1. So only replica 1 overwrites the proposal's entry.
     cluster.isolate(replica(1));
     cluster.isolate(replica(2));
     cluster.now = cluster.now.after(ELECTION * 3);

@@ -35,8 +35,8 @@ pub struct CheckpointPolicy {
 const SATURATION: usize = 4;
 /// Maximum time from applying an entry until a checkpoint is due. `Applier::spread` can almost
 /// double this time. An almost idle group rarely reaches the limits of `CheckpointPolicy`. Without
-/// this maximum, its last checkpoint could be very old, and a restart would replay all later
-/// entries.
+/// `UNSAVED_MAX`, the last checkpoint of such a group could be very old, and a restart would replay
+/// all later entries.
 const UNSAVED_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of empty entries (entries with no command) since the last checkpoint. Above this
 /// number, the group takes a new checkpoint. Each new leader adds one empty entry. These entries
@@ -45,14 +45,14 @@ const UNSAVED_MAX: Duration = Duration::from_secs(60);
 const EMPTY_ENTRIES_MAX: u64 = 32;
 /// Minimum pause before a checkpoint that is due only because the state machine [asks for
 /// it](StateMachine::needs_checkpoint). The pause equals the duration of the last checkpoint,
-/// clamped between this minimum and [`REST_MAX`]. So such checkpoints usually run for at most half
-/// of the time.
+/// clamped between this minimum and [`REST_MAX`]. So the group usually spends at most half of its
+/// time on such checkpoints.
 const REST_MIN: Duration = Duration::from_millis(500);
 /// Maximum pause before a checkpoint that is due only because the state machine asks for it.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// Maximum delay of the checkpoint that follows a compaction. All replicas need this checkpoint
-/// after the same log entry. Each replica uses a different delay, so that they do not all write at
-/// the same moment.
+/// Maximum delay of a checkpoint that the state machine asks for. For example, a compaction makes
+/// all replicas need a checkpoint after the same log entry. Each replica uses a different delay, so
+/// that they do not all write at the same moment.
 const SPREAD: Duration = Duration::from_secs(2);
 /// Pause before the retry of a checkpoint that failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
@@ -108,10 +108,10 @@ pub struct Applier {
     has_new_commands: bool,
     /// The log position of the running checkpoint.
     running: Option<SnapshotMeta>,
-    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found entries that neither
-    /// a completed nor a running checkpoint contains.
+    /// The time at which [`due_checkpoint`](Self::due_checkpoint) first found unsaved entries that
+    /// justify a checkpoint. Entries in the running checkpoint count as saved.
     unsaved_since: Option<Time>,
-    /// A checkpoint is due when this time has passed since `unsaved_since`.
+    /// A checkpoint is due at the time `unsaved_since` plus this duration.
     unsaved_max: Duration,
     /// A checkpoint that failed because the disk was full, and the time of its retry.
     postponed: Option<(Box<dyn Job>, Time)>,
@@ -125,8 +125,8 @@ pub struct Applier {
     rests_until: Time,
     /// Pending work, in order.
     waiting: VecDeque<ApplyWork>,
-    /// Whether [`next_part`](Self::next_part) has already returned a part of the work at the front
-    /// of the queue.
+    /// Whether [`next_part`](Self::next_part) has already returned some entries of the first batch
+    /// in the queue.
     is_begun: bool,
 }
 
@@ -325,7 +325,8 @@ impl Applier {
         self.has_new_commands || self.at.slot.0 - saved.0 > EMPTY_ENTRIES_MAX
     }
 
-    /// Whether no checkpoint is running, and none can become due before further work arrives.
+    /// Whether the applier is finished with checkpoints for now. This means that no checkpoint is
+    /// running, and only new work can make another checkpoint due.
     pub(crate) fn needs_no_checkpoint(&self) -> bool {
         self.running.is_none()
             && self.began.is_none()
@@ -357,7 +358,7 @@ impl Applier {
             || self.machine.pending_bytes() as u64 >= part(self.pending_bytes_max() as u64)
     }
 
-    /// The pending bytes at which a checkpoint is due.
+    /// A checkpoint is due when the pending bytes reach this limit.
     fn pending_bytes_max(&self) -> usize {
         self.policy.pending_bytes.max(self.machine.checkpoint_bytes_min())
     }
@@ -382,10 +383,10 @@ impl Applier {
         let is_at_limit = self.is_at_limit();
         let job = self.machine.checkpoint(self.at.clone())?;
         self.has_new_commands = false;
-        // Keep the replicas from taking their checkpoints at the same time. If no limit of the
-        // policy causes this checkpoint, all replicas take it at about the same slot. So make the
-        // next checkpoint due at `first_percent` of the limits again. Each replica has a different
-        // `first_percent`.
+        // The replicas should take their checkpoints at different times. But if this checkpoint
+        // starts before a limit of the policy is reached, all replicas take it at about the same
+        // slot. In that case, make the next checkpoint due at `first_percent` of the limits, as
+        // after a boot. Each replica has a different `first_percent`.
         self.due_percent = if is_at_limit { 100 } else { self.policy.first_percent };
         self.running = Some(self.at.clone());
         Some(job)
@@ -454,8 +455,8 @@ impl Applier {
     /// Whether a queued snapshot will replace a checkpoint that was postponed because the disk is
     /// full. If so, the entries ahead of the snapshot are applied regardless of the memory limit,
     /// so that the installation can begin. Applying these entries needs little memory, because the
-    /// core delivers only a limited [window](conclave_consensus::Settings::apply_window_bytes) of
-    /// entries that are not applied yet.
+    /// core's [window](conclave_consensus::Settings::apply_window_bytes) limits the total size of
+    /// the queued entries.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         let mut last_first = self.waiting.iter().rev();
@@ -463,8 +464,8 @@ impl Applier {
     }
 
     /// How long to wait before applying `entries` entries. The wait slows down clients, so that the
-    /// group rarely reaches the hard limit on pending bytes, where it stops applying. There is no
-    /// wait while the running checkpoint keeps up.
+    /// pending bytes rarely reach their hard limit. At that limit, the group stops applying
+    /// entries. There is no wait while the running checkpoint keeps up.
     #[must_use]
     pub fn delay(&self, entries: usize) -> Duration {
         if self.running.is_none() {
@@ -528,7 +529,7 @@ fn has_one_reply_each(
 /// Corrects `replies[told..]`, so that each entry with a waiting client has exactly one reply:
 ///
 /// - Keeps the first reply of each such entry, or adds an empty reply if there is none.
-/// - Drops all other replies. Such a reply could tell a client too early that its command is
+/// - Drops all other replies. An extra reply could reach a client before the client's command is
 ///   applied.
 fn keep_first_replies(
     entries: &[Entry],
