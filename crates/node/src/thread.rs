@@ -12,9 +12,10 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Interval at which an idle thread wakes up. This wake-up timer avoids system calls. Tokio makes a
-/// system call whenever a new timer is due before all existing timers. The wake-up timer is always
-/// due before the timeout of a new request, so such a timeout never causes a system call.
+/// Interval at which an idle thread wakes up. The purpose of this wake-up timer is to avoid system
+/// calls. Tokio makes a system call whenever a new timer is due before all existing timers. The
+/// wake-up timer is always due before the timeout of a new request, so such a timeout never causes
+/// a system call.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of CPU cores that this process can use, or 1 if the number is unknown.

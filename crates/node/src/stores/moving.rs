@@ -35,7 +35,7 @@ pub(super) struct Moves {
     reports: BTreeMap<u64, (Instant, Report)>,
     /// The time at which the last move of each group began.
     begun: BTreeMap<u64, Instant>,
-    /// The planned moves. They are valid only for the catalog with the version `version`.
+    /// The planned moves. They are valid only as long as the catalog's version equals `version`.
     planned: Vec<Move>,
     version: u64,
 }

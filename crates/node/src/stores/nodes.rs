@@ -74,15 +74,15 @@ impl NodeStores {
         Ok(NodeList { nodes, moves_are_stopped, reduced_stores })
     }
 
-    /// Changes the settings of a member, which must not be a learner. Returns the member's new
-    /// entry.
+    /// Changes the settings of a member, which must not be a learner. Returns the member's updated
+    /// entry in the catalog.
     pub(super) async fn change_node(
         &self,
         id: u64,
         change: NodeChange,
     ) -> Result<Node, StoreError> {
-        // Without stores, there is nothing to drain. Return now, because the call of `require`
-        // below would prevent all later downgrades.
+        // Without stores, there is nothing to drain. Return before `require` raises the feature
+        // level, because the higher level would prevent all later downgrades.
         if change.draining.is_some() && self.current_catalog().await?.is_none() {
             return Err(StoreError::NoStores);
         }

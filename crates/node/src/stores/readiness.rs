@@ -1,9 +1,9 @@
 //! Decides when this node can report that it is ready, based on the state of the stores.
 //!
 //! An operator who replaces machines one by one waits until each new node is ready. To make this
-//! safe, a node becomes ready only after every store has all its replicas, and all of them vote.
-//! Moves of replicas between healthy nodes do not delay readiness, because the old replicas vote
-//! until the new ones do.
+//! procedure safe, a node becomes ready only after every store has its full number of voting
+//! replicas. Moves of replicas between healthy nodes do not delay readiness, because the old
+//! replicas vote until the new ones do.
 
 use std::{
     collections::HashMap,
@@ -35,7 +35,8 @@ pub(super) struct Readiness {
     /// does not make all members unready.
     is_ready: bool,
     incomplete: usize,
-    /// The time at which `incomplete` last became lower.
+    /// The time at which the `PATIENCE` timer last started, for example because `incomplete` became
+    /// lower.
     since: Instant,
     /// The time at which the node started.
     began: Instant,
@@ -49,8 +50,8 @@ impl Readiness {
     /// Records the number of incomplete stores, and decides whether the node is ready. It is ready
     /// if the number is 0, or has not fallen for [`PATIENCE`].
     ///
-    /// `must_wait` restarts the `PATIENCE` timer, but only within [`EXTENSION_MAX`] after the
-    /// node's start.
+    /// If `must_wait` is true, the `PATIENCE` timer restarts. Once the node has run for
+    /// [`EXTENSION_MAX`], `must_wait` has no effect.
     fn update(&mut self, incomplete: usize, must_wait: bool, now: Instant) {
         let must_wait = must_wait && now.duration_since(self.began) < EXTENSION_MAX;
         if must_wait || incomplete < self.incomplete {

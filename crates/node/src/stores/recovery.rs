@@ -13,8 +13,9 @@ use crate::{
     identity::Bootstrap, membership::has_no_data,
 };
 
-/// Makes this member the only member of the catalog and of all its stores. All entries in this
-/// member's logs count as chosen. The caller can repeat this call after an error.
+/// Makes this member the only member of the catalog, and of each store that has a replica on this
+/// member. All entries in this member's logs count as chosen. The caller can repeat this call after
+/// an error.
 ///
 /// If the data of a store is damaged, the member continues without this store: one damaged store
 /// must not prevent the start of the node.

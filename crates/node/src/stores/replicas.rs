@@ -1,8 +1,8 @@
 //! Starts, serves, stops and destroys this node's replicas of stores.
 //!
-//! A replica serves clients unless its store is deleted or *sealed*, which means that the store
-//! must refuse all clients. The replica of a deleted store continues to run, so that the store can
-//! be restored. If a replica fails, the node continues with all other replicas.
+//! A replica serves clients unless its store is deleted or *sealed*. A sealed store must refuse all
+//! clients. The replica of a deleted store continues to run, so that the store can be restored. If
+//! a replica fails, the node continues with all other replicas.
 //!
 //! If no client uses a store for some time, the node removes the store's keys from memory. The next
 //! request loads them again. All other parts of the replica continue to run, so the deadlines of
@@ -103,8 +103,8 @@ pub(super) fn hurried(boot: Boot, election_timeout: Duration) -> Boot {
 /// Returns the settings of the catalog's group and of all stores except `default`. While such a
 /// group has no work, it sleeps: its leader sends no heartbeats.
 ///
-/// Such a group also keeps no log entries in memory that it no longer needs. A cache for each group
-/// would add up, and an idle group would never release its cache.
+/// Such a group also drops log entries from memory as soon as it no longer needs them. The caches
+/// of many groups would use too much memory, and an idle group would never release its cache.
 pub(super) fn sleeping(config: &Config) -> Settings {
     Settings { quiesce: true, cache_kept_bytes: 0, ..config.consensus_settings() }
 }
@@ -146,8 +146,8 @@ async fn watch(
 }
 
 impl NodeStores {
-    /// Starts a replica. `is_new` is true if the store is new, and this is one of its first
-    /// replicas.
+    /// Starts a replica. `is_new` is true if the replica is one of the first replicas of a new
+    /// store.
     pub(super) async fn start_replica(
         &self,
         store: &Arc<conclave_catalog::Store>,
@@ -272,8 +272,8 @@ impl NodeStores {
         self.remove_state(group).await
     }
 
-    /// Forgets a destroyed replica. The node's log remembers each replica whose log was destroyed,
-    /// and this call deletes that record.
+    /// Forgets a destroyed replica. When a replica's log is destroyed, the node's write-ahead log
+    /// keeps a record of this fact. This call deletes the record.
     pub(super) async fn forget_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
         // If the node stopped in the middle of `destroy_replica`, the state still exists.
         self.remove_state(group).await?;

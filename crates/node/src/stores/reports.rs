@@ -32,7 +32,7 @@ pub(super) struct Report {
     /// The number of stores that the node leads.
     #[prost(uint32, tag = "14")]
     pub(super) leads: u32,
-    /// The number of the node's replicas that are receiving their first data now.
+    /// The number of the node's replicas that are still receiving their initial data.
     #[prost(uint32, tag = "15")]
     pub(super) receiving: u32,
 }
@@ -47,8 +47,8 @@ impl NodeStores {
         report
     }
 
-    /// Answers another member's request if the request asks for a report. If the request has
-    /// another subject, returns `respond`, so that the caller can answer.
+    /// Answers another member's request if the request asks for a report. For any other request,
+    /// returns `respond`, so that the caller can answer.
     pub(super) fn answer_with_report(
         &self,
         question: &Bytes,

@@ -13,8 +13,9 @@
 //! within the interval, to spread the load. If a store has not changed since its last back-up, the
 //! node only updates the modification time of the newest file.
 //!
-//! A member must apply all acknowledged writes before it writes a back-up. A new file must not
-//! contain old data, because `conclave store restore` picks the newest file from any member.
+//! A member must apply all acknowledged writes before it writes a back-up. Otherwise a new file
+//! could contain old data. `conclave store restore` could then restore this old data, because it
+//! picks the newest file among the back-ups of all members.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,8 +77,8 @@ fn last_turn(group: GroupId, member: u64, interval: Duration, now: Duration) -> 
     now.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
 }
 
-/// Returns the store to save next, or `None` if no store is due. A store whose back-up has just
-/// failed comes last.
+/// Returns the store to save next, or `None` if no store is due. If the back-up of a store has just
+/// failed, the other due stores come first.
 fn next(
     saved: &BTreeMap<GroupId, Saved>,
     member: u64,

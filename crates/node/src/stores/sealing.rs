@@ -3,7 +3,7 @@
 //! gets its answer only after the change is in the store's log.
 //!
 //! The client can send its request to any member. If the member has no running replica of the
-//! store, it asks the members with a replica.
+//! store, it asks the members that have a replica.
 
 use std::sync::Arc;
 
@@ -96,8 +96,8 @@ impl NodeStores {
         Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
     }
 
-    /// Asks the other members with a replica to write the `Seal` entry. Tries one after the other,
-    /// until one succeeds.
+    /// Asks another member to write the `Seal` entry. Tries each member that has a replica of the
+    /// store, until one succeeds.
     async fn ask_for_seal(&self, store: &Store, question: Question) -> Answer {
         // Include the replicas that are leaving the store. If all other replicas are new, only the
         // leaving ones can write the seal.

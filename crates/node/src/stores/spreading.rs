@@ -19,12 +19,12 @@ use super::{NodeStores, replicas::Hosted};
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of stores whose leadership a node transfers at the same time.
 const TRANSFERS_MAX: usize = 8;
-/// Minimum time that a node leads a store before it transfers the leadership, in election timeouts.
-/// Without the delay, a preferred leader that crashes repeatedly would get the leadership back
-/// after each restart.
+/// Minimum number of election timeouts for which a node leads a store before it transfers the
+/// leadership. Without the delay, a preferred leader that crashes repeatedly would get the
+/// leadership back after each restart.
 const LEAD_MIN: u32 = 5;
 /// Minimum pause before the next attempt to transfer the leadership of a store. Each attempt blocks
-/// the store's writes, so the pause doubles after each failure.
+/// the store's writes. To keep failing attempts rare, the pause doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Maximum pause before the next attempt to transfer the leadership of a store.
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -56,9 +56,9 @@ impl NodeStores {
         loop {
             sleep(TICK).await;
             let now = Instant::now();
-            // After a store's next attempt is due, keep the store's entry for the length of one
-            // more pause. A failure within this time doubles the pause. Once the entry is removed,
-            // the pause starts at `PAUSE_MIN` again.
+            // Keep each entry until the time `next + pause`. If another attempt fails while the
+            // entry exists, the pause doubles. Once the entry is removed, the pause starts at
+            // `PAUSE_MIN` again.
             attempts.retain(|_, (next, pause)| *next + *pause > now);
             let mut wrong = self.wrongly_led();
             let is_due = |group| attempts.get(&group).is_none_or(|(next, _)| *next <= now);

@@ -83,8 +83,9 @@ impl NodeStores {
         }
     }
 
-    /// Returns the groups of all stores that are in the catalog, in the log, or in `hosted`. The
-    /// log alone is not enough: a replica that waits for its first data has no log yet.
+    /// Returns the groups of all stores that are in the catalog, in the node's write-ahead log, or
+    /// in `hosted`. A replica that waits for its initial data is not in the write-ahead log yet, so
+    /// this log alone is not enough.
     async fn all_groups(&self) -> BTreeSet<GroupId> {
         let catalog = self.catalog().await;
         let in_log = self.node.durable.wal.groups().into_iter();
@@ -148,8 +149,8 @@ impl NodeStores {
     }
 
     /// Waits until this node's catalog is up to date. After that, the node knows the DNS
-    /// [domain](crate::backend::Stores::domain) of the stores. The node can then also drop its
-    /// records about the destroyed logs of removed stores.
+    /// [domain](crate::backend::Stores::domain) of the stores. The node can then also forget that
+    /// it has destroyed its replicas of removed stores.
     pub(super) async fn confirm_catalog(&self, catalog: &CatalogGroup) {
         if !catch_up(catalog).await {
             return;

@@ -282,8 +282,9 @@ async fn stores_and_their_data_survive_restarts() {
     cluster.create(1, "c").await;
 }
 
-/// A removed member stops. In a cluster of two, the stores would then have no quorum. So the stores
-/// must remove their replicas from this member before the member is removed.
+/// The stores must remove their replicas from a member before the member leaves the cluster.
+/// Otherwise, in a cluster of two, the stores would lose their quorum when the removed member
+/// stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_follow_the_members_of_the_cluster() {
     let mut cluster = Cluster::start(2).await;
@@ -342,8 +343,9 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     };
     within("all logs have the store", logged).await;
     cluster.stores(0).change(Command::Purge { group, version }).await.unwrap();
-    // Do not wait for the mark of the destroyed log. A member removes this mark after its next
-    // checkpoint of the catalog, which can follow within milliseconds.
+    // A member marks the log as destroyed, but the test could miss this mark, so do not wait for
+    // it. The member removes the mark after its next checkpoint of the catalog, which can follow
+    // within milliseconds.
     let is_gone = |at: usize| {
         let state = cluster.configs[at].data_dir.join(format!("state/group-{group}"));
         !state.exists() && !is_in_log(at)
@@ -380,7 +382,7 @@ async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
     let serving = cluster.stores(0).elsewhere("a");
     let fourth = (1..4).find(|at| !serving.contains(&id(*at)));
     let fourth = fourth.unwrap_or(0);
-    // Listing the stores waits until this member's catalog has the new store.
+    // `list` waits until this member's catalog has the new store.
     cluster.stores(fourth).list().await.unwrap();
     assert_eq!(cluster.stores(fourth).elsewhere("a").len(), 3);
     let first = (fourth + 1) % 4;

@@ -1,6 +1,6 @@
-//! Does the regular work for all stores on this node except `default`. Each kind of work has one
-//! task for all stores, and its own module: [`compacting`](super::compacting),
-//! [`comparing`](super::comparing) and [`saving`](super::saving).
+//! Does the regular work for all stores on this node except `default`. Each kind of work has its
+//! own module: [`compacting`](super::compacting), [`comparing`](super::comparing) and
+//! [`saving`](super::saving). Each module runs one task for all stores.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Collects the metrics of the stores on this node, except `default`.
 //!
-//! A cluster can have thousands of stores. So only some stores get separate metrics: those with a
-//! problem, the busiest and the largest. The totals include all stores. The collection reads no
-//! data of a store, so it does not load idle stores into memory.
+//! A cluster can have thousands of stores. So only some stores get separate metrics: the stores
+//! with a problem, the busiest stores and the largest stores. The totals include all stores. This
+//! module does not read the data in a store, so it does not load idle stores into memory.
 
 use std::{
     cmp::Reverse,
@@ -23,7 +23,8 @@ use crate::{
 
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
-/// When the node measures how busy a store is, a write that is this old counts only half.
+/// Time after which a write loses half of its weight. The node uses these weights to measure how
+/// busy a store is.
 const HALF_LIFE: Duration = Duration::from_secs(10 * 60);
 /// After this number of stores, the collection of metrics lets other tasks run.
 const STORES_PER_TURN: usize = 64;
@@ -40,7 +41,8 @@ pub(super) struct Usage {
 #[derive(Debug, Default)]
 struct Last {
     revision: u64,
-    /// The number of new revisions, where older revisions count less: see [`HALF_LIFE`].
+    /// A weighted count of the store's recent revisions. The weight of a revision falls with its
+    /// age: see [`HALF_LIFE`].
     recent: f64,
     is_named: bool,
 }
@@ -117,8 +119,8 @@ impl NodeStores {
         catalog.reader.stores().into_iter().filter_map(find).collect()
     }
 
-    /// Collects the metrics. Lets other tasks run in between, because the collection takes some
-    /// milliseconds if there are thousands of stores.
+    /// Collects the metrics. With thousands of stores, this takes some milliseconds, so the
+    /// function regularly yields to other tasks.
     pub(super) async fn collect_metrics(&self) -> StoresMetrics {
         let peers = self.node.transport.stats().peers;
         let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());

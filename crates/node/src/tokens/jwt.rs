@@ -1,9 +1,9 @@
 //! JSON web tokens (RFC 7515 and RFC 7519) with the same claims as in etcd.
 //!
 //! A token is `HEADER.CLAIMS.SIGNATURE`, each part in base64. The claims contain the user's name
-//! and the *auth revision* at which the token was issued. This number counts the changes of users,
-//! roles and permissions. As in etcd, a token stops giving access to keys when any user, role or
-//! permission changes. Then the client must authenticate again.
+//! and the *auth revision* at which the token was issued. The auth revision counts the changes of
+//! users, roles and permissions. As in etcd, a token stops giving access to keys when any user,
+//! role or permission changes. Then the client must authenticate again.
 
 use std::fmt;
 use std::io::Read as _;

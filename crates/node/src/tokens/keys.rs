@@ -58,8 +58,8 @@ pub(super) fn private(family: Family, pem: &[u8]) -> Option<(SigningKey, Vec<u8>
     }
 }
 
-/// Reads the bytes of a public key from a `PUBLIC KEY` or a certificate. `None` if the file has no
-/// public key for the signature algorithms in `family`.
+/// Reads the bytes of a public key from a PEM file that contains a `PUBLIC KEY` section or a
+/// certificate. `None` if the file has no public key for the signature algorithms in `family`.
 pub(super) fn public(family: Family, pem: &[u8]) -> Option<Vec<u8>> {
     let info = match SubjectPublicKeyInfoDer::from_pem_slice(pem) {
         Ok(info) => SubjectPublicKeyInfoOwned::from_der(&info).ok()?,

@@ -3,8 +3,8 @@
 //!
 //! - A [`SimpleToken`] contains a random secret. The members remember to which user the secret
 //!   belongs.
-//! - A JSON web token is a signed statement of a user's name. Every member with the key can verify
-//!   the token ([`Jwt`]), so no member has to remember it.
+//! - A JSON web token is a signed statement of a user's name. Every member that has the key can
+//!   verify the token with [`Jwt`]. So no member has to remember the token.
 
 mod jwt;
 mod keys;

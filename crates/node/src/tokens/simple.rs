@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-/// A simple token: `SECRET.SLOT`. The secret consists of letters, and the slot is a log position. A
-/// member knows the token once it has applied this position. So a lagging member can distinguish an
-/// invalid token from a token that it has not seen yet.
+/// A simple token: `SECRET.SLOT`. The secret consists of letters, and the slot is a log position.
+/// Once a member has applied the log up to this position, the member knows the token. So a lagging
+/// member can distinguish an invalid token from a token that it has not seen yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SimpleToken<'a> {
     /// The random letters that only the user and the members know.

@@ -62,7 +62,8 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
         serving.replicas.iter().all(|replica| replica.node != node)
     };
     let other = (0..4).find(is_other).unwrap();
-    // Listing the stores waits until the survivor's catalog has the new store.
+    // Only the member `other` will survive. `list` waits until this member's catalog has the new
+    // store.
     cluster.stores(other).list().await.unwrap();
     for at in 0..4 {
         cluster.stop(at).await;

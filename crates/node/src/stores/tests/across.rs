@@ -120,7 +120,8 @@ fn patient(config: &mut Config) {
 }
 
 impl Lost {
-    /// Prepares one part of a transaction, which writes the key `k` of the store `a`.
+    /// Begins a transaction, and prepares only the part of the store `a`. This part writes the key
+    /// `k`.
     async fn prepare(cluster: &Cluster, at: usize) -> Self {
         // Run a transaction first, because the first transaction raises the feature levels.
         let parts = BOTH.map(|store| write(store, "first", "1"));
@@ -158,8 +159,8 @@ impl Lost {
     /// Prepares a part in the store `a`, and records the decision to commit in the log of `b`.
     /// `others` are the ids of further participants, which have prepared nothing.
     ///
-    /// On a busy machine, the leader of `a` can abort the transaction between these two steps,
-    /// because no coordinator runs it. The function then begins a new transaction.
+    /// The transaction has no running coordinator. So on a busy machine, the leader of `a` can
+    /// abort the transaction between these two steps. The function then begins a new transaction.
     async fn commit(cluster: &Cluster, at: usize, others: &[u64]) -> Self {
         let committed = async {
             loop {
@@ -173,7 +174,7 @@ impl Lost {
         within("the anchor records a commit", committed).await
     }
 
-    /// Asks `b` to commit the transaction. Returns the outcome that its log has recorded.
+    /// Asks `b` to commit the transaction. Returns the outcome that the log of `b` has recorded.
     async fn decide(&self, others: &[u64]) -> Outcome {
         let stores = [&[self.a.store_id()], others].concat();
         let part = part_of(write("b", "k", "committed"));
@@ -215,7 +216,7 @@ async fn every_node_runs_transactions_over_stores_on_other_nodes_and_engines() {
         let next = || BOTH.map(|store| swap(store, "k", &old, &new));
         let answer = within("a commit", run(cluster.transactions(at), next())).await.unwrap();
         assert!(answer.succeeded);
-        // The comparisons fail this time, so all stores run their operations for failure, which
+        // The comparisons fail this time. So all stores run their `failure` operations, which
         // change nothing.
         let answer = within("a commit", run(cluster.transactions(at), next())).await.unwrap();
         assert!(!answer.succeeded);
@@ -346,7 +347,7 @@ async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions
     Lost::commit(&cluster, at, &[]).await;
     within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
     let other = (at + 1) % 3;
-    // Listing the stores waits until this member's catalog has the deletion.
+    // `list` waits until this member's catalog shows the store as deleted.
     cluster.stores(other).list().await.unwrap();
     let is_settled = async |cluster: &Cluster| {
         let catalog = cluster.stores(other).catalog().await;

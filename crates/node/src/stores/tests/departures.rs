@@ -46,8 +46,9 @@ async fn learners_and_members_that_never_started_can_be_removed() {
     }
 }
 
-/// A newly elected leader does not know yet which members are running. It must not remove a running
-/// member while another member is down, because the cluster would lose its quorum forever.
+/// A newly elected leader does not know yet which members are running. In this test, one of three
+/// members is down. If the leader removed a running member, the cluster would lose its quorum
+/// forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_keeps_a_running_member_while_another_one_is_lost() {
     let mut cluster = Cluster::start(3).await;

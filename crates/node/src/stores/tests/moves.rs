@@ -37,7 +37,8 @@ impl Cluster {
         within("an answer", self.stores(0).set(name, change)).await
     }
 
-    /// Changes the number of replicas of the only store, and waits until the store has them.
+    /// Sets a store's number of replicas to `count`, and waits until the store has that many. The
+    /// cluster must have no other store in its catalog.
     async fn change_replicas(&self, name: &str, count: u32) {
         self.set_replicas(name, count).await.unwrap();
         let changed = async {

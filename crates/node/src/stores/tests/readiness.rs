@@ -29,8 +29,8 @@ impl Cluster {
     }
 }
 
-/// A member that does not know the domain of the stores' host names refuses many requests, even to
-/// the store `default`.
+/// If a member does not know the DNS domain of the stores, it refuses many requests, even requests
+/// to the store `default`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     let mut cluster = Cluster::start(1).await;
@@ -42,7 +42,7 @@ async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     for now in [now, now + PATIENCE] {
         assert!(!cluster.stores(0).is_ready(now));
     }
-    // Without the catalog, no replica can leave the member, so its removal must fail.
+    // Without the catalog, no replica can leave the member. So the removal of the member must fail.
     let stores = cluster.stores(0);
     let prepared = within("an answer", stores.prepare(stores.place.node)).await;
     assert_eq!(prepared, Err(EtcdError::Timeout));
