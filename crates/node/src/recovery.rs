@@ -7,11 +7,11 @@
 //! # Steps
 //! 1. The identity file records the ids of the new cluster and of the former one. From then on,
 //!    this member refuses the members of the former cluster, and tells them that they are removed.
-//! 2. The log gets a final configuration that contains only this member
+//! 2. The log of the store `default` gets a final configuration that contains only this member
 //!    ([`Consensus::force_sole_member`]). All entries before this configuration count as chosen.
 //!    The same happens with the logs of all other stores.
-//! 3. The identity file records that the recovery is complete. If the flag stays set, later starts
-//!    ignore it.
+//! 3. The identity file records that the recovery is complete. Later starts ignore
+//!    `--force-new-cluster` if the operator does not remove this flag.
 //!
 //! If the node crashes between two steps, the next start continues with step 2, with or without the
 //! flag.
@@ -43,7 +43,8 @@ pub(crate) async fn force_new_cluster(
     peering: &Arc<Peering>,
 ) -> Result<(), NodeError> {
     let mut data_dir = DataDir::open(&config.data_dir, bootstrap, config)?;
-    // If a port is in use, this call fails before the member leaves its cluster.
+    // Test the ports first. If one is in use, the recovery fails before the member leaves its
+    // cluster.
     drop(Network::listen(config, bootstrap, peering).await?);
     let durable = Durable::open(bootstrap, &data_dir, None)?;
     let node = NodeId(bootstrap.identity.member_id);

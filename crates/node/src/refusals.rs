@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 /// Minimum time between two log lines with the same address and reason.
 const QUIET: Duration = Duration::from_secs(60);
-/// Maximum number of log lines within [`QUIET`]. It also bounds the map that remembers these lines.
+/// Maximum number of log lines within [`QUIET`]. This number also limits the size of the map
+/// `logged`.
 const LINES_MAX: usize = 256;
 
 #[derive(Debug, Default)]

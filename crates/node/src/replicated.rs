@@ -50,7 +50,7 @@ const EMPTY_STATE_BYTES: u64 = 16 << 10;
 pub(crate) struct Observer {
     log_sync: Histogram,
     checkpoint: Histogram,
-    /// `None` if the node does not pace busy stores.
+    /// Tells which stores are busy. `None` if `pace_busy_stores` is off.
     activity: Option<Activity>,
     paced_writes: Counter,
 }
@@ -65,7 +65,8 @@ impl Observer {
         }
     }
 
-    /// How often a write has arrived at the queue of a busy store.
+    /// Number of writes that this member has *paced* because their store was busy. A paced write
+    /// waits if its store already has too many writes in flight.
     pub(crate) fn paced_writes(&self) -> u64 {
         self.paced_writes.value()
     }
@@ -144,7 +145,7 @@ impl Replicated {
         self.quota_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Tells the server for clients that this node stops serving the store.
+    /// Tells the client-facing server that this node no longer serves the store.
     pub(crate) fn stop(&self) {
         self.stopped.send_replace(true);
     }
@@ -164,13 +165,14 @@ impl Replicated {
         })
     }
 
-    /// Whether this is the store `default`. Requests about the cluster concern only this store.
+    /// Whether this is the store `default`. Only `default` handles requests that concern the whole
+    /// cluster.
     fn is_default(&self) -> bool {
         self.store.group.id() == DATA
     }
 
     /// Whether the given member of the cluster has a replica of the store. Returns true if the
-    /// store's configuration is not known yet.
+    /// store's membership is not known yet.
     fn is_member(&self, member: &Member) -> bool {
         let membership = self.store.group.membership.borrow();
         membership.nodes.is_empty() || membership.nodes.values().any(|node| node.0 == member.id)
@@ -246,9 +248,9 @@ impl Backend for Replicated {
             leader: role.leader.map(|node| node.0),
             committed_index: group.committed().0,
             applied_index: group.applied().0,
-            // This member reports that it is a learner only in the store `default`. In that store,
-            // a learner refuses most requests, as in etcd. In other stores, a replica serves all
-            // requests even before it has a vote.
+            // Only the store `default` reports this member as a learner. In that store, a learner
+            // refuses most requests, as in etcd. In other stores, a replica serves all requests
+            // even before it has a vote.
             is_learner: self.is_default() && self.node.members.is_learner(),
         }
     }

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::notify::notify;
 use crate::open_files;
 
-/// The errors that end the process, as opposed to a normal stop after a signal.
+/// The errors that end the process. A normal stop after a signal is not an error.
 #[derive(Debug, Error)]
 pub enum RunError {
     /// Logging cannot start with this configuration.
@@ -42,9 +42,9 @@ impl From<NodeError> for RunError {
 
 /// Returns advice for an operator whose disk fails or refuses writes.
 fn remedy(error: &NodeError) -> &'static str {
-    // Search the error message for the system's description of the error number. The data
-    // directory, the log and the state have different error types, but all include this
-    // description.
+    // Search the error message for the operating system's text for each `Errno`. The data
+    // directory, the log and the state have different error types, but all their messages include
+    // this text.
     let message = error.to_string();
     let is = |number: Errno| message.contains(&io::Error::from(number).to_string());
     if is(Errno::ROFS) {
@@ -75,7 +75,8 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(serve(config));
-    // A thread that waits for a hanging disk must not block the end of the process.
+    // Do not wait for the runtime's threads. If a disk hangs, one of them could keep the process
+    // from ending.
     runtime.shutdown_background();
     if let Err(error) = &outcome {
         tracing::error!(error = error as &dyn std::error::Error, "the node failed");

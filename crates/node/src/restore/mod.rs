@@ -6,8 +6,9 @@
 //!
 //! # The cluster's id
 //! The id is derived from the members, the cluster's token, the restored data and `revision_bump`.
-//! So two members get different cluster ids if they were restored from different data, or if only
-//! one was restored. Members with different cluster ids refuse each other.
+//! So two members get different cluster ids if they were restored from different data. The ids also
+//! differ if only one of the two members was restored. Members with different cluster ids refuse
+//! each other.
 
 mod source;
 
@@ -147,7 +148,8 @@ pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restore
         .and_then(|restored| complete(path, &unfinished).map(|()| restored));
     if restored.is_err() {
         // `clear` also removes the log if the log has a separate directory. An error in this
-        // clean-up does no harm. A node uses the remaining files only if the identity file exists.
+        // clean-up does no harm, because no node uses the remaining files without the identity
+        // file.
         let _ = built.clear();
         let _ = fs::remove_dir_all(&unfinished);
     }

@@ -46,8 +46,8 @@ impl Source {
     }
 }
 
-/// Returns etcd's directory `member`. `from` must be etcd's data directory or the database inside
-/// it.
+/// Returns the path of the subdirectory `member` in etcd's data directory. `from` must be etcd's
+/// data directory or the database inside it.
 fn member_of(from: &Path) -> Option<PathBuf> {
     if from.is_dir() {
         return Some(from.join("member"));

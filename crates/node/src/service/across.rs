@@ -1,4 +1,5 @@
-//! Applies a command of a cross-store transaction to one store, on behalf of a user of this store.
+//! Applies a command to one store as a step of a transaction across stores. The command runs on
+//! behalf of a user of that store.
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
@@ -11,7 +12,8 @@ use crate::auth::Credentials;
 
 impl Serving {
     /// Applies a command, and returns the reply of the state machine. The store checks the user's
-    /// permissions. An empty command only prepares the store for its first transaction.
+    /// permissions. An empty command only raises the feature level, if necessary, so that the store
+    /// accepts transactions across stores.
     pub(crate) async fn take_part(
         &self,
         user: &Credentials,

@@ -50,9 +50,9 @@ impl Serving {
                 Need::Nothing | Need::Request | Need::Parts => return Ok(()),
                 Need::User => Access::Identified,
                 Need::Root | Need::Admin => Access::Root,
-                // Check for the role `root` first. The check for `root` accepts a token that was
-                // issued before the last change of permissions, but the `all_keys` check below
-                // refuses such a token.
+                // Check for the role `root` first. The token may be older than the last change of
+                // permissions. The check for `root` accepts such a token, but the `all_keys` check
+                // below refuses it.
                 Need::Overview if serving.permit(&credentials, Access::Root).is_ok() => {
                     return Ok(());
                 }

@@ -72,8 +72,8 @@ impl Serving {
     /// Returns the active alarms in this member's state.
     pub(crate) fn alarms(&self) -> Vec<AlarmMember> {
         let mut alarms: Vec<_> = self.backend.reader().alarms().iter().map(member).collect();
-        // The same alarm can come from a client and from the automatic comparison of the members'
-        // data. List it only once.
+        // The state can contain the same alarm twice: once from a client, and once from the
+        // automatic comparison of the members' data. List the alarm only once.
         alarms.dedup();
         alarms
     }
@@ -89,8 +89,8 @@ impl Serving {
     pub(super) async fn check_alarms(&self, command: &bytes::Bytes) -> Result<(), Status> {
         let reader = self.backend.reader();
         if reader.check_alarms(command).is_err() {
-            // Check again after a barrier, because the alarm may have ended without this member
-            // knowing it yet.
+            // Check again after a barrier, because this member may not know yet that the alarm has
+            // ended.
             self.read_barrier().await?;
             reader.check_alarms(command).map_err(refusal)?;
         }

@@ -33,12 +33,12 @@ use super::Serving;
 use super::serving::{Origin, mismatched};
 use crate::auth::{Credentials, NewToken};
 
-/// etcd's error text for a password login by a user who can only authenticate with a certificate.
-/// In etcd, this error has no gRPC code.
+/// etcd's error text if a user logs in with a password, but can authenticate only with a
+/// certificate. In etcd, this error has no gRPC code.
 const NO_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
 
-/// Maximum number of characters of a user's name that are logged after a failed login. Without this
-/// limit, an unknown client could fill the disk with long names.
+/// After a failed login, the log shows at most this many characters of the user's name. Without
+/// this limit, an unknown client could fill the disk with long names.
 const LOGGED_CHARS_MAX: usize = 100;
 
 /// Maximum number of attempts to issue a token if the user's password keeps changing.
@@ -84,8 +84,8 @@ impl AuthService {
         let backend = &self.0.backend;
         let is_new = || backend.reader().feature_level() < Feature::Users.level();
         if is_new() {
-            // Check again after a read barrier, because another member may already have added
-            // users.
+            // Check the feature level again after a read barrier. Another member may already have
+            // raised the level and added users.
             self.0.read_barrier().await?;
             if is_new() && !changes_new_store(change)? {
                 return Ok(false);

@@ -50,8 +50,8 @@ impl Serving {
                 return Err(EtcdError::InvalidDowngradeTargetVersion.into());
             }
         }
-        // After the barrier, this member knows all newer features that the cluster has already
-        // begun to use.
+        // Wait for a barrier, so that this member knows whether the cluster already uses features
+        // that the first released version lacks.
         self.read_barrier().await?;
         self.backend.downgrade(step).await?;
         // As in etcd, the answer contains only the first two numbers of the version.

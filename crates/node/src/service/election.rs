@@ -1,5 +1,5 @@
 //! `v3electionpb.Election`: elects leaders by name. Each election has a queue of clients, and the
-//! first client is the leader. The leader publishes a value in its key, which etcd calls a
+//! first client is the leader. The leader publishes a value in its key. etcd calls this value a
 //! *proclamation*.
 
 use std::sync::Arc;
@@ -72,7 +72,8 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        // If the request names no lease, this call grants one.
+        // If the request names no lease, `enter` grants one. Only then does the console need to
+        // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let CampaignRequest { name, lease, value } = request.into_inner();

@@ -9,8 +9,8 @@ use tonic::{Request, Response, Status, async_trait};
 
 type Updates = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
-/// Reports the health of the whole server, which clients request with an empty service name. The
-/// server is healthy from its start until it begins to stop.
+/// Reports the health of the whole server. Clients ask for this report with an empty service name.
+/// The server is healthy from its start until it begins to stop.
 pub(crate) struct HealthService {
     stopping: watch::Receiver<bool>,
 }

@@ -29,7 +29,8 @@ type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 pub(crate) struct KvService(pub(crate) Arc<Serving>);
 
 impl KvService {
-    /// Records the key and the client of the request for the console, if the request is sampled.
+    /// If the request is sampled, records its key and its client, so that the console can show the
+    /// busiest keys and clients.
     fn examine<T>(&self, request: &Request<T>, kind: Kind, key: impl FnOnce(&T) -> &[u8]) {
         if let Some(sample) = request.extensions().get::<Sample>() {
             self.0.busy.record(*sample, kind, key(request.get_ref()), Instant::now());
@@ -47,8 +48,8 @@ impl KvService {
     ) -> Result<Response<TxnResponse>, Status> {
         let read = self.0.admit_read(&request, false)?;
         // Ignore a valid request id, because a read is always safe to repeat. But refuse a
-        // malformed id. The reason is that clients send a malformed id with an empty transaction,
-        // to test whether the server supports ids.
+        // malformed id. To test whether the server supports ids, clients send an empty transaction
+        // with a malformed id, and expect an error.
         Origin::of(&request)?;
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;

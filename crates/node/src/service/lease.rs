@@ -1,5 +1,5 @@
-//! `etcdserverpb.Lease`: the commands that grant and revoke leases go through consensus. Renewals
-//! go directly to the leader.
+//! `etcdserverpb.Lease`: grants and revokes leases through consensus. Renewals go directly to the
+//! leader.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Serving {
         }
     }
 
-    /// Grants a lease. The store recognizes a retry of the request by the id in `origin`. If the
+    /// Grants a lease. The store uses the request id in `origin` to recognize a retry. If the
     /// request has no lease id, the lease gets an unused random id.
     pub(super) async fn grant_lease(
         &self,

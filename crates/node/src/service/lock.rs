@@ -26,7 +26,8 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        // If the request names no lease, this call grants one.
+        // If the request names no lease, `enter` grants one. Only then does the console need to
+        // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
         let LockRequest { name, lease } = request.into_inner();

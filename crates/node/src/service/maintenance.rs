@@ -79,8 +79,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        // A learner can also list the alarms, because `etcdctl endpoint health` asks every member
-        // for them.
+        // Even a learner answers a request to list the alarms, because `etcdctl endpoint health`
+        // sends this request to every member.
         self.0.admit(request.metadata(), request.get_ref().action() == AlarmAction::Get)?;
         Ok(Response::new(self.0.alarm(&request).await?))
     }

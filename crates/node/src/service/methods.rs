@@ -62,7 +62,7 @@ pub(crate) struct Method {
 
 impl Method {
     /// Whether the console counts a call of this method as a read or as a write. The console counts
-    /// only the usual reads and writes.
+    /// only `Range`, `Put`, `Txn` and `DeleteRange`.
     pub(crate) fn kind(&self) -> Option<Kind> {
         match (self.server, self.path) {
             (Kv, "/etcdserverpb.KV/Range") => Some(Kind::Read),

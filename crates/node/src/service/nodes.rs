@@ -72,7 +72,8 @@ impl NodesService {
     }
 }
 
-/// Describes a member, with its state in the catalog if it has one.
+/// Describes a member. If the catalog has a state for the member, the description includes this
+/// state.
 fn shown(member: Member, list: &NodeList) -> pb::Node {
     let state = list.nodes.iter().find(|state| state.node.id == member.id);
     let NodeState { node, share, leads } = state.cloned().unwrap_or_default();

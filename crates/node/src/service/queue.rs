@@ -1,8 +1,8 @@
 //! Puts the callers of locks and elections into the queues of `conclave_kv::queue`.
 //!
-//! Each key in the queue `name/` is `name/LEASE`, with the lease id in hexadecimal. Some clients,
-//! such as etcd's, implement the queue themselves. They use the same keys, so they share the queue
-//! with the callers of this service.
+//! Each key in the queue `name/` is `name/LEASE`, with the lease id in hexadecimal. Some client
+//! libraries, such as etcd's own, implement the queue themselves. They use the same keys, so they
+//! share the queue with the callers of this service.
 //!
 //! - A caller stops waiting immediately if its key is deleted.
 //! - A call always puts its key, even if the lease already has a key in the queue.
@@ -49,8 +49,8 @@ const SESSION_SECONDS: i64 = 60;
 /// Each new owner has a higher token than the owner before it.
 const FENCING_TOKEN: &str = "conclave-fencing-token";
 
-/// A handle with which one request uses the queue of a lock or an election, with the permissions of
-/// the request's sender. As in etcd, the sender must be allowed to read the whole queue, and to
+/// Gives one request access to the queue of a lock or an election. Each access uses the permissions
+/// of the request's sender. As in etcd, the sender must be allowed to read the whole queue, and to
 /// write its own key.
 #[derive(Clone)]
 pub(super) struct Queue {
@@ -131,8 +131,8 @@ impl Serving {
     }
 }
 
-/// Replaces the codes of some errors with `Unknown`, to match etcd. etcd serves locks and elections
-/// through an internal client, which keeps the texts of these errors but loses their codes.
+/// Replaces the codes of some errors with `Unknown`, to match etcd. In etcd, an internal client
+/// serves locks and elections. That client keeps the texts of these errors but loses their codes.
 pub(super) fn with_unknown_code(refusal: Status) -> Status {
     match refusal.code() {
         Code::InvalidArgument | Code::NotFound => Status::unknown(refusal.message()),
@@ -166,8 +166,8 @@ impl Queue {
         self.serving.permit(&self.origin.credentials, Access::Read { key, range_end })
     }
 
-    /// Like [`permit`](Self::permit), but also accepts a new permission that this member does not
-    /// know yet. See [`Serving::permit_after_barrier`].
+    /// Like [`permit`](Self::permit), but can wait for a read barrier, because this member may not
+    /// know a new permission yet. See [`Serving::permit_after_barrier`].
     async fn permit_after_barrier(&self) -> Result<Permit, EtcdError> {
         let RangeRequest { key, range_end, .. } = &keys_of(&self.folder);
         let access = Access::Read { key, range_end };
@@ -198,8 +198,8 @@ impl Queue {
     pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let _ = self.permit_after_barrier().await?;
         let queue = self.clone();
-        // `put_entry` completes even if the caller stops waiting. Its `QueueEntry` is then dropped,
-        // which deletes the key again.
+        // `put_entry` completes even if the caller stops waiting. In that case, the returned
+        // `QueueEntry` is dropped, and the drop deletes the key.
         Finishing::new(async move { queue.put_entry(lease, value).await }).await
     }
 
@@ -213,8 +213,8 @@ impl Queue {
         let lease = if lease == 0 {
             let session = LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 };
             let id = serving.grant_lease(origin, session).await?.id;
-            // If the request has an id, a failed call must not revoke the session, because a retry
-            // may already use it. The session then ends when it expires.
+            // If the request has an id, a retry may already use the session. So a failed call must
+            // not revoke the session, and leaves it to expire.
             rollback.session = origin.id.is_none().then_some(id);
             id
         } else {
@@ -284,8 +284,8 @@ impl Queue {
                         () = own.changed() => {}
                         () = self.serving.stopped() => return Err(EtcdError::Stopped.into()),
                     },
-                    // Start watching both keys, and then check the queue again. The key ahead may
-                    // have been deleted before the watch began.
+                    // Start watching both keys, and then check the queue again. The previous key in
+                    // the queue may have been deleted before the watch began.
                     _ => {
                         let own = self.serving.begin_waiting(Awaited::Key((*place.key).into()))?;
                         let left = self.serving.begin_waiting(Awaited::Key((*before).into()))?;
@@ -311,8 +311,8 @@ impl QueueEntry {
     }
 }
 
-/// Creates a transaction that puts a key. If the key already exists, the transaction keeps its
-/// value, because an elected leader may have published a newer value in the meantime.
+/// Creates a transaction that puts a key. If the key already exists, its value stays unchanged,
+/// because an elected leader may have published a newer value in the meantime.
 fn put_once(put: PutRequest) -> TxnRequest {
     let again = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
     let compare = vec![created_at(put.key.clone(), 0)];

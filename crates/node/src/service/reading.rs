@@ -26,8 +26,8 @@ use super::consistency::{Consistency, unknown_revision};
 use super::serving::{Origin, refusal};
 use crate::auth::Credentials;
 
-/// Maximum number of attempts of a read at the newest revision. A read starts again if a compaction
-/// has removed its revision in the meantime.
+/// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
+/// removed the chosen revision in the meantime.
 const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
@@ -36,8 +36,9 @@ const SHORT_RANGE_KEYS: i64 = 1_000;
 /// a larger store, the request can take long, because it also counts all matching keys beyond the
 /// `limit`.
 const COUNTED_KEYS: u64 = 200_000;
-/// Time that a `session` read waits for the client's revision before it asks the leader whether
-/// this revision exists. A member that is connected to the leader usually lags much less than this.
+/// How long a `session` read waits for the revision that the client has named. After this time, the
+/// member asks the leader whether the revision exists. A member that is connected to the leader
+/// usually lags much less than this.
 const LATE_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of reads that can be waiting for the store to change. At this limit, the member
 /// refuses further reads.
@@ -55,8 +56,8 @@ pub(super) struct Read {
 pub(super) trait ReadRequest: Clone + Send + Sync + 'static {
     type Answer: Send + 'static;
 
-    /// Whether the thread that serves the connection can read the keys directly. A longer read
-    /// would delay the other connections of that thread.
+    /// Whether the read is short enough to run on the thread that serves the connection. A longer
+    /// read would delay the other connections of that thread.
     fn is_short(&self, reader: &Reader) -> bool;
 
     /// The ranges that the request may read at the newest revision. Each range consists of its
@@ -107,8 +108,8 @@ fn reads_single_keys(txn: &TxnRequest) -> bool {
 impl ReadRequest for TxnRequest {
     type Answer = TxnResponse;
 
-    /// A transaction has at most a few hundred operations, so it is short if each of them reads a
-    /// single key.
+    /// A transaction is short if each operation reads a single key. This is enough, because a
+    /// transaction has at most a few hundred operations.
     fn is_short(&self, _: &Reader) -> bool {
         reads_single_keys(self)
     }
@@ -220,9 +221,10 @@ impl Serving {
         Ok((view, fresh_within))
     }
 
-    /// Chooses the newest revision, for a linearizable read of these ranges. First waits for any
-    /// transaction across stores that has locked the ranges for writing, because its changes may
-    /// already be visible in another store.
+    /// Chooses the newest revision, for a linearizable read of these ranges. If a transaction
+    /// across stores has locked the ranges for writing, the function first waits for this
+    /// transaction. The reason is that the transaction's changes may already be visible in another
+    /// store.
     async fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Result<View, Status> {
         let reader = self.backend.reader();
         if let Some(view) = reader.unlocked_view(ranges) {
@@ -232,9 +234,10 @@ impl Serving {
         if let Ok(view) = timeout(self.request_timeout / 2, unlocked).await {
             return Ok(view?);
         }
-        // New transactions may lock the ranges again and again, so waiting could last forever. Send
-        // the read through the log instead, where commands get their locks in the order of arrival.
-        // The reply to this command contains a revision at which the ranges have no write locks.
+        // New transactions may lock the ranges again and again, so waiting could last forever.
+        // Instead, send the read through the log as a command. Commands in the log get their locks
+        // in the order of arrival. The reply to this command contains a revision at which the
+        // ranges have no write locks.
         let count = |(key, range_end): &(Bytes, Bytes)| {
             let (key, range_end) = (key.clone(), range_end.clone());
             let range =
@@ -258,8 +261,9 @@ impl Serving {
             return Ok(());
         }
         let reached = self.until(|reader| (reader.revision() >= revision).then_some(()));
-        // If the revision does not arrive soon, it may not exist. After a barrier, this member has
-        // applied every revision that any client had seen before the barrier.
+        // If the revision does not arrive soon, it may not exist. A barrier shows whether it
+        // exists: afterwards, this member has applied every revision that any client had seen
+        // before the barrier.
         let barrier = async {
             sleep(LATE_AFTER).await;
             self.read_barrier().await

@@ -35,9 +35,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// this or another member.
 const REQUEST_ID: &str = "conclave-request-id";
 
-/// The error for a command if this member has no disk space for it. etcd has no text for this
-/// error, because its members stop when their disk is full. The crate `conclave-client` recognizes
-/// this text.
+/// The error if this member has no disk space for a command. etcd has no text for this error,
+/// because its members stop when their disk is full. The crate `conclave-client` recognizes this
+/// text.
 pub(crate) const DISK_FULL: &str = "etcdserver: no space left on the member's disk";
 
 /// The error for a command that adds data, if too many other members have a full disk. Like
@@ -181,7 +181,8 @@ impl Serving {
     }
 
     /// Refuses a request that this member cannot serve now. A learner refuses the request unless
-    /// `local` is true. A client that requires a leader gets an error if there is none.
+    /// `local` is true. If the client requires a leader and this member knows no leader, the client
+    /// gets an error.
     pub(crate) fn admit(&self, metadata: &MetadataMap, local: bool) -> Result<(), Status> {
         let requires_leader = Self::requires_leader(metadata);
         if local && !requires_leader {
@@ -255,8 +256,8 @@ impl Serving {
         if let Some(full) = self.disk_full(&command) {
             // For a request with an id, return `Unavailable`, so that the client asks another
             // member. Such a request may be the retry of a request that was already applied.
-            // `ResourceExhausted` could then mislead: the first release of `conclave-client`
-            // concludes from this code that the request had no effect.
+            // `ResourceExhausted` could then mislead the first release of `conclave-client`, which
+            // assumes that a request with this status had no effect.
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -271,7 +272,7 @@ impl Serving {
             };
             // The permissions changed before the store applied the command, so the store refused
             // it. Look up the caller again. No wait is needed: this member has applied the log up
-            // to the refused command, including the change.
+            // to the refused command, so it knows the new permissions.
             let now = self.auth.caller(&origin.credentials)?;
             if now == caller {
                 return outcome.map_err(refusal);
@@ -336,7 +337,7 @@ impl Serving {
 
     /// Waits until the node stops.
     pub(crate) async fn stopped(&self) {
-        // An error means that the server for clients (`Front`) was dropped.
+        // An error means that `Front`, the client-facing server, was dropped.
         let _ = self.stopping.clone().wait_for(|stopping| *stopping).await.map(|_| ());
     }
 
@@ -434,8 +435,8 @@ pub(crate) fn refusal(error: KvError) -> Status {
         KvError::AnswerNotKept { .. } => Status::already_exists(error.to_string()),
         KvError::TooManyLeases => Status::resource_exhausted(error.to_string()),
         KvError::NodeTooLarge => Status::invalid_argument(error.to_string()),
-        // The command asked for a revision that the store has already reached. The command had no
-        // effect, so the client can retry.
+        // The command names the revision for its write, but the store has already reached this
+        // revision. The command had no effect, so the client can retry.
         KvError::RevisionPassed => Status::unavailable(error.to_string()),
         KvError::Malformed | KvError::Engine(_) => {
             tracing::error!(error = &error as &dyn std::error::Error, "the store failed");

@@ -106,7 +106,7 @@ impl Calls {
     }
 }
 
-/// The labels of a method from its [texts](Method::texts).
+/// Builds the metric labels of a method from its [texts](Method::texts).
 fn labels<'a>([name, service, form]: &'a [&'static str; 3]) -> [(&'a str, &'a dyn Display); 3] {
     [("grpc_method", name), ("grpc_service", service), ("grpc_type", form)]
 }
