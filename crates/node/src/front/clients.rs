@@ -1,9 +1,9 @@
 //! Limits the number of client connections, and closes idle ones.
 //!
 //! The node reserves some file descriptors for the log, the state files and the connections to
-//! peers. Each remaining descriptor allows one client connection, and the code calls it a *place*
-//! ([`open_files`](crate::open_files)). If no place is free, new connections wait in the listener's
-//! queue, as in etcd. In this case, the server also closes idle connections much sooner
+//! peers. Each remaining descriptor allows one client connection. The code calls such a descriptor
+//! a *place* ([`open_files`](crate::open_files)). If no place is free, new connections wait in the
+//! listener's queue, as in etcd. In this case, the server also closes idle connections much sooner
 //! ([`IdleLimits`]).
 //!
 //! A connection is idle if it has no request or stream in progress. So a connection with an open
@@ -36,7 +36,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// reconnecting at the same time.
 const CLOSED_PER_SWEEP_MAX: usize = 256;
 
-/// Maximum time that a client has to close its connection after the server has asked it to. After
+/// Maximum time that the server waits after it has asked a client to close the connection. After
 /// this time, the server aborts the connection.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
@@ -73,8 +73,8 @@ const FULL: IdleLimits = IdleLimits {
     idle: Duration::from_secs(5 * 60),
 };
 
-/// A set of connections with a maximum size. The listeners for metrics and health checks have their
-/// own set, so they work even if the set for normal clients is full.
+/// A set that holds a limited number of connections. The listeners for metrics and health checks
+/// have their own set, so they work even if the set for normal clients is full.
 #[derive(Debug)]
 pub(super) struct Clients {
     places: Arc<Semaphore>,
@@ -258,7 +258,8 @@ impl Clients {
 #[derive(Debug, Default)]
 struct Sweep {
     seen: Vec<ConnectionState>,
-    /// Number of connections that had never had a request at the time of the last check.
+    /// Number of unused connections at the last check. A connection is unused until its first
+    /// request.
     unused: usize,
 }
 
@@ -266,11 +267,11 @@ struct Sweep {
 struct ConnectionState {
     client: Weak<Client>,
     begun: u64,
-    /// When the connection became idle. `None` while the connection is busy.
+    /// The time at which the connection became idle. `None` while the connection is busy.
     idle_since: Option<Instant>,
-    /// When the server asked the client to close the connection. Each later write to the client
-    /// resets this time, so that the server does not abort a connection in the middle of a
-    /// response.
+    /// The time at which the server asked the client to close the connection. Each later write to
+    /// the client resets this time, so that the server does not abort a connection in the middle of
+    /// a response.
     closing_since: Option<Instant>,
     writes: u64,
 }
@@ -337,7 +338,8 @@ impl Sweep {
     }
 }
 
-/// A listener that accepts a connection only if the maximum number of connections is not reached.
+/// A listener that accepts new connections only while the number of connections is below the
+/// maximum.
 #[derive(Debug)]
 pub(super) struct Listener {
     socket: Acceptor,

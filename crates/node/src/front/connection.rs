@@ -39,16 +39,16 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// Maximum number of unread bytes per connection.
 ///
-/// From this value, the HTTP/2 library also derives a limit on the number of small unread frames.
-/// It closes a connection that exceeds this limit. The limit is about 139,000 frames of the size of
-/// a lease renewal. One stream alone cannot reach the limit, because the window of a stream holds
-/// only half as many renewals.
+/// The HTTP/2 library also uses this value to compute a limit on the number of small unread frames.
+/// The library closes a connection that exceeds this limit. If each frame holds one lease renewal,
+/// the limit is about 139,000 frames. One stream alone cannot reach the limit, because a stream's
+/// window holds only half as many renewals.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
 /// Maximum number of early cancellations per connection. A cancellation is early if the server has
-/// not accepted the request yet. The HTTP/2 library closes the connection above this limit. The
-/// library's default of 20 is too low for a client that cancels many calls at once. Go's server has
-/// no limit.
+/// not accepted the request yet. The HTTP/2 library closes a connection that exceeds this limit.
+/// The library's default of 20 is too low for a client that cancels many calls at once. Go's server
+/// has no limit.
 const CANCELLED_MAX: usize = 16 * 1024;
 
 /// Maximum size of a request's headers in bytes. The HTTP/2 library's default of 16 KiB is too
@@ -187,8 +187,8 @@ impl Connections {
         _token: ConnectionToken,
     ) {
         let streams = Streams::default();
-        // Turn off the limit of streams. The limit is meant for a single client, but this
-        // connection carries the calls of many clients.
+        // Do not limit the number of HTTP/2 streams. The configured limit is meant for a single
+        // client, but this connection carries the calls of many clients.
         let options = Options { max_concurrent_streams: u32::MAX, ..self.options };
         let http = options.http(streams.clone(), HeadTimer::default());
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), dispatch));
@@ -235,7 +235,7 @@ impl Threads {
 
 /// Waits until the node stops or the [`Front`](super::Front) has been dropped.
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
-    // An error means that `Front` was dropped, so stop in both cases. `map` drops the guard from
-    // `wait_for` at once, because the guard locks the channel's value.
+    // Also stop after an error, which means that `Front` was dropped. `wait_for` returns a guard
+    // that locks the channel's value, so `map` drops this guard at once.
     let _ = stopping.wait_for(|stopping| *stopping).await.map(|_| ());
 }

@@ -179,17 +179,17 @@ impl Dispatch {
         self.shared.others.access_of(names)
     }
 
-    /// A copy of this value that answers calls which another member forwards.
+    /// A copy of this dispatcher for the calls that another member forwards.
     pub(super) fn of_member(self) -> Self {
         Self { offer: Offer::Grpc, from_member: true, ..self }
     }
 
-    /// Drops the transactions across stores that this member coordinates.
+    /// If this member coordinates any transactions across stores, this function drops them.
     pub(super) fn stop_transactions(&self) {
         self.shared.transactions.stop();
     }
 
-    /// Adds the name in the client's certificate to the request.
+    /// Attaches the client's certificate name to the request.
     fn add_identity(&self, request: &mut Request<Incoming>) {
         let secured = if self.from_member {
             forwarding::take_certificate(request.headers_mut())
@@ -252,10 +252,10 @@ impl Dispatch {
         }
     }
 
-    /// Prepares a request for a transaction across stores. Attaches the store that the request
-    /// selects, and a function that checks the client's access to a store. On success, the result
-    /// is always `None`, which means that this member serves the request. Every member can serve a
-    /// transaction without forwarding it.
+    /// Prepares a request for a transaction across stores. Attaches two values to the request: the
+    /// name of the selected store, and a function that checks the client's access to a store. On
+    /// success, the result is always `None`, which means that this member serves the request. Every
+    /// member can serve a transaction without forwarding it.
     fn choose_parts(
         &self,
         request: &mut Request<CallBody>,
@@ -300,8 +300,9 @@ impl Dispatch {
             Ok(())
         };
         let by_host = others.named_by_host(&request);
-        // Refuse unknown host names, to prevent DNS rebinding: a foreign website points its host
-        // name at this node, and sends requests from a user's browser. Two cases need no check:
+        // Refuse unknown host names, to prevent DNS rebinding. In this attack, a foreign website
+        // makes its host name resolve to this node, and then sends requests from a user's browser.
+        // Two cases need no check:
         //
         // - With TLS, the browser refuses a name that is not in the certificate.
         // - The host name of a store cannot belong to a foreign website.

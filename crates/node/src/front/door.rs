@@ -19,8 +19,8 @@ use crate::refusals::Refusals;
 /// The first byte of a TLS connection: the type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
 
-/// The answer to a request in plain text on an address that accepts only TLS. Go's server sends the
-/// same answer.
+/// The answer that a client gets if it sends plain text to an address that accepts only TLS. Go's
+/// server sends the same answer.
 const WRONG_SCHEME: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 

@@ -31,7 +31,7 @@ enum Page {
     Variables,
 }
 
-/// Which of the node's HTTP pages, such as `/metrics`, a client can read.
+/// The HTTP pages of the node that a client can read. An example of a page is `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
     /// All pages.
@@ -124,8 +124,8 @@ impl Endpoints {
         }
     }
 
-    /// The variables of `/debug/vars`. Variables of etcd that do not exist in a conclave node are
-    /// left out.
+    /// The variables of `/debug/vars`. The result includes only those etcd variables that also
+    /// exist in a conclave node.
     fn variables(&self) -> Value {
         let (raft, identity) = (self.serving.backend.raft(), self.serving.backend.identity());
         json!({

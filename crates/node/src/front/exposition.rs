@@ -411,9 +411,9 @@ fn process(out: &mut Exposition) {
     let field = |number: usize| {
         fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or_default()
     };
-    // CPU times are in ticks of 1/100 second on all tested Linux targets. The resident size is read
-    // from another file: `/proc/self/stat` counts it in pages, and the page size depends on the
-    // kernel.
+    // CPU times are in ticks of 1/100 second on all tested Linux targets. `/proc/self/stat` counts
+    // the resident size in pages, and the page size depends on the kernel. So `resident_bytes`
+    // reads the resident size from another file.
     let cpu_seconds = (field(14) + field(15)) as f64 / 100.0;
     out.counter(
         "process_cpu_seconds_total",

@@ -9,7 +9,8 @@
 //! name. This is safe because the two members authenticate each other when the tunnel opens.
 //!
 //! A member that hangs or has lost power does not close its connections. So this member sends pings
-//! over a silent connection, and closes the connection if they get no answer.
+//! if nothing arrives on a connection. If the other member does not answer a ping, this member
+//! closes the connection.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -50,7 +51,7 @@ const UNNAMED: Authority = Authority::from_static("member");
 pub(super) const LOST: &str =
     "etcdserver: the connection to the member that serves this store was lost";
 
-/// Maximum pause after a connection to a member has failed. During the pause, no call tries to
+/// Maximum pause after a failed attempt to connect to a member. During the pause, no call tries to
 /// reach the member. Without the pause, each call would wait for a member that is switched off.
 const REST_MAX: Duration = Duration::from_secs(5);
 
@@ -90,8 +91,8 @@ struct Failed(Mutex<HashMap<String, u64>>);
 impl Failed {
     fn remember(&self, store: &str, member: u64) {
         let mut failed = self.0.lock();
-        // If the map has reached `STORES_MAX` entries, some entries belong to deleted stores. Clear
-        // the map to bound its size.
+        // The deletion of a store does not remove its entry. So clear the map when it has
+        // `STORES_MAX` entries, to bound its size.
         if failed.len() >= STORES_MAX {
             failed.clear();
         }
@@ -111,7 +112,7 @@ impl Forwarding {
         Self { stores, http, connections: Mutex::default(), failed: Arc::default() }
     }
 
-    /// Forwards a call to the first reachable member of the list. Returns `None` if no member is
+    /// Forwards a call to the first reachable member in `members`. Returns `None` if no member is
     /// reachable.
     pub(super) async fn forward(
         &self,
@@ -217,7 +218,8 @@ fn address_to_member(request: &mut Request<CallBody>) {
     }
 }
 
-/// Takes the name in the client's certificate out of the headers of a forwarded call.
+/// Removes the client's certificate name from the headers of a forwarded call, and returns the
+/// name.
 pub(super) fn take_certificate(headers: &mut HeaderMap) -> Option<Secured> {
     let name = headers.remove(CERTIFICATE)?;
     let name = std::str::from_utf8(name.as_bytes()).ok()?;

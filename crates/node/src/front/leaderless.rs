@@ -36,7 +36,8 @@ pub(super) type ResponseFuture =
 /// Completes when the streams that require a leader must end.
 type LeaderLost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Whether the client has asked for an error if this member has no leader (`hasleader: true`).
+/// Whether the request has the metadata `hasleader: true`. Such a request must fail if this member
+/// has no leader.
 pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
@@ -85,14 +86,15 @@ impl LeaderMonitor {
         })
     }
 
-    /// Whether the task `watch_leader` can end because no open stream requires a leader.
+    /// Whether the task `watch_leader` can end. The task is needed only while an open stream
+    /// requires a leader.
     fn can_stop(&self) -> bool {
         if self.ends.receiver_count() > 0 {
             return false;
         }
         self.is_watching.store(false, SeqCst);
-        // Check again: a stream may have subscribed while `is_watching` was still true. That stream
-        // started no new task, so it relies on this one.
+        // Check again: a stream may have subscribed while `is_watching` was still true. Such a
+        // stream does not start a new task, so it relies on the current task.
         self.ends.receiver_count() == 0 || self.is_watching.swap(true, SeqCst)
     }
 }

@@ -53,7 +53,7 @@ impl Service<HttpRequest<Body>> for Way {
     }
 }
 
-/// Calls the first reachable member of the list.
+/// Calls the first reachable member in `members`.
 pub(super) async fn call<Q, A>(
     all: &Arc<OtherStores>,
     topic: String,

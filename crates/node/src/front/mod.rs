@@ -1,16 +1,16 @@
 //! Runs the server for clients: listeners, connections and the routing of requests.
 //!
-//! One port serves both gRPC over HTTP/2 and HTTP/1.1, with TLS or without it. The first bytes of a
-//! connection show the protocol. The server closes connections with other protocols. A request goes
-//! from its connection directly to the generated server of its service, without a router,
-//! middleware or a separate task. One thread serves a connection until it ends (decision 10 in
-//! `docs/decisions`).
+//! One port serves two protocols: HTTP/1.1, and gRPC over HTTP/2. Both work with or without TLS.
+//! The first bytes of a connection show the protocol. The server closes connections with other
+//! protocols. A request goes from its connection directly to the generated server of its service,
+//! without a router, middleware or a separate task. One thread serves a connection until it ends
+//! (decision 10 in `docs/decisions`).
 //!
 //! Limits:
 //! - The number of connections is limited by the file descriptors, and idle connections are closed
 //!   (`clients`).
-//! - A connection has at most `max_concurrent_streams` requests in progress, and HTTP/2 windows of
-//!   a fixed size.
+//! - A connection has at most `max_concurrent_streams` requests in progress. Its HTTP/2 windows
+//!   have a fixed size.
 //! - A request waits at most for the configured timeout.
 //! - A shutdown waits at most [`DRAIN_LIMIT`] for requests in progress.
 
@@ -144,7 +144,7 @@ impl Front {
         Self { forwarded, client_addr, stopping, listeners: tasks, _sweeps: sweeps }
     }
 
-    /// Serves the calls that other members forward to this member.
+    /// Returns the server for the calls that other members forward to this member.
     pub(crate) fn forwarded(&self) -> Forwarded {
         self.forwarded.clone()
     }

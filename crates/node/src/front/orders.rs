@@ -1,4 +1,5 @@
-//! Sends the commands of transactions across stores to members that have a replica of the store.
+//! Routes commands for transactions across stores. Each command goes to a member that has a replica
+//! of the command's store.
 
 use std::future::{Ready, ready};
 use std::sync::{Arc, OnceLock, Weak};
@@ -38,9 +39,10 @@ const RUNNING: &str = "/conclave.members.Stores/Running";
 
 /// Pause before the next attempt to reach a replica of the store.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Maximum time to wait for another member's list of prepared parts of transactions.
+/// Maximum time to wait until another member has listed its prepared transaction parts.
 const PARTS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Maximum overhead of an [`Order`] in bytes, on top of the maximum size of a client request.
+/// Maximum overhead of an [`Order`] in bytes. An order can exceed the size limit for client
+/// requests by this amount.
 const OVERHEAD_BYTES_MAX: usize = 1 << 20;
 
 /// The error that a member returns if it has no replica of the store. The command then has no
@@ -210,8 +212,8 @@ impl OtherStores {
             if !members.is_empty() {
                 let first = attempts % members.len();
                 members.rotate_left(first);
-                // The future of this call is large. The box keeps it out of the future of `apply`,
-                // which usually needs no call.
+                // The future of `order` is large, and `apply` usually does not call `order`. The
+                // box keeps the future of `apply` small.
                 let called = Box::pin(self.order(members, store, user, command.clone()));
                 let called = if is_step {
                     // If the member does not answer in time, send the step to the next member. The
@@ -239,8 +241,9 @@ impl OtherStores {
         }
     }
 
-    /// Sends a command to all other members with a replica of the store, on behalf of this member
-    /// and not of a client. Returns the first reply, or `None` if all calls fail.
+    /// Sends a command to all other members that have a replica of the store. This member issues
+    /// the command on its own behalf, not for a client. Returns the first reply, or `None` if all
+    /// calls fail.
     async fn ask_all(self: &Arc<Self>, store: u64, command: &Bytes) -> Option<Bytes> {
         let ask = |member| self.order(vec![member], store, &Credentials::Member, command.clone());
         let members = self.stores.replicas()?.elsewhere(store);
@@ -252,7 +255,7 @@ impl OtherStores {
         }
     }
 
-    /// Sends a command to the first reachable member of the list.
+    /// Sends a command to the first reachable member in `members`.
     async fn order(
         self: &Arc<Self>,
         members: Vec<u64>,

@@ -1,6 +1,6 @@
 //! Removes malformed `:authority` fields from the header blocks that a client sends.
 //!
-//! One case is an exception. The Go client 3.5.0 sends a list of endpoints in this field:
+//! There is one exception. The Go client 3.5.0 sends a list of endpoints in `:authority`:
 //! `#initially=[http://a:2379;http://b:2379]`. This module replaces the list with the first
 //! address, `a:2379`, which is what other versions of the client send. Removing the field would be
 //! wrong here, because the host name can select a store.
@@ -231,8 +231,8 @@ impl<'a> Text<'a> {
 /// valid in an authority.
 fn decoded(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
-    // Codes of the same length are consecutive numbers. `first` is the first code of the current
-    // length.
+    // Codes of the same length are consecutive numbers. `first` is the lowest code that has `len`
+    // bits.
     let (mut code, mut len, mut first) = (0, 0, 0);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| usize::from(byte >> at & 1)))
     {
@@ -294,7 +294,7 @@ mod tests {
         let example = [0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
         assert_eq!(decoded(&example).unwrap(), b"www.example.com");
         assert_eq!(decoded(&[]).unwrap(), b"");
-        // `#` and `[` have some of the longest codes in the table.
+        // The Huffman codes of `#` and `[` are among the longest in `CODES`.
         assert_eq!(decoded(&[0xff, 0xaf, 0xfd, 0xff]).unwrap(), b"#[");
         for wrong in [&[0xff_u8][..], &[0xff, 0xff, 0xff, 0xff], &[0x00], &[0xff, 0xff, 0x00]] {
             assert_eq!(decoded(wrong), None, "{wrong:x?}");

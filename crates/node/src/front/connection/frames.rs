@@ -1,5 +1,5 @@
-//! Reads the data from a client, and removes malformed authorities before the HTTP/2 library sees
-//! them.
+//! Reads the data from a client, and removes malformed `:authority` fields before the HTTP/2
+//! library sees them.
 //!
 //! The library resets a request whose `:authority` does not follow RFC 3986. etcd accepts any
 //! authority, and its clients rely on that: the Go client 3.5.0 sends
@@ -44,7 +44,7 @@ const INVALID_BLOCK: &[u8] = &[0x80];
 
 /// The protocol of the connection, as far as it is known.
 enum Stage {
-    /// The number of bytes received so far that match HTTP/2's preface.
+    /// The client has sent this many bytes so far, and they match the start of HTTP/2's preface.
     Preface(usize),
     /// The client sent the complete preface.
     Http2,
@@ -246,8 +246,8 @@ impl<S> Frames<S> {
 
     /// Completes with an error if a header block is incomplete for too long.
     fn poll_block_limit(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        // The time limit applies only to header blocks. With fewer than `HEAD_LEN` bytes, the type
-        // of the frame is not known yet.
+        // The time limit applies only to header blocks. If `waiting` has fewer than `HEAD_LEN`
+        // bytes, it is not known yet whether the frame begins a header block.
         if self.waiting.len() < HEAD_LEN {
             return Poll::Pending;
         }

@@ -104,7 +104,7 @@ mod tests {
             let service = service_fn(|_: Request<Incoming>| async {
                 Ok::<_, Infallible>(Response::new(String::new()))
             });
-            // Ignore the result, because the tests check on the client's side how the connection
+            // Ignore the server's result. The tests use the client to check how the connection
             // ends.
             let _ = options.http(Streams::default(), heads).serve_connection(io, service).await;
         });
