@@ -133,7 +133,7 @@ impl<T, B: Bell> Mailbox<T, B> {
 }
 
 impl<T> Mailbox<T, Condvar> {
-    /// Waits for items, at most for the duration `wait`, and moves them to `into`, which must be
+    /// Waits for items and moves them to `into`. `wait` limits the waiting time, and `into` must be
     /// empty. Returns `false` if the mailbox is closed and empty.
     pub(crate) fn take(&self, wait: Option<Duration>, into: &mut Vec<T>) -> bool {
         debug_assert!(into.is_empty(), "the buffer for the items must be empty");
@@ -170,7 +170,7 @@ impl Alarm {
         Self(Box::pin(sleep(Duration::ZERO)))
     }
 
-    /// Makes the timer fire after `wait` at the latest.
+    /// Ensures that the timer fires no later than `wait` from now.
     fn within(&mut self, wait: Duration) -> Pin<&mut Sleep> {
         let at = Instant::now() + wait;
         if self.0.is_elapsed() || at < self.0.deadline() {
@@ -195,8 +195,8 @@ impl<T> Mailbox<T, Notify> {
             state.waiting = state.items.is_empty() && !state.closed;
             state.waiting
         };
-        // A notification can arrive between the check above and the wait below. `Notify` stores the
-        // notification, so the wait ends immediately.
+        // A notification can arrive after `idle` is computed, but before the wait begins. `Notify`
+        // stores the notification, so the wait ends immediately.
         match wait {
             // Yield even if items are waiting, so that a constant stream of items cannot starve
             // other tasks. Items that arrive meanwhile are taken too.

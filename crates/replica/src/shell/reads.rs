@@ -5,9 +5,9 @@
 //! during a barrier are collected and share the next barrier.
 //!
 //! Some reads accept a stale state, up to a maximum age. Such a read can also use an earlier
-//! barrier, if the time since the start of this barrier is at most the maximum age. The read first
-//! tries the last completed barrier, and then the running barriers. If all these barriers are too
-//! old, the read needs a new barrier.
+//! barrier that is not older than this limit. The age of a barrier counts from its start. The read
+//! first tries the last completed barrier, and then the running barriers. If all these barriers are
+//! too old, the read needs a new barrier.
 //!
 //! If a barrier fails because there is no leader, the barrier is started again. The retries have no
 //! time limit, so callers must set their own timeout.
@@ -131,14 +131,14 @@ impl ReadGate {
         Arc::new(Self { state, readers_max, rounds_max, begin: Box::new(begin) })
     }
 
-    /// How old the applied state can be at most. `None` if no read barrier was confirmed yet.
+    /// An upper bound on the age of the applied state. `None` if no read barrier was confirmed yet.
     pub(crate) fn age(&self, now: Time) -> Option<Duration> {
         self.state.lock().freshness.age(now)
     }
 
-    /// Adds a reader that accepts a state that is up to `age` out of date. Returns `None` if the
-    /// applied state is already fresh enough. If `age` is zero, the reader always needs a barrier
-    /// that has not started yet.
+    /// Adds a reader. `age` is the maximum age of the state that the reader accepts. Returns `None`
+    /// if the applied state is already fresh enough. If `age` is zero, the reader always needs a
+    /// barrier that has not started yet.
     pub(crate) fn enter(
         self: &Arc<Self>,
         age: Duration,

@@ -107,8 +107,8 @@ pub(super) fn check_group(
     if status.applied != state.slot {
         return Err(SetupError::Core { group, core: status.applied, state: state.slot });
     }
-    // Compare the members only if the log has no entries after the last slot of the state, because
-    // such entries may have changed the membership.
+    // Log entries after the state's last slot may have changed the membership. So compare the
+    // members only if there are no such entries.
     if status.last == state.slot && status.config.nodes != state.config.nodes {
         let (core, state) = (members(&status.config), members(&state.config));
         return Err(SetupError::Membership { group, core, state });

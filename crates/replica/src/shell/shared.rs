@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room};
 
-/// Maximum queue length of the catch-up thread. At this length, the thread refuses requests for
+/// Maximum queue length of the catch-up thread. If the queue is full, the shell drops requests for
 /// snapshot pieces, and the requesting nodes must ask again. The limit does not apply to other
 /// kinds of jobs.
 const CATCHUPS_MAX: usize = 1_024;

@@ -14,8 +14,8 @@ use crate::{Applier, Host};
 
 type ThreadBody = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
-/// A [`Shell`] that is prepared but not started. This intermediate step breaks a cycle: the
-/// transport needs the shell to deliver packets, and the shell needs the transport to send packets.
+/// A [`Shell`] that is prepared but not started. This intermediate step breaks a cyclic dependency:
+/// the transport delivers packets to the shell, and the shell sends packets through the transport.
 #[derive(Debug)]
 pub struct Prepared {
     shared: Arc<Shared>,

@@ -85,8 +85,9 @@ impl Waiters {
         ProposalId::new(self.node, self.epoch, self.counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Registers a client that waits for an answer from a group. Returns `None` if `1 + others`
-    /// more clients would exceed the limit on waiting clients.
+    /// Registers a client that waits for an answer from a group. The number of waiting clients is
+    /// limited. Returns `None` if there is not enough room for this client plus `others` further
+    /// clients.
     pub(crate) fn wait<T: Outcome>(
         self: &Arc<Self>,
         group: GroupId,

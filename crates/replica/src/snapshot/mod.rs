@@ -12,8 +12,8 @@
 //! With each request, a receiver sends the prefix that it has stored. A *source* (a sending node)
 //! continues the transfer only if its own snapshot starts with the same bytes. So the source that
 //! sent the stored pieces can continue, even after a restart. Another source can continue if it has
-//! an identical checkpoint. If a source does not remember sending the stored pieces, it first reads
-//! them from its own disk to verify the prefix.
+//! an identical checkpoint. If a source does not remember that it has sent these pieces, it first
+//! verifies the prefix: it reads the same number of pieces from its own disk.
 //!
 //! Replicas take their checkpoints at different slots, so another source rarely has an identical
 //! checkpoint. If no source has an identical checkpoint, the transfer starts again. A source can
@@ -47,8 +47,8 @@ pub(crate) const PIECES_INFLIGHT_MAX: u64 = 8;
 /// Maximum number of bytes that a fetch has requested, but not stored yet. If a single piece is
 /// longer than this limit, the fetch requests one piece at a time.
 pub(crate) const BYTES_INFLIGHT_MAX: usize = 4 << 20;
-/// Maximum number of bytes that the server reads in one step while it verifies a prefix. Verifying
-/// means checking that the receiver's stored pieces belong to the server's own snapshot.
+/// A source must verify that the receiver's stored pieces belong to the source's own snapshot. For
+/// this check, the source reads about this many bytes in each step.
 pub(crate) const REPLAY_BYTES: usize = 8 << 20;
 
 /// Computes the [`SnapshotPrefix`] of successive pieces.

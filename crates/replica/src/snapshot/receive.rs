@@ -1,4 +1,5 @@
-//! Puts a received snapshot together, while the current state stays in use.
+//! Assembles a snapshot from the received pieces. Meanwhile, the replica keeps using its current
+//! state.
 
 use bytes::Bytes;
 use conclave_consensus::{GroupId, Slot};

@@ -111,7 +111,7 @@ impl SnapshotServer {
         self.streams.is_empty()
     }
 
-    /// The fetching nodes, the least recently served first.
+    /// The nodes that are fetching. The least recently served node comes first.
     #[cfg(test)]
     pub(super) fn askers(&self) -> Vec<u64> {
         self.streams.iter().map(|stream| stream.to.0).collect()

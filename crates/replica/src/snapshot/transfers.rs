@@ -13,8 +13,8 @@ use super::{
 };
 use crate::HostInput;
 
-/// Interval at which this node looks for idle fetches by other nodes, and drops the data that it
-/// keeps for these fetches.
+/// This node keeps data for each node that fetches a snapshot from it. At this interval, it drops
+/// the data of idle fetches.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// The snapshots that a node sends and receives, for all of its groups.
@@ -25,9 +25,9 @@ const SWEEP_EVERY: Duration = Duration::from_secs(30);
 ///
 /// Pass on each [`HostEffect`](crate::HostEffect) about pieces: `StorePiece` to
 /// [`store`](Self::store), `ForgetFetch` to [`forget`](Self::forget), and `ServePiece` to
-/// [`ask`](Self::ask). Call [`serve`](Self::serve) at each
-/// [`next_deadline`](Self::next_deadline). Each call sends at most one piece, so other work can run
-/// between two pieces.
+/// [`ask`](Self::ask). Call [`serve`](Self::serve) whenever the time from
+/// [`next_deadline`](Self::next_deadline) is reached. Each call sends at most one piece, so other
+/// work can run between two pieces.
 #[derive(Debug)]
 pub struct SnapshotTransfers {
     piece_bytes: usize,

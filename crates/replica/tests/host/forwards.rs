@@ -17,7 +17,7 @@ fn has_entries(packet: &Packet) -> bool {
     matches!(packet, Packet::Consensus { message, .. } if !message.entries.is_empty())
 }
 
-/// Which replicas a command has reached when the leader dies.
+/// The replicas that have received a command by the time the leader dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reached {
     Nothing,
@@ -164,9 +164,10 @@ fn a_slow_leader_proposes_a_repeated_command_once() {
     }
 }
 
-/// A leader of the previous release does not know *bindings* (see `src/host/in_flight.rs`), so it
-/// cannot recognise a copy of a command. The follower must therefore send each command to such a
-/// leader only once. If no answer arrives, the client must get the error `Unknown` in time.
+/// A leader that runs the previous release cannot recognise a copy of a command, because it does
+/// not support *bindings* (see `src/host/in_flight.rs`). The follower must therefore send each
+/// command to such a leader only once. If no answer arrives, the client must get the error
+/// `Unknown` in time.
 #[test]
 fn commands_sent_to_a_leader_of_the_previous_release_are_never_sent_again() {
     for seed in 0..10 {

@@ -13,9 +13,9 @@ use crate::fixture::{Fixture, GROUP, proposal, propose, role};
 
 const GATHER_FOR: Duration = Duration::from_millis(5);
 
-/// Returns a leader that has just proposed its second command. `round` is how long its first
-/// command took to replicate. The host gathers further commands into a batch if at least
-/// `groups_min` groups are busy.
+/// Returns a leader that has just proposed its second command. `round` is the time that the
+/// replication of the first command took. The host gathers further commands into a batch if at
+/// least `groups_min` groups are busy.
 fn leader(groups_min: usize, round: Duration) -> Fixture {
     let config = HostConfig {
         gather_for: GATHER_FOR,

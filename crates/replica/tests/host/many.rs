@@ -94,8 +94,8 @@ fn a_sleeping_group_accepts_proposals() {
 }
 
 /// After a long sleep, the host must report all live nodes to the core before the core's next step.
-/// If the host reported one node at a time, the leader would at first know only two live nodes,
-/// including its own. Two of five are not a quorum, so the leader would step down.
+/// If the host reported one node per step, the leader would at first know only two live nodes: its
+/// own node and the reported one. Two of five are not a quorum, so the leader would step down.
 #[test]
 fn a_group_of_five_keeps_its_leader_when_it_is_woken_after_a_long_sleep() {
     const FEW: u64 = 10;

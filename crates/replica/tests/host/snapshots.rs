@@ -341,8 +341,8 @@ fn silent_sources_get_little_time_to_save_little_data() {
     assert!(pulls(&effects).contains(&(30, it.fetch + 1, 0, 0)), "{effects:?}");
 }
 
-/// Node 20 has sent eight pieces and falls silent. It would take eight seconds to fetch these
-/// pieces again. Node 30 has a different snapshot.
+/// Returns a fetch in which node 20 has sent eight pieces and has then stopped answering. It would
+/// take eight seconds to fetch these pieces again. Node 30 has a different snapshot.
 fn hoping() -> Fetching {
     let mut it = Fetching::from(&[2, 3]);
     let body = Bytes::from(vec![0; 16 << 20]);

@@ -279,8 +279,8 @@ pub(crate) fn setup(
     };
     let timing =
         Timing { heartbeat: Duration::from_millis(40), election: Duration::from_millis(400) };
-    // The apply window is small on purpose: the core must often wait until the host reports applied
-    // entries.
+    // `apply_window_entries` is small on purpose, so that the core often has to wait until the host
+    // reports applied entries.
     let settings = Settings { timing, apply_window_entries: 2, priority: 1, ..Settings::default() };
     let core = Raft::new(boot, settings).unwrap();
     GroupSetup { group, core: Box::new(core), machine: Box::new(Sum::default()), state }

@@ -261,8 +261,8 @@ async fn a_thousand_groups_leave_nothing_behind() {
     assert_eq!(format!("{:?}", node.handle), before);
     assert_eq!(node.log.groups(), [GROUP]);
     for mut role in roles {
-        // The loop ends when the sender of the channel `role` is dropped, that is, when all threads
-        // have released the group.
+        // When all threads have released the group, the sender of the channel `role` is dropped.
+        // This ends the `while` loop.
         while within(role.changed()).await.is_ok() {}
     }
     let all: BTreeSet<GroupId> = [GROUP].into();

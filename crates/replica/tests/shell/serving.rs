@@ -15,7 +15,8 @@ async fn every_node_proposes_and_reads() {
     for round in 1..=5 {
         for node in &nodes {
             sum += round;
-            // Any node accepts the proposal. While there is no leader, the host keeps the proposal.
+            // Every node accepts proposals. If there is no leader yet, the proposal waits in the
+            // host.
             assert_eq!(add(&node.handle, round).await, Ok(sum));
             within(node.handle.read_barrier(GROUP)).await.unwrap();
         }

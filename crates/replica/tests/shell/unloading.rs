@@ -193,7 +193,8 @@ async fn an_idle_group_shortens_its_log_unless_a_member_is_missing() {
             let setup = GroupSetup { machine, ..setup(group, id, ReplicaId(id), &members) };
             within(node.handle.add_group(setup)).await.unwrap();
         }
-        // A write can fail during an election. The test needs only a long log.
+        // A write can fail during an election. Ignore such failures, because the test only needs
+        // the log to become long.
         within(async {
             while nodes[0].handle.applied(group) < Slot(200) {
                 if add_to(&nodes[0].handle, group, 1).await.is_err() {
