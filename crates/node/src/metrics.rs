@@ -1,8 +1,8 @@
 //! Collects the metrics for `/metrics`, and writes them under etcd's names in Prometheus' text
 //! format.
 //!
-//! The services update [`Metrics`]. The node creates [`BackendMetrics`] on request. Each update is
-//! a relaxed atomic addition, so it never blocks.
+//! The services update [`Metrics`]. Each update is a relaxed atomic addition, so it never blocks.
+//! The node creates [`BackendMetrics`] on request.
 
 mod quantiles;
 
@@ -100,7 +100,7 @@ static CALL_BOUNDS: [u64; 11] = {
     }
     bounds
 };
-/// etcd's bounds for the times to live of leases: 1 s to 97 days, in seconds.
+/// etcd's bounds for lease TTLs: 1 s to 97 days. These bounds are in seconds.
 static TTL_BOUNDS: [u64; 24] = doubling(1);
 
 /// A distribution of durations. By default, a distribution has etcd's bounds for disk operations.
@@ -146,7 +146,7 @@ impl Default for HistogramSnapshot {
     }
 }
 
-/// A distribution of the times to live of leases.
+/// A distribution of lease TTLs.
 #[derive(Debug)]
 pub struct TtlHistogram(Buckets);
 
@@ -189,7 +189,7 @@ pub struct LeaseMetrics {
     pub ended: u64,
     /// Number of renewals that this member has answered as the leader.
     pub renewed: u64,
-    /// The times to live of the granted leases.
+    /// The TTLs of the granted leases.
     pub ttl: TtlSnapshot,
 }
 
@@ -278,15 +278,15 @@ pub struct StoresMetrics {
     pub size_bytes: u64,
     /// Total number of new revisions in all stores, as counted by this member since it started.
     pub revisions: u64,
-    /// Number of replicas that this member, as a store's leader, has removed because their data was
-    /// wrong.
+    /// Number of replicas that this member has removed because their data was wrong. A member does
+    /// this only for stores that it leads.
     pub wrong_replicas: u64,
     /// Number of writes that this member has *paced* because their store was busy. A paced write
     /// waits if its store already has too many writes in flight. Unlike the other numbers, this
     /// number includes the store `default`.
     pub paced_writes: u64,
-    /// Back-ups by this member, or `None` if it makes no back-ups. For every store, all writes
-    /// before the time `saved_at` are in a back-up.
+    /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups contain all writes
+    /// from before the time `saved_at`. This holds for every store.
     pub backups: Option<BackupMetrics>,
     /// Metrics for each store separately. The list contains only a limited number of stores.
     pub named: Vec<StoreMetrics>,

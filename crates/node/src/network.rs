@@ -40,8 +40,8 @@ pub(crate) struct Network {
 /// A stand-in for the real [`Doorkeeper`], which decides which nodes can connect.
 ///
 /// The transport needs a doorkeeper before it binds its ports. But the real one needs the data
-/// directory, which the node opens later. So the node gives the transport this stand-in, which
-/// forwards to the real doorkeeper as soon as the node has set it.
+/// directory, which the node opens later. So the node gives this stand-in to the transport. After
+/// the node has set the real doorkeeper, the stand-in forwards calls to it.
 #[derive(Debug, Default)]
 struct DeferredDoorkeeper {
     real: OnceLock<Arc<dyn Doorkeeper>>,
@@ -50,7 +50,7 @@ struct DeferredDoorkeeper {
     forwarded: Mutex<Option<Forwarded>>,
 }
 
-/// Passes packets from peers to the `Shell`, the threads that run the groups. Drops packets that
+/// Passes packets from peers to the `Shell`, whose threads run the groups. Drops packets that
 /// arrive before the shell runs.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredInbound(OnceLock<Arc<dyn Inbound>>);
@@ -110,7 +110,8 @@ impl Network {
         Ok(Self { transport, since, version_max, doorkeeper, thread })
     }
 
-    /// Sets the doorkeeper, which decides which nodes can connect, and starts to answer peers.
+    /// Sets the doorkeeper, and starts to answer peers. The doorkeeper decides which nodes can
+    /// connect.
     pub(crate) fn open(&self, doorkeeper: Arc<dyn Doorkeeper>) -> Arc<DeferredInbound> {
         // `set` cannot fail, because this function is called only once.
         let _ = self.doorkeeper.real.set(doorkeeper);

@@ -92,8 +92,8 @@ fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
     wrong.for_data_dir(data_dir).into()
 }
 
-/// Replaces a member whose data is wrong with a new replica. The old data is deleted only after the
-/// other members have agreed to the replacement.
+/// Lets this member rejoin as a new replica, because its data is wrong. The old data is deleted
+/// only after the other members have agreed to the replacement.
 async fn rebuild(
     config: &Config,
     stored: &StoredMember,
@@ -163,8 +163,8 @@ impl Node {
     async fn begin(config: &Config) -> Result<Self, NodeError> {
         let stored = StoredMember::find(&config.data_dir, config)?;
         // Bind the ports before creating the data directory. If binding fails, the operator may
-        // need to correct some flags, and the node ignores changes to those flags once the
-        // directory exists.
+        // need to correct some flags. But after the directory is created, the node ignores changes
+        // to those flags.
         let listeners = Listeners::bind(config)?;
         let peering = Arc::new(Peering::new(config)?);
         if stored.is_none() {
@@ -176,7 +176,8 @@ impl Node {
             }
             Some(stored) => prepare_restart(config, stored, &peering).await?,
             None if config.rejoin => {
-                // Check the ports and the directory before the cluster changes.
+                // Check the ports and the directory before `rejoin` changes the cluster's
+                // membership.
                 let founding = identity::bootstrap(config)?;
                 drop(Network::listen(config, &founding, &peering).await?);
                 DataDir::check_new_member(config)?;
@@ -228,8 +229,8 @@ impl Node {
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = comparison::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {
-                    // Halt the node even if it cannot record that its data is wrong. The next start
-                    // still detects the wrong data, from the alarm in the replicated state.
+                    // Halt the node even if it cannot record that its data is wrong. At the next
+                    // start, the alarm in the replicated state still shows that the data is wrong.
                     tracing::error!(%error, "cannot record that the data is wrong");
                 }
                 wrong_data(has_rejoin, self.data_dir.path())

@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// configuration. A lower limit causes a warning.
 pub const RECOMMENDED_LIMIT: u64 = 4096;
 
-/// Soft limit to use if the system refuses to raise the soft limit to the hard limit. macOS refuses
-/// this if the hard limit is "unlimited".
+/// Fallback value for the soft limit. It applies if the system refuses to raise the soft limit to
+/// the hard limit. macOS refuses this if the hard limit is "unlimited".
 const PORTABLE_LIMIT: u64 = 10_240;
 
 /// File descriptors reserved for peer connections. This number is also the maximum number of

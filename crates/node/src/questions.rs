@@ -39,8 +39,8 @@ pub(crate) trait StoreAnswerer: fmt::Debug + Send + Sync {
         runtime: &Handle,
     ) -> Option<Responder>;
 
-    /// Starts a task on `runtime` that answers a request from a store's leader during a comparison
-    /// of the store's replicas.
+    /// Starts a task on `runtime` that answers the request. A store's leader sends such requests
+    /// while it compares the store's replicas.
     fn answer_comparison(
         self: Arc<Self>,
         question: comparison::Question,

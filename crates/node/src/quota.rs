@@ -20,17 +20,17 @@ use crate::{
 /// Interval at which the leader checks the size of the store. A full store accepts writes until the
 /// next check.
 const TICK: Duration = Duration::from_millis(100);
-/// Number of consecutive checks that find the store unchanged before the leader pauses its checks.
-/// The pause ends with the next change, or after [`QUIET_MAX`]. This saves the work of checking
-/// thousands of idle stores.
+/// The leader pauses its checks after this many consecutive checks have found no change in the
+/// store. The pause ends with the next change, or after [`QUIET_MAX`]. This saves the work of
+/// checking thousands of idle stores.
 const QUIET_CHECKS: u32 = 10;
 /// Maximum time between two checks of an idle store.
 const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Pause after the leader fails to raise or end the alarm for a full store, or to raise the feature
-/// level that alarms need.
+/// Pause after a failed step of the leader. Such a step raises or ends the alarm for a full store,
+/// or raises the feature level that alarms need.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Usage of the quota, in percent, above which the leader raises the store's feature level so that
-/// alarms are allowed.
+/// If a store uses more than this percentage of its quota, the leader raises the store's feature
+/// level so that alarms are allowed.
 const ALMOST_FULL_PERCENT: u64 = 80;
 /// The default quota, as in etcd.
 const DEFAULT_BYTES: u64 = 2 << 30;
@@ -97,10 +97,11 @@ impl Enforcement {
         while self.group.lead_once(lead).await {}
     }
 
-    /// Enforces the quota during one ballot, which is the period in which this member leads.
+    /// Enforces the quota for as long as this member leads in `ballot`.
     async fn lead(&self, ballot: Ballot, quota_bytes: u64, started_bytes: Option<u64>) {
-        // Do not wait for anything before the first check. The keeper treats all data at this
-        // check as old data, and exempts the store if there is too much of it.
+        // Do not wait for anything before the first check. The keeper assumes that all data at the
+        // first check was written before this member became the leader. If there is too much data,
+        // the keeper exempts the store from the quota.
         let mut keeper = QuotaKeeper::new(quota_bytes, self.allows_exemption(), started_bytes);
         let advances = Arc::new(Advances::default());
         self.group.reader.observe(&(Arc::clone(&advances) as Arc<dyn RevisionObserver>));
@@ -110,8 +111,9 @@ impl Enforcement {
             let usage = self.group.reader.usage();
             let duty = keeper.next(&usage);
             let is_exemption = keeper.is_exemption(&usage);
-            // Ask the members before an exemption has any effect, and again before it is final. The
-            // members with the record may have been down at the first check.
+            // Ask the members whether they have recorded that the default quota applies. Ask before
+            // an exemption from the quota has any effect. Ask again before the exemption is final,
+            // because the members with the record may have been down the first time.
             let must_ask = is_exemption && (last.is_none() || duty == QuotaDuty::Exempt);
             if must_ask && self.features.has_default_quota().await {
                 keeper = QuotaKeeper::new(quota_bytes, false, started_bytes);
@@ -192,16 +194,18 @@ impl Enforcement {
         self.group.reader.feature_level() >= Feature::Alarms.level()
     }
 
-    /// Whether a large store can be exempt from this quota. Only the store `default` can come from
-    /// a version without quotas, and a quota that the operator has set always applies.
+    /// Whether a large store can be exempt from this quota. Only the store `default` can be exempt,
+    /// because only this store can come from a version without quotas. If the operator has set the
+    /// quota, it always applies.
     fn allows_exemption(&self) -> bool {
         self.quota == Quota::Default && self.group.id() == DATA
     }
 
-    /// Whether the members must now record the default quota. They do this before the store exceeds
-    /// the quota, because the leader can change at any time. Until alarms are allowed, the cluster
-    /// can return to a version without quotas. So only [`allow_alarms`](Self::allow_alarms) records
-    /// the quota early in that case.
+    /// Whether the members must now record that the default quota applies. They record this early,
+    /// before the store exceeds the quota, because the leader can change at any time. But while
+    /// alarms are not allowed yet, the cluster can still return to a version without quotas. So
+    /// during that time, only [`allow_alarms`](Self::allow_alarms) makes the members record it
+    /// early.
     fn must_record(&self, usage: &Usage, quota_bytes: u64) -> bool {
         let is_due = usage.size_bytes > quota_bytes
             || (is_almost_full(usage.size_bytes, quota_bytes) && self.allows_alarms());
@@ -217,8 +221,9 @@ impl Enforcement {
         }
     }
 
-    /// Raises the feature level so that alarms are allowed. If a member does not answer, the store
-    /// can outgrow its quota. So the other members then record the quota, if `quota_applies`.
+    /// Raises the feature level so that alarms are allowed. This fails if a member does not answer,
+    /// and the store can then grow beyond its quota. In that case, if `quota_applies` is true, the
+    /// other members record that the default quota applies.
     async fn allow_alarms(&self, quota_applies: bool) -> Result<(), FeatureError> {
         let allowed = self.features.require(Feature::Alarms).await;
         if quota_applies && matches!(allowed, Err(FeatureError::NoAnswer(_))) {
@@ -238,8 +243,8 @@ impl Enforcement {
         self.propose(ballot, command::raise_alarm(&alarm)).await
     }
 
-    /// Ends the alarms of the quota, including the alarms that earlier leaders raised. Returns
-    /// whether all of them have ended.
+    /// Ends all alarms that were raised because of the quota, including those of earlier leaders.
+    /// Returns whether all of them have ended.
     async fn end(&self, ballot: Ballot) -> bool {
         for alarm in self.group.reader.alarms().iter().filter(|alarm| alarm.by_quota) {
             if !self.propose(ballot, command::end_alarm(alarm)).await {

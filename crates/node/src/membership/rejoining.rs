@@ -37,8 +37,8 @@ use crate::{
 /// Maximum time for all attempts, in election timeouts. The other members must first notice that
 /// the old replica is gone, and the leader can fail in the meantime.
 const REJOIN_TIMEOUT_ELECTIONS: u32 = 10;
-/// Maximum time for one attempt, in election timeouts. A change that has begun continues after this
-/// time, and the next attempt finds the result.
+/// Maximum time for one attempt, in election timeouts. If the membership change has already begun,
+/// it continues even after the attempt times out. The next attempt then finds the result.
 const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
 
 /// Replaces the lost replica of this member with a new one.
@@ -141,7 +141,7 @@ impl PeerAdmission {
 }
 
 impl Members {
-    /// Replaces a member that lost its disk with a new member at the same addresses. If the old
+    /// Replaces a member that has lost its disk. The new member has the same addresses. If the old
     /// member was a voter or a future voter, the new member will become a voter.
     pub(super) async fn replace(
         &self,

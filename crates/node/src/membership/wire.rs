@@ -9,9 +9,9 @@ use crate::{
 };
 
 /// A request from one member to another. A request that contains no membership change asks for the
-/// receiver's name and addresses. Requests about other subjects have other message types with
-/// different field numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for requests to
-/// mark a store as deleted or restored (a *seal*).
+/// receiver's name and addresses. Other requests have their own message types, which use other
+/// field numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for seals. A request about
+/// a *seal* marks a store as deleted or restored.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Question {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 6")]

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 /// Length of a counting period. A write counts in its own period and in the next period.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A store is busy if it has at least this many times as many writes as another store. Stores with
-/// a similar load delay each other equally, so pacing would only lower their throughput.
+/// A store is busy if it has at least `BUSY_FACTOR` times as many writes as another store. Stores
+/// with a similar load delay each other equally, so pacing would only lower their throughput.
 const BUSY_FACTOR: usize = 8;
 
 /// The recent writes of the stores that have a replica on this node.
@@ -33,8 +33,8 @@ struct Counts {
     /// Contains only stores with recent writes.
     stores: HashMap<GroupId, Writes>,
     /// The store with the fewest recent writes. `None` if `stores` is empty. The value can be out
-    /// of date if this store has since overtaken another store. The next write of the other store
-    /// corrects the value.
+    /// of date: this store may now have more writes than another store. The next write of the other
+    /// store corrects the value.
     quietest: Option<GroupId>,
 }
 

@@ -1,12 +1,13 @@
 //! Decides how many writes of a busy store can be in flight.
 //!
 //! No fixed number is right for all clusters: a slow network needs many writes in flight, and a
-//! small machine needs few. So the limit follows the duration of the writes. The fastest write
+//! small machine needs few. So the limit depends on how long the writes take. The fastest write
 //! shows how long a write takes without a queue. The limit rises while writes take at most
 //! [`SLOWDOWN_MAX`] times as long as the fastest write, and falls while they take longer.
 //!
 //! The duration without a queue can change, for example if the leader moves to a distant node. So
-//! the limit regularly restarts at its lowest value, and measures the fastest write again.
+//! the limit regularly *restarts*: it returns to its lowest value, and the fastest write is
+//! measured again.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 pub(super) const IN_FLIGHT_MIN: usize = 8;
 /// Time between two restarts of the limit.
 pub(super) const RESTART_EVERY: Duration = Duration::from_secs(20);
-/// A write can raise the limit only if it takes at most this many times as long as the fastest
+/// A write can raise the limit only if it takes at most `SLOWDOWN_MAX` times as long as the fastest
 /// write.
 const SLOWDOWN_MAX: u32 = 3;
 /// Number of writes that are needed to change the limit by one. The effect of a change shows only
@@ -33,8 +34,8 @@ pub(super) struct Limit {
 }
 
 /// The time of the next restart. It comes from the wall clock, so that all members restart their
-/// limits together. Otherwise, a member would measure its fastest write while this write waits
-/// behind the many writes of the other members.
+/// limits together. Otherwise, even the fastest write of a member would wait behind the many writes
+/// of the other members, and the measured duration would be too long.
 pub(super) fn next_restart() -> Instant {
     Instant::now() + until_restart(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

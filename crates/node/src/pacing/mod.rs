@@ -1,4 +1,4 @@
-//! Keeps the writes of a busy store from delaying the writes of quiet stores.
+//! Prevents a busy store's writes from delaying the writes of quiet stores.
 //!
 //! All stores of a node share the log, the connections and the threads. If a store has hundreds of
 //! writes in flight, a write of another store waits behind them at each of these shared resources.
@@ -174,7 +174,8 @@ mod tests {
             let (delay, free_at) = (Mutex::new(delay), Mutex::new(Instant::now()));
             let cluster = Arc::new(Self { work, delay, free_at, answered: AtomicUsize::new(0) });
             let pacer = Arc::new(Pacer::new());
-            // The result must not depend on the wall clock.
+            // Set the time of the first restart here, so that the test does not depend on the wall
+            // clock.
             pacer.state.lock().limit = Limit::new(Instant::now() + RESTART_EVERY / 2);
             for _ in 0..512 {
                 let (cluster, pacer) = (Arc::clone(&cluster), Arc::clone(&pacer));
@@ -185,9 +186,9 @@ mod tests {
             cluster
         }
 
-        /// Waits until the limit has restarted, and then writes without a pacer for as long as the
-        /// time between two restarts. Returns the longest of these writes, and the rate of all
-        /// writes per second.
+        /// Waits until the limit has restarted. Then sends writes that bypass the pacer, for the
+        /// duration `RESTART_EVERY`. Returns the duration of the slowest of these writes, and the
+        /// cluster's total number of writes per second.
         async fn measure(&self) -> (Duration, usize) {
             sleep(RESTART_EVERY).await;
             let (began, before) = (Instant::now(), self.answered.load(Ordering::Relaxed));
@@ -212,8 +213,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_network_hardly_reduces_the_rate() {
-        // The cluster can do 1,000 writes per second. With the lowest limit, the rates would be 160
-        // and 80.
+        // The cluster can do 1,000 writes per second. If the limit stayed at its lowest value, the
+        // rate would be 160 with the first delay and 80 with the second.
         for (delay, rate_min) in [(50 * MS, 950), (3 * IN_FLIGHT_FOR, 850)] {
             let (_, rate) = Cluster::under_load(MS, delay).measure().await;
             assert!(rate >= rate_min, "{rate} writes per second with a delay of {delay:?}");

@@ -1,4 +1,5 @@
-//! Decides what each listening address for members accepts: plain text, TLS, or both.
+//! Decides whether an address accepts plain text, TLS, or both. This concerns the addresses at
+//! which this member listens for other members.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -126,7 +127,7 @@ mod tests {
         assert_eq!(reachable, [(1, true), (2, false)]);
     }
 
-    /// Returns the warnings about listening addresses that a member logs at its start.
+    /// Returns the warnings that a starting member logs about its listening addresses.
     fn warnings(urls: &str, tls: &Tls) -> String {
         let log = tempfile::NamedTempFile::new().unwrap();
         let writer = std::sync::Mutex::new(log.reopen().unwrap());

@@ -10,8 +10,8 @@
 //! 2. The peer addresses in the registry change to `https`.
 //! 3. The members stop listening for plain text.
 //!
-//! After step 3, a member uses TLS even for addresses without `https`, because such old addresses
-//! can remain in its data directory or at other members.
+//! After step 3, a member uses TLS even when it connects to an address without `https`. This is
+//! necessary because such old addresses can remain in its data directory or on other members.
 //!
 //! A handshake computes signatures, which takes up to a millisecond. Handshakes run on a separate
 //! thread, so that many new connections do not delay heartbeats.
@@ -120,8 +120,8 @@ impl Peering {
             };
             let settings = ClientSettings {
                 key_pair: dialing,
-                // Nobody can verify certificates that the members have generated themselves. With
-                // such certificates, this member accepts every server.
+                // Nobody can verify certificates that the members have generated themselves. So if
+                // this member uses such a certificate, it accepts every server.
                 servers: (!tls.is_made()).then(trust),
                 // With DNS discovery and without a configured CA, each certificate must contain the
                 // discovery domain instead of the host name. So all members can share one public
@@ -246,7 +246,8 @@ impl Peering {
     }
 }
 
-/// Performs a handshake on another thread. The handshake ends if the caller drops this future.
+/// Performs a handshake on another thread. The handshake is aborted if the caller drops this
+/// future.
 async fn run_handshake<T: Send + 'static>(
     thread: &Thread,
     handshake: impl Future<Output = Result<T, Failure>> + Send + 'static,
@@ -260,7 +261,7 @@ async fn run_handshake<T: Send + 'static>(
     }
 }
 
-/// Moves a connection from the runtime of the handshake to the current runtime.
+/// Moves a connection from the handshake thread's runtime to the current runtime.
 fn register(stream: &mut TcpStream) -> io::Result<()> {
     // A TCP stream cannot leave the runtime that created it. So duplicate its file descriptor, and
     // create a new stream in the current runtime.

@@ -20,8 +20,8 @@ use crate::dns;
 /// Maximum number of successful lookups to remember. A cluster has far fewer members.
 const KNOWN_MAX: usize = 256;
 
-/// An IP address, and the host names of a certificate that this member has accepted from that
-/// address.
+/// The IP address of a peer whose certificate this member has accepted, and the host names in that
+/// certificate.
 type Known = (IpAddr, Vec<String>);
 
 /// The cache of successful lookups. Each entry has a member's IP address, and the host names from
