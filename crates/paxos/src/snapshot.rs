@@ -101,9 +101,9 @@ impl Paxos {
         self.outbox.push(Effect::InstallSnapshot { mark, meta: Box::new(meta) });
     }
 
-    /// Returns the ballot that a snapshot up to `slot` must carry, so that the durable log keeps
-    /// the entries above `slot`. If the log has no entry at `slot`, first writes a placeholder
-    /// entry there.
+    /// Returns the ballot for a snapshot that ends at `slot`. With this ballot, the durable log
+    /// keeps the entries above `slot`. If the log has such entries but has no entry at `slot`, this
+    /// function first writes a filler entry there.
     fn keep_suffix(&mut self, slot: Slot) -> Ballot {
         if let Some(ballot) = self.log.ballot_at(slot) {
             return ballot;
@@ -165,8 +165,8 @@ impl Paxos {
         live.map(move |peer| peer.needs(first))
     }
 
-    /// Removes the entries below a slot from the log. The newest checkpoint must contain all
-    /// entries before this slot.
+    /// Cuts the log below slot `start`. The newest checkpoint must contain all entries before
+    /// `start`.
     pub(crate) fn cut_below(&mut self, start: Slot) {
         if start > self.log.first() {
             self.log.cut_below(start);

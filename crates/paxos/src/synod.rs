@@ -41,10 +41,10 @@
 //! # From here to a log
 //!
 //! Multi-Paxos runs one Synod per slot, but runs the first phase only one time, for all slots
-//! together. The log keeps a single [`Promise`] for all its slots, and the last acceptance of each
-//! slot. A new leader collects [`Reports`] for each slot that might be undecided. [`Acceptor`] and
-//! [`Proposer`] combine the same parts for one slot. `examples/synod.rs` shows two concurrent
-//! proposers.
+//! together. All slots of the log share a single [`Promise`]. For each slot, the log keeps the last
+//! acceptance. A new leader collects [`Reports`] for each slot that might be undecided.
+//! [`Acceptor`] and [`Proposer`] combine the same parts for one slot. `examples/synod.rs` shows two
+//! concurrent proposers.
 
 use std::collections::BTreeSet;
 

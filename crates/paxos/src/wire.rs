@@ -2,11 +2,11 @@
 //! part, see [`conclave_consensus::Message`].
 //!
 //! A head is a protobuf message of at most [`HEAD_BYTES_MAX`] bytes. Later versions can add fields,
-//! and readers skip fields that they do not know. To read the head, a reader must support at least
-//! the format version in the field `version`.
+//! and readers skip fields that they do not know. The field `version` holds the lowest format
+//! version that a reader must support to read the head.
 //!
-//! The most frequent messages are encoded as [a few numbers](conclave_consensus::Head::Numbers)
-//! instead.
+//! The heads of the most frequent messages do not use protobuf. They are encoded as [a few
+//! numbers](conclave_consensus::Head::Numbers).
 
 use conclave_consensus::{
     Ballot, Class, Entries, Entry, HEAD_NUMBERS, Kind, Membership, Message, ReplicaId, Slot,
@@ -64,8 +64,8 @@ impl From<WireBallot> for Ballot {
     }
 }
 
-/// The content of a message. Besides the body, the message's head contains the sender's promised
-/// ballot. For a leader or a candidate, that is its own ballot.
+/// The content of a message. The head of a message contains this body and the ballot that the
+/// sender has promised. A leader or a candidate has promised its own ballot.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Body {
     /// A heartbeat of a leader, of a candidate, or of a replica that searches for a leader.
@@ -89,7 +89,7 @@ pub(crate) enum Body {
     /// that has ended.
     #[prost(message, tag = "9")]
     Nack(Nack),
-    /// Asks for the chosen entries at a slot and all later slots.
+    /// Asks for the chosen entries, starting at a given slot.
     #[prost(message, tag = "10")]
     Ask(Ask),
     /// Chosen entries, as the answer to [`Ask`].
@@ -158,8 +158,8 @@ pub(crate) struct BeatReply {
     /// Whether the sender would promise a ballot to the replica that sent the heartbeat.
     #[prost(bool, tag = "2")]
     pub(crate) free: bool,
-    /// The sender has accepted every slot up to this one in the leader's ballot, or knows that the
-    /// slot is chosen. The entries might not be durable yet.
+    /// For every slot up to this one, the sender has accepted an entry in the leader's ballot, or
+    /// knows that the slot is chosen. The entries might not be durable yet.
     #[prost(uint64, tag = "3")]
     pub(crate) received: u64,
     /// The last slot that the sender knows to be chosen. The sender has durably recorded every
@@ -169,8 +169,8 @@ pub(crate) struct BeatReply {
     #[prost(uint32, tag = "5")]
     pub(crate) priority: u32,
     /// Whether this message answers a replica that searches for a leader. The round number alone
-    /// does not show this, because a replica numbers its search rounds and its rounds as leader
-    /// separately.
+    /// does not show this, because a replica uses one sequence of numbers when it searches and
+    /// another when it leads.
     #[prost(bool, tag = "6")]
     pub(crate) search: bool,
     /// Whether the sender has obeyed the leader's request to sleep.
@@ -182,9 +182,10 @@ pub(crate) struct BeatReply {
 pub(crate) struct Prepare {
     #[prost(uint64, tag = "1")]
     pub(crate) from: u64,
-    /// In a leadership transfer, the ballot of the old leader. The receiver then promises the
-    /// candidate's ballot at once, even if it still hears from the old leader. This does not apply
-    /// if the receiver has promised a ballot above the old leader's.
+    /// In a leadership transfer, the ballot of the old leader. If this field is set, the receiver
+    /// promises the candidate's ballot at once, even if the receiver still hears from the old
+    /// leader. The receiver ignores this field if it has promised a higher ballot than the old
+    /// leader's ballot.
     ///
     /// Do not use field number 2, because an earlier version used it.
     #[prost(message, optional, tag = "3")]
@@ -202,8 +203,8 @@ pub(crate) struct Promise {
     /// a later slot.
     #[prost(bool, tag = "3")]
     pub(crate) done: bool,
-    /// The replica durably holds every slot up to this one and knows it to be chosen. The pages of
-    /// the promise do not contain these slots.
+    /// The sender durably holds all slots up to this one, and knows that they are chosen. The pages
+    /// of the promise do not contain these slots.
     #[prost(uint64, tag = "4")]
     pub(crate) chosen: u64,
 }
@@ -279,8 +280,8 @@ pub(crate) struct SnapshotOffer {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct TakeOver {
-    /// The last slot that the leader knows to be chosen. It shows the receiver whether a new
-    /// configuration is in force.
+    /// The last slot that the leader knows to be chosen. From this slot number, the receiver learns
+    /// whether a new configuration is in force.
     #[prost(uint64, tag = "1")]
     pub(crate) chosen: u64,
 }

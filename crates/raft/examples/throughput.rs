@@ -1,5 +1,5 @@
-//! Measures how many entries per second three replicas can replicate and apply if they run in one
-//! thread, without a disk or a network.
+//! Measures how many entries a group of three replicas can replicate and apply per second. The
+//! replicas run in one thread, without a disk or a network.
 //!
 //! `cargo run --release -p conclave-raft --example throughput`
 

@@ -25,8 +25,8 @@ use crate::{
     wire::{self, Body},
 };
 
-/// The reason why a replica cannot start. `Meta` and all variants listed after it mean that the
-/// disk has lost or changed data.
+/// The reason why a replica cannot start. The variant `Meta` and all later variants indicate that
+/// the disk has lost or changed data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// A setting is out of bounds.
@@ -106,8 +106,8 @@ pub(crate) struct Leader {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. The value is
-    /// the configured priority, because the priority in `settings` is then 0.
+    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
+    /// time, the priority in `settings` is 0, and this field saves the configured priority.
     yielded_priority: Option<u8>,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -127,9 +127,9 @@ pub struct Raft {
     /// The end of the lease promise that `meta` records. The leader's heartbeats renew the promise.
     pub(crate) promised_until: Time,
     pub(crate) election_due: Time,
-    /// Whether a candidate with a shorter log has asked for this replica's vote since the last
-    /// message from a leader. If so, this replica may be the only one that can win an election. So
-    /// it is allowed to start an election even as a learner.
+    /// Whether a candidate with a shorter log has asked for this replica's vote. A message from a
+    /// leader resets this flag. While the flag is set, this replica is allowed to start an election
+    /// even as a learner, because it might be the only replica that can win.
     pub(crate) called: bool,
     pub(crate) sleep: Sleep,
 

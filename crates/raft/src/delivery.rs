@@ -1,14 +1,15 @@
 //! Delivers committed entries to the state machine, and removes entries from memory.
 //!
 //! The effect `Commit` delivers entries in slot order, as soon as they are committed *and* durable
-//! on this replica. The number of entries that are delivered but not applied yet is limited.
+//! on this replica. The engine limits the number of entries that are delivered but not applied yet.
 //!
 //! Two limits bound the entries in memory:
 //!
-//! - Above `cache_kept_bytes`, the replica releases the entries that it has applied. A leader
-//!   releases them only after every live follower has stored them.
-//! - Above the higher limit `cache_bytes_max`, the replica releases every entry that is committed
-//!   and durable. If it needs such an entry later, it reads the entry back from the log.
+//! - If their total size exceeds `cache_kept_bytes`, the replica releases the entries that it has
+//!   applied. A leader releases them only after every live follower has stored them.
+//! - If their total size exceeds the higher limit `cache_bytes_max`, the replica releases every
+//!   entry that is committed and durable. If it needs such an entry later, it reads the entry back
+//!   from the log.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -74,7 +75,7 @@ impl Raft {
         self.delivery.on_applied(slot)
     }
 
-    /// Releases the oldest entries from memory if they exceed the limits.
+    /// If the total size of the entries in memory exceeds the limits, releases the oldest entries.
     pub(crate) fn release(&mut self) {
         if self.log.bytes() <= self.settings.cache_kept_bytes {
             return;

@@ -2,9 +2,9 @@
 //!
 //! Pre-vote (Ongaro's thesis, section 9.6) and check-quorum (section 6.2) belong together. With
 //! pre-vote, a replica that cannot win an election does not depose the leader. With check-quorum, a
-//! leader steps down if it does not hear from a quorum. Without check-quorum, a leader that has
-//! lost its quorum would continue to lead, and the followers that still hear from it would ignore
-//! all candidates.
+//! leader steps down if it does not hear from a quorum. Without check-quorum, a leader would
+//! continue to lead after it has lost its quorum. Any follower that still heard from this leader
+//! would ignore all candidates.
 
 use std::collections::BTreeSet;
 
@@ -133,8 +133,7 @@ impl Raft {
     /// Handles the end of the election timeout: asks the other voters for pre-votes.
     pub(crate) fn election_timeout(&mut self) {
         if !self.may_campaign() || self.fetch.is_installing() || self.disk_stalls() {
-            // A replica cannot lead if it is not a voter, is installing a snapshot, or has a
-            // hanging disk.
+            // A replica cannot lead while it installs a snapshot or while its disk hangs.
             self.rearm_election();
             return;
         }
@@ -174,8 +173,8 @@ impl Raft {
         }
         let body = Body::Vote(self.candidacy(transfer));
         for to in self.other_voters() {
-            // The request depends on the log and on this replica's own vote, so it waits until both
-            // are durable.
+            // The request depends on the log and on this replica's own vote. So send the request
+            // only after both are durable.
             let message = self.message(to, body);
             #[cfg(feature = "mutants")]
             if Mutant::VoteBeforeDurable.is_on() {

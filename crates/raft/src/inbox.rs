@@ -12,9 +12,9 @@
 //! whose answers count.
 //!
 //! A replica accepts *answers* only from members, from the current leader, and from peers that are
-//! being removed ([`crate::reconfigure`]). An answer from a peer that is being removed counts for
-//! no quorum, and does not depose the leader even if it has a higher term. The transport guarantees
-//! that the sender is authentic.
+//! being removed ([`crate::reconfigure`]). If a peer is being removed, its answers count for no
+//! quorum. They do not depose the leader, even if they contain a higher term. The transport
+//! guarantees that the sender is authentic.
 
 use std::time::Duration;
 
@@ -63,10 +63,10 @@ impl Raft {
                 self.on_pre_vote(from, term, *candidacy);
                 return Ok(());
             }
-            // Ignore candidates while this replica hears from a leader, because the leader's lease
-            // may rely on this replica not voting. The check includes candidates of the current
-            // term (`>=`), because an earlier message may already have raised this replica's term
-            // to the candidate's term.
+            // Ignore candidates while this replica hears from a leader, because a vote could break
+            // the leader's lease. An earlier message may already have raised this replica's term to
+            // the candidate's term. So the check uses `>=`, to include candidates of the current
+            // term.
             Body::Vote(candidacy)
                 if term >= self.meta.term && !candidacy.transfer && self.hears_leader() =>
             {
@@ -179,10 +179,10 @@ impl Raft {
         }
     }
 
-    /// Tells the sender that its term is outdated, which makes a leader step down. Without this
-    /// answer, this replica could be excluded from the group forever. It would refuse the leader's
-    /// messages because of their lower term. And it could win no election, because the other
-    /// replicas still hear from the leader.
+    /// Tells the sender that its term is outdated. If the sender is a leader, it then steps down.
+    /// Without this answer, this replica could be excluded from the group forever. It would refuse
+    /// the leader's messages because of their lower term. And it could win no election, because the
+    /// other replicas still hear from the leader.
     fn on_stale(&mut self, from: ReplicaId, body: &Body) {
         #[cfg(feature = "mutants")]
         if Mutant::StaleTermNotTold.is_on() {

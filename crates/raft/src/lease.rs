@@ -1,5 +1,5 @@
-//! Reads under a lease (thesis, section 6.4.1). Such reads need no message, but they are correct
-//! only if no clock drifts more than the limit that the operator has configured.
+//! Reads under a lease (thesis, section 6.4.1). Such reads need no message. But they are correct
+//! only if the drift of every clock stays within the limit that the operator has configured.
 //! [`Lease`](conclave_consensus::parts::Lease) explains the promises, the clocks and the rules. In
 //! Raft, a replica keeps its lease promise by refusing to vote for other candidates.
 
@@ -8,14 +8,14 @@ use std::time::Duration;
 use crate::core::{Raft, Role};
 
 impl Raft {
-    /// The time for which this replica refuses to vote after a message from a leader: its own
-    /// election timeout or the duration of its lease promise, whichever is longer.
+    /// How long this replica refuses to vote after a message from a leader. This is the maximum of
+    /// two durations: the replica's own election timeout and its lease promise.
     pub(crate) fn vote_refusal_time(&self) -> Duration {
         self.settings.timing.election.max(self.meta.promise)
     }
 
-    /// Promises the leader that this replica votes for no other replica for the time `asked`. The
-    /// answer to the leader waits until the promise is durable.
+    /// Promises the leader that this replica will not vote for another replica. The promise lasts
+    /// for the duration `asked`. The answer to the leader waits until the promise is durable.
     pub(crate) fn promise(&mut self, asked: Duration) {
         let longer = asked > self.meta.promise;
         // The durable record stores how long this replica promises not to vote. Store a shorter

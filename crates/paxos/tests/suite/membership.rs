@@ -185,8 +185,8 @@ fn the_next_leader_leaves_a_joint_configuration() {
     }
 }
 
-/// Replica 1 dies, and no other replica knows that the *stop* is chosen. The stop is the entry that
-/// ends the old configuration. One survivor has already promised a ballot of the next
+/// The *stop* is the entry that ends the old configuration. Only replica 1 knows that the stop is
+/// chosen, and then replica 1 dies. One survivor has already promised a ballot of the next
 /// configuration, so it no longer takes part in the old one.
 #[test]
 fn a_chosen_stop_is_recovered_without_the_replicas_that_knew_it() {
@@ -227,8 +227,8 @@ fn a_chosen_stop_is_recovered_without_the_replicas_that_knew_it() {
 fn a_candidate_without_a_vote_in_its_configuration_gives_up() {
     let mut cluster = led_by_one(PAXOS, 4);
     cluster.reconfigure(replica(1), &[Change::Remove(replica(4))]).unwrap();
-    // Wait until replica 1 leads in the last configuration. At this time, a message with the
-    // entries of earlier configurations is on its way to replica 2.
+    // Wait until replica 1 leads in configuration 2, which completes the change. At this time, a
+    // message with the entries of earlier configurations is on its way to replica 2.
     while !cluster.status(replica(1)).serving || cluster.status(replica(1)).ballot.config < 2 {
         cluster.sync_all();
         assert!(cluster.deliver_at(0));

@@ -79,8 +79,8 @@ pub(crate) fn a_higher_promise_of_a_returning_replica_costs_one_election() {
     rests(&mut cluster);
 }
 
-/// A replica searches for a leader, and then promises another replica's ballot. Late answers to the
-/// search must not make it start an election.
+/// A replica searches for a leader, and then promises another replica's ballot. If answers to the
+/// search arrive after this promise, the first replica must not start an election.
 #[test]
 fn a_replica_starts_no_election_just_after_a_promise() {
     let mut cluster = Cluster::new(PAXOS, 3, 1);
@@ -106,7 +106,7 @@ fn a_replica_starts_no_election_just_after_a_promise() {
 
 /// Replica 5 becomes a candidate, but its disk hangs, which delays its `Prepare`. Meanwhile,
 /// replica 1 becomes the leader in a lower ballot. When the `Prepare` arrives, the other replicas
-/// ignore it and re-elect replica 1.
+/// ignore it. Replica 5 refuses the lower ballot, so replica 1 starts a new election and wins it.
 #[test]
 fn a_late_candidate_does_not_depose_the_leader() {
     let mut cluster = Cluster::new(PAXOS, 5, 1);
@@ -185,7 +185,8 @@ fn the_candidate_promised_first_stays_leader() {
 }
 
 /// Two of five replicas are down, so each of the two candidates needs the other candidate's
-/// promise. The candidate with the lower ballot gives up, and tells its supporter.
+/// promise. The candidate with the lower ballot gives up. It reports this to the replica that has
+/// promised its ballot.
 #[test]
 fn the_higher_ballot_wins_if_two_candidates_need_each_other() {
     let mut cluster = two_stand(&[2, 4]);
@@ -196,8 +197,8 @@ fn the_higher_ballot_wins_if_two_candidates_need_each_other() {
     assert_eq!(cluster.status(replica(5)).ballot.round, 1);
 }
 
-/// The replicas that elected replica 1 have since promised the higher ballot of replica 5. If
-/// replica 1 started another election, replicas 1 and 5 would depose each other again and again.
+/// Replicas 2 and 3 elect replica 1, and later promise the higher ballot of replica 5. If replica 1
+/// started another election, replicas 1 and 5 would depose each other again and again.
 #[test]
 fn a_leader_without_followers_yields_to_a_higher_candidate() {
     let mut cluster = two_stand(&[]);
@@ -223,9 +224,9 @@ fn a_leader_without_followers_yields_to_a_higher_candidate() {
     }
 }
 
-/// One replica refuses the leader's ballot, because it has promised a rival's higher ballot. The
-/// other replicas heard from the leader first, so they do not support the rival. The leader waits
-/// for their answers, and is then re-elected.
+/// Replica 5 is a candidate with a higher ballot than the leader, so it refuses the leader's
+/// ballot. The other replicas heard from the leader first, so they do not support replica 5. The
+/// leader waits for their answers, and is then re-elected.
 #[test]
 fn a_refused_leader_waits_for_the_other_answers() {
     let mut cluster = two_stand(&[]);
@@ -265,8 +266,8 @@ fn refused_leader() -> Cluster {
     cluster
 }
 
-/// The leader is running for re-election. The other replicas do not know this yet, so they still
-/// send it their proposals.
+/// The leader tries to be re-elected. The other replicas do not know this yet, so they still send
+/// their proposals to the leader.
 #[test]
 fn a_reelected_leader_proposes_what_it_received_meanwhile() {
     let mut cluster = refused_leader();
@@ -288,8 +289,8 @@ fn a_leader_that_fails_reelection_drops_waiting_proposals() {
 }
 
 /// Before an election, a replica asks the other replicas whether they have a leader. After a failed
-/// election, it must ask again. The other replicas may have promised a ballot to another candidate
-/// since they answered.
+/// election, it must ask again, because the answers may be outdated. In the meantime, the other
+/// replicas may have promised another candidate's ballot.
 #[test]
 fn a_failed_candidate_searches_before_its_next_election() {
     let mut cluster = two_stand(&[]);

@@ -1,4 +1,4 @@
-//! Tests snapshots and the compaction of the log.
+//! Tests snapshots and the removal of old entries from the log.
 
 use std::collections::BTreeMap;
 
@@ -81,8 +81,8 @@ fn a_crash_between_the_filler_and_the_snapshot_changes_nothing() {
     assert_eq!(cluster.nodes[&replica(3)].delivered, Slot(2));
 }
 
-/// If the leader needed a snapshot, the whole group would have to wait for the snapshot, which can
-/// be large.
+/// If a replica that needs a snapshot became the leader, the whole group would have to wait for
+/// this snapshot. A snapshot can be large.
 #[test]
 fn a_replica_that_needs_a_snapshot_lets_the_others_lead() {
     let mut cluster = with_laggard(PAXOS);

@@ -9,8 +9,8 @@ use conclave_paxos::describe;
 use crate::PAXOS;
 
 /// A replica numbers its heartbeat rounds from 1, both when it searches for a leader and when it
-/// leads. So a new leader could mistake a late answer to its search for an answer to the heartbeats
-/// that confirm a read. Such an answer must not confirm a read.
+/// leads. So a late answer from the search can have the same number as a round that confirms a
+/// read. The new leader must not use this late answer to confirm the read.
 #[test]
 fn a_late_answer_to_a_search_confirms_no_read() {
     let mut cluster = Cluster::new(PAXOS, 3, 1);
