@@ -58,8 +58,8 @@
 //!    pre-vote does not restart its election timeout. *Else* a replica that returns after a
 //!    partition deposes the leader. `golden::pre_vote_after_an_absence`,
 //!    `wounds::a_granted_pre_vote_does_not_refresh_last_contact`.
-//! 3. **Check-quorum** (thesis 6.2): a leader that has not heard from a quorum for an election
-//!    timeout steps down. For one election timeout after a message from a leader, a replica ignores
+//! 3. **Check-quorum** (thesis 6.2): a leader steps down if it has not heard from a quorum for an
+//!    election timeout. For one election timeout after a message from a leader, a replica ignores
 //!    candidates, unless the leader itself asked for the election (rule 5). After a reboot, a
 //!    replica also ignores candidates for an election timeout, because it could have answered a
 //!    leader just before the crash. Pre-vote and check-quorum need each other, so both are always
@@ -98,20 +98,21 @@
 //!    `golden::crash_loses_unsynced_entries`,
 //!    `wounds::a_completed_write_does_not_count_for_truncated_entries`.
 //! 9. **A quorum commits only entries of the leader's own term** (paper 5.4.2). The leader counts
-//!    itself only after its own disk holds the entry. Entries of earlier terms are committed
-//!    together with the first entry of the leader's term. So a new leader immediately appends a
-//!    no-op (thesis 6.4), or the group's first configuration if the log is empty. *Else* committed
-//!    entries can be replaced, as in the paper's Figure 8. `golden::commit_of_own_term_only`,
+//!    itself as part of the quorum only after its own disk holds the entry. Entries of earlier
+//!    terms are committed together with the first entry of the leader's term. So a new leader
+//!    immediately appends a no-op (thesis 6.4), or the group's first configuration if the log is
+//!    empty. *Else* committed entries can be replaced, as in the paper's Figure 8.
+//!    `golden::commit_of_own_term_only`,
 //!    `paper::section_5_4_2_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting`.
 //! 10. **Delivered entries are committed, and durable on this replica.** *Else*, after a crash, the
 //!     state machine contains entries that the log lacks.
 //!     `wounds::nothing_is_acknowledged_before_it_is_durable`.
 //! 11. **Each proposal has one outcome.** Either the effect `Commit` delivers the proposal, or the
 //!     effect `Lost` reports it as `Dropped` or `Unknown`. `Dropped` means that the proposal can
-//!     never be chosen. So a truncated proposal is not reported as `Dropped` immediately, because
-//!     another replica can still hold its entry. *Else* a client repeats a command that is chosen
-//!     later, and the command is applied twice. `golden::deposed_leader_returns`,
-//!     `golden::outcome_unknown_after_a_snapshot`,
+//!     never be chosen. If the entry of a proposal is truncated, another replica can still hold
+//!     this entry. So the engine does not report `Dropped` immediately. *Else* a client repeats a
+//!     command that is chosen later, and the command is applied twice.
+//!     `golden::deposed_leader_returns`, `golden::outcome_unknown_after_a_snapshot`,
 //!     `wounds::a_truncated_entry_that_is_chosen_later_is_never_reported_dropped`.
 //! 12. **Everything is bounded**: messages and bytes in flight to a follower, uncommitted entries,
 //!     delivered but unapplied entries, waiting reads, and entries in memory. Work beyond a limit
@@ -133,18 +134,18 @@
 //!
 //! 14. **A read waits for a round** (thesis 6.4). When a serving leader begins a round, it
 //!     remembers its last committed slot. After a quorum has answered, the reads that arrived
-//!     before the round can be served at this slot. For reads on a follower, the follower asks the
-//!     leader for such a slot. The follower uses the answer only for this one request, and never
-//!     after a restart. *Else* reads are stale. `golden::read_confirmed_by_a_round`,
-//!     `golden::read_waits_for_the_leader_to_serve`, `golden::reads_on_a_follower`,
-//!     `wounds::an_answer_from_before_a_restart_confirms_no_read`.
+//!     before the round can be served at this slot. To serve reads, a follower requests such a slot
+//!     from the leader. The follower uses each answer only for the matching request. It ignores
+//!     answers to requests from before its last restart. *Else* reads are stale.
+//!     `golden::read_confirmed_by_a_round`, `golden::read_waits_for_the_leader_to_serve`,
+//!     `golden::reads_on_a_follower`, `wounds::an_answer_from_before_a_restart_confirms_no_read`.
 //! 15. **Under a lease** (thesis 6.4.1) a read is served immediately. A replica that answers a
 //!     heartbeat makes a durable promise: until the leader's election timeout has passed, it votes
 //!     for no other replica. The lease is shorter than these promises, because clocks drift. The
-//!     operator states the maximum drift. Before the leader tells a transfer target to start an
+//!     operator configures the maximum drift. Before the leader tells a transfer target to start an
 //!     election, it gives up the lease for the rest of its leadership. *Else* reads are stale. They
-//!     can also be stale if a clock drifts more than stated. `golden::read_under_a_lease`,
-//!     `lease::reads_are_never_stale_within_the_stated_clock_drift`,
+//!     can also be stale if the drift of a clock exceeds the configured maximum.
+//!     `golden::read_under_a_lease`, `lease::reads_are_never_stale_within_the_stated_clock_drift`,
 //!     `lease::a_transfer_ends_the_lease_for_good`.
 //!
 //! ## Membership
@@ -162,27 +163,24 @@
 //!     configuration. `golden::membership_through_a_joint_configuration`,
 //!     `membership::thesis_4_1_no_change_before_an_entry_of_the_term_is_committed`,
 //!     `membership::the_next_leader_leaves_a_joint_configuration`.
-//! 18. **From replicas outside its configuration, a replica accepts requests but not answers**
-//!     (thesis 4.1). The sender of a request uses its own configuration to decide whose answers
-//!     count. *Else* a group that added a voter might be unable to elect a leader, or a
+//! 18. **If a sender is outside the receiver's configuration, the receiver accepts requests but not
+//!     answers** (thesis 4.1). The sender of a request uses its own configuration to decide whose
+//!     answers count. *Else* a group that added a voter might be unable to elect a leader, or a
 //!     non-member's vote counts.
-//!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`,
-//!     `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
+//!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`, `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
 //! 19. **Learners** receive every entry but belong to no quorum. A learner can become a voter as
-//!     soon as it holds nine tenths of the leader's log. With the setting `promote_within_entries`,
-//!     the leader itself makes a learner a voter as soon as the learner lacks at most this number
-//!     of entries (thesis 4.2.1). *Else* the group can lose its majority because a new voter has an
-//!     empty log. `golden::learner_promoted`, `membership::learners_count_for_no_quorum`.
+//!     soon as it holds nine tenths of the leader's log. If `promote_within_entries` is `Some(n)`,
+//!     the leader automatically promotes a learner to a voter as soon as the learner lacks at most
+//!     `n` entries (thesis 4.2.1). *Else* the group can lose its majority because a new voter has
+//!     an empty log. `golden::learner_promoted`, `membership::learners_count_for_no_quorum`.
 //! 20. **A removed leader** continues to lead until its removal is committed, but does not count
-//!     itself for quorums. After that, it tells another replica to start an election. Until it
-//!     knows that its removal is committed, it may also start new elections (thesis 4.2.2). A
-//!     learner can start an election if a candidate with a shorter log has asked for its vote. A
-//!     removed replica that does not know of its removal disturbs no election (rules 2 and 3).
-//!     *Else* the group has no leader if a removed leader or a learner has the only complete log.
-//!     `golden::leader_removed_from_its_group`,
-//!     `membership::thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed`,
-//!     `membership::thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote`,
-//!     `membership::a_removed_replica_that_missed_its_removal_disturbs_no_election`.
+//!     itself for quorums. Once the removal is committed, this leader tells another replica to
+//!     start an election. The removed leader may also start elections itself, until it knows that
+//!     its removal is committed (thesis 4.2.2). A learner can start an election if a candidate with
+//!     a shorter log has asked for its vote. A removed replica that does not know of its removal
+//!     disturbs no election (rules 2 and 3). *Else* the group has no leader if a removed leader or
+//!     a learner has the only complete log. `golden::leader_removed_from_its_group`,
+//!     `membership::thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed`, `membership::thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote`, `membership::a_removed_replica_that_missed_its_removal_disturbs_no_election`.
 //! 21. **Each replica id is assigned only once**, even if the entry that assigns it is truncated.
 //!     Each id contains the term of the leader that assigns it, so two leaders never assign the
 //!     same id. *Else* two replicas can have the same id, and the vote of one replica counts as the
@@ -211,8 +209,9 @@
 //!   machine did not, some of them may exist only in the page cache. So sync the log before you
 //!   boot a core.
 //! * For an `InstallSnapshot`, the driver writes a `LogOp::Reset` to the log. This write must come
-//!   after every `Persist` that was drained earlier. If a drain after `SnapshotReady` gives no
-//!   `InstallSnapshot`, the engine refused the snapshot, and the driver can delete the snapshot.
+//!   after every `Persist` that was drained earlier. If `drain` returns no `InstallSnapshot` after
+//!   the input `SnapshotReady`, the engine has refused the snapshot. The driver can then delete the
+//!   snapshot.
 //! * If a membership change adds a replica, the new replica boots with `Membership::default()`. It
 //!   follows any leader that sends messages to it. It learns the voters from its first entry or
 //!   from a snapshot, and until then it starts no election. Meanwhile its driver must be able to
@@ -223,10 +222,11 @@
 //!   `committed: true` reports such a membership. The leader continues to send entries to a removed
 //!   replica only for a limited time. If the replica is unreachable for longer, it never learns of
 //!   its removal, and its host must ask other nodes whether the replica is still a member.
-//! * Every accepted `Transfer` ends with a `Lost` that has the id of the transfer. `Dropped` means
-//!   that the transfer failed and this replica continues to lead. `Unknown` means that this replica
-//!   no longer leads. A successful transfer also ends with `Unknown`, because the old leader cannot
-//!   know yet which replica wins the election. `Role` shows the new leader.
+//! * Every accepted `Transfer` ends with the effect `Lost`, which contains the id of the transfer
+//!   and an outcome. `Dropped` means that the transfer failed and this replica continues to lead.
+//!   `Unknown` means that this replica no longer leads. A successful transfer also ends with
+//!   `Unknown`, because the old leader cannot know yet which replica wins the election. The effect
+//!   `Role` reports the new leader.
 //!
 //! # Deviations from the thesis
 //!
@@ -242,9 +242,9 @@
 //!   the replica from the group forever.
 //! * A replica that gets too few pre-votes asks again after one to three heartbeats. It does not
 //!   need to wait for a full election timeout, because pre-votes change no state.
-//! * A truncated proposal is `Dropped` as soon as an entry of a higher term is chosen at its slot
-//!   *or below*. Terms never decrease along a log, so no log with the chosen entry can also hold
-//!   the truncated entry.
+//! * A truncated proposal is `Dropped` as soon as an entry of a higher term is chosen at the
+//!   proposal's slot *or at a lower slot*. Terms never decrease along a log, so no log can hold
+//!   both the chosen entry and the truncated entry.
 //! * Every change of the voters goes through a joint configuration. There are no single-server
 //!   changes (thesis 4.1). A learner can become a voter as soon as it lacks only a few entries. The
 //!   thesis counts replication rounds instead (4.2.1).

@@ -1,9 +1,10 @@
 //! The newest entries of the log, kept in memory.
 //!
-//! The durable log holds, or is about to hold, every entry from [`Log::first`] on. This module
-//! keeps only the newest of these entries in memory. If the engine needs older entries, it requests
-//! them with `ReadLog`. This effect is asynchronous, so no step waits for a disk. Uncommitted
-//! entries are always in memory, because the engine might have to compare or truncate them.
+//! The durable log begins at [`Log::first`]. It holds all entries of the log, or will hold them
+//! soon. This module keeps only the newest entries in memory. If the engine needs older entries, it
+//! requests them with `ReadLog`. This effect is asynchronous, so no step waits for a disk.
+//! Uncommitted entries are always in memory, because the engine might have to compare or truncate
+//! them.
 //!
 //! Entries are stored in the same [runs](Entries) in which they arrived. A run is a group of
 //! entries at consecutive slots. The log usually returns a whole run, without copying its entries.
@@ -63,11 +64,12 @@ impl Log {
         self.base.next()
     }
 
-    /// A follower can catch up from this log only if it already holds all entries up to the
-    /// returned slot. A follower with a shorter log needs a snapshot.
+    /// Returns the slot that a follower's log must reach before the follower can catch up from this
+    /// log. A follower with a shorter log needs a snapshot.
     ///
-    /// The leader must know the ballot at the returned slot, because the next `Append` contains it.
-    /// `state` is the last slot of the newest snapshot; the ballot there is always known.
+    /// The leader must know the ballot at the returned slot, because the next `Append` contains
+    /// this ballot. The leader always knows the ballot at `state`, which is the last slot of the
+    /// newest snapshot.
     pub(crate) fn floor(&self, state: Slot) -> Slot {
         let cut = self.first.before();
         let known = cut == state || self.ballot_at(cut).is_some();
@@ -169,8 +171,8 @@ impl Log {
         removed
     }
 
-    /// The entries in `from..=to`, at most `bytes_max` bytes but at least one entry. These entries
-    /// must be in memory.
+    /// Returns the first entries of `from..=to`, up to a total size of `bytes_max`. The first entry
+    /// is included even if it exceeds this size. The requested entries must be in memory.
     pub(crate) fn run(&self, from: Slot, to: Slot, bytes_max: usize) -> Entries {
         let (Some(place), true) = (self.place(from), from <= to) else { return Entries::default() };
         let mut bytes = 0;
@@ -231,8 +233,8 @@ impl Log {
 
     /// Makes the log begin directly after the snapshot, and returns the dropped entries.
     ///
-    /// - If the log has the snapshot's ballot at the snapshot's last slot, the later entries stay.
-    ///   The result is empty.
+    /// - If the entry at the snapshot's last slot has the same ballot as the snapshot, the later
+    ///   entries stay. The result is empty.
     /// - If not, all entries are dropped.
     pub(crate) fn reset(&mut self, meta: &SnapshotMeta) -> Vec<Entry> {
         self.first = meta.slot.next();

@@ -42,9 +42,9 @@ impl Members {
     }
 
     /// Whether a replica is allowed to start an election: it must be a voter in the last committed
-    /// configuration or in a later configuration. The reason is that a leader that has appended its
-    /// own removal can be the only replica with a complete log. So this leader may start elections
-    /// until the removal is committed (thesis, section 4.2.2).
+    /// configuration or in a later configuration. After a leader has appended its own removal, it
+    /// can be the only replica with a complete log. So this leader may start elections until the
+    /// removal is committed (thesis, section 4.2.2).
     pub(crate) fn may_campaign(&self, replica: ReplicaId) -> bool {
         self.history.iter().any(|(_, membership)| membership.is_voter(replica))
     }
@@ -79,7 +79,8 @@ impl Members {
     }
 
     /// Replaces all configurations up to slot `at` by the configuration of a snapshot. Later
-    /// configurations stay only if their entries stay in the log (`keep_suffix`).
+    /// configurations stay only if `keep_suffix` is true, which means that their entries stay in
+    /// the log.
     pub(crate) fn reset(&mut self, at: Slot, membership: Membership, keep_suffix: bool) {
         self.history.retain(|(slot, _)| keep_suffix && *slot > at);
         self.history.insert(0, (at, membership));

@@ -18,7 +18,8 @@ pub(crate) struct Persisted {
     pending: VecDeque<Write>,
 }
 
-/// A batch that makes the log durable up to a slot. Later truncations lower this slot.
+/// A batch that makes the log durable up to the slot `upto`. If the log is later truncated, `upto`
+/// can decrease.
 #[derive(Clone, Debug)]
 struct Write {
     /// The number of the batch. Do not rename this field: the state explorer of `conclave-sim`
@@ -45,14 +46,15 @@ impl Persisted {
         }
     }
 
-    /// Records that every batch up to this one is durable.
+    /// Records that `batch` and all earlier batches are durable.
     pub(crate) fn complete(&mut self, batch: u64) {
         while let Some(write) = pop_front_if(&mut self.pending, |write| write.written <= batch) {
             self.slot = self.slot.max(write.upto);
         }
     }
 
-    /// Records that every slot up to this one is durable, because an installed snapshot covers it.
+    /// Records that `slot` and all earlier slots are durable, because an installed snapshot covers
+    /// them.
     pub(crate) fn advance(&mut self, slot: Slot) {
         self.slot = self.slot.max(slot);
     }

@@ -51,12 +51,12 @@ pub(crate) struct Peer {
     pub(crate) overdue: bool,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The slot at which the leader's log began when the follower was told to fetch a snapshot. The
-    /// leader keeps its log from this slot on, so that the follower can continue after the
-    /// snapshot.
+    /// When the leader tells the follower to fetch a snapshot, it stores the first slot of its log
+    /// here. The leader keeps this slot and all later slots, so that the follower can continue
+    /// after the snapshot.
     pub(crate) awaits: Slot,
-    /// A slot that is no longer in memory, with its ballot. The leader has read the ballot from the
-    /// log.
+    /// The slot and the ballot of an entry that the leader has sent to this follower or read from
+    /// the log. The leader uses this ballot if the entry is no longer in memory.
     pub(crate) known: Option<(Slot, Ballot)>,
     inflight: Inflight,
 }
@@ -115,7 +115,7 @@ impl Peer {
 
     /// Handles an acknowledgement: the follower holds every slot up to `matched`. A follower in the
     /// mode `Snapshot` still needs its snapshot if `matched < floor()`. Returns whether `matched`
-    /// is higher than in all earlier acknowledgements.
+    /// is higher than every slot that the follower has acknowledged before.
     pub(crate) fn accepted(&mut self, matched: Slot, floor: impl FnOnce() -> Slot) -> bool {
         let news = matched > self.matched;
         self.overdue = false;

@@ -6,7 +6,7 @@
 //! chosen. The engine reports the outcome of such a proposal in one of these cases:
 //!
 //! * The entry of the proposal was chosen at its slot: the proposal comes back in `Commit`.
-//! * Another entry was chosen at its slot: `Dropped`.
+//! * Another entry was chosen at the proposal's slot: `Dropped`.
 //! * An entry of a higher term was chosen at a *lower* slot: `Dropped`. Every later leader holds
 //!   the chosen entry (Raft paper, section 5.4.3), and terms never decrease along a log. So the log
 //!   of a later leader cannot contain the truncated entry. Usually the chosen entry is the no-op of
@@ -114,8 +114,9 @@ impl Raft {
         });
     }
 
-    /// Reports the outcome `Unknown` for this replica's open proposals in the slots up to `upto`. A
-    /// snapshot replaces these slots, and does not show which entries were chosen there.
+    /// Reports `Unknown` for each of this replica's proposals that has no outcome yet and whose
+    /// slot is at most `upto`. A snapshot replaces these slots, and does not show which entries
+    /// were chosen there.
     pub(crate) fn lose_below_snapshot(&mut self, upto: Slot) {
         let mut lost: Vec<ProposalId> = self.own.released(upto).collect();
         let from = self.log.cached_from().max(self.delivery.delivered().next());

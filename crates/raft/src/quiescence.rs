@@ -43,8 +43,8 @@ impl Raft {
         }
     }
 
-    /// Wakes the replica if the condition for its sleep no longer holds. Must be called before
-    /// every input except `Input::Peer`.
+    /// Wakes the replica if it is no longer allowed to sleep. Must be called before every input
+    /// except `Input::Peer`.
     pub(crate) fn wake_if_needed(&mut self) {
         if self.is_asleep() && self.sleep.is_over(&self.sleeper()) {
             self.wake();
@@ -84,9 +84,9 @@ impl Raft {
         self.sleep.expect_leader(self.now.after(self.settings.timing.election));
     }
 
-    /// Must be called when this replica refuses a pre-vote because it still has a leader. If this
-    /// replica is a sleeping follower, it wakes its leader, to check whether the leader still
-    /// exists.
+    /// Must be called when this replica refuses a pre-vote because it still has a leader. A
+    /// sleeping follower then checks whether its leader still exists, by sending a message that
+    /// wakes the leader.
     pub(crate) fn check_leader(&mut self) {
         let leader = self.leader.filter(|leader| self.is_asleep() && *leader != self.id);
         let Some(leader) = leader else { return };

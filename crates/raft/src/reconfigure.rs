@@ -13,11 +13,13 @@
 //! 2. Every change of the voters goes through a joint configuration (section 4.3). The engine has
 //!    no shortcut for small changes, because a shortcut would need additional safety rules.
 //! 3. A leader appends a configuration only after two entries are committed: an entry of its own
-//!    term, and the configuration in force. Without this rule, two successive leaders could count
-//!    quorums in two different new configurations (the bug of single-server changes, Ongaro's note
-//!    of 2015). Without the rule, several entries could also end the same joint configuration.
-//! 4. Once a joint configuration is committed, any serving leader appends the new configuration. It
-//!    does so even if another leader began the change, or if the change takes away its own vote.
+//!    term, and the configuration in force. Without this rule, two successive leaders could each
+//!    use a different new configuration to count quorums. Ongaro's note of 2015 describes this bug
+//!    for single-server changes. Without the rule, several entries could also end the same joint
+//!    configuration.
+//! 4. Once a joint configuration is committed, any serving leader appends the new configuration.
+//!    The leader does so even if it did not begin the change, or if it has no vote in the new
+//!    configuration.
 //! 5. A leader that appends its own removal continues to lead until the removal is committed
 //!    (section 4.2.2). During this time it accepts no proposals and does not count itself for
 //!    quorums. Then it tells the voter with the most complete log to start an election, and steps
@@ -25,15 +27,14 @@
 //!    elections, because its log can be the only complete log. Its own vote does not count in these
 //!    elections.
 //! 6. A learner can start an election after a candidate with a shorter log has asked for its vote.
-//!    This candidate already knows that the learner has become a voter. The rule is needed because
-//!    the last leader may have crashed after sending its last entries only to the learner. In that
-//!    case, only the learner can win. Like the removed leader of invariant 5, the learner leads
-//!    without a vote.
+//!    This candidate already knows that the learner has become a voter. The rule is needed if a
+//!    leader sends its last entries only to the learner and then crashes. In that case, only the
+//!    learner can win. Like the removed leader of invariant 5, the learner leads without a vote.
 //! 7. A removed replica belongs to no quorum. But the leader still sends entries to it, so that the
 //!    replica's host learns of the removal and can destroy the replica. After the removal is
-//!    committed, the leader continues for [`LEAVING_ELECTIONS`] election timeouts. A removed
-//!    replica that was unreachable during this time continues to ask for pre-votes. This does no
-//!    harm, because replicas that hear from a leader do not answer.
+//!    committed, the leader continues to send entries for [`LEAVING_ELECTIONS`] election timeouts.
+//!    A removed replica that was unreachable during this time continues to ask for pre-votes. This
+//!    does no harm, because replicas that hear from a leader do not answer.
 //! 8. Each replica id is assigned only once, even if the entry that assigns it is truncated (see
 //!    [`IDS_PER_TERM`]).
 //!
@@ -132,13 +133,15 @@ impl Raft {
         let membership = self.members.current();
         let next = membership.changed(changes, ReplicaId(first))?;
         // `next_replica` may already be above `end`, because callers of `add_assigned` choose their
-        // own, higher ids. So the check fails only if this change has assigned a new id.
+        // own, higher ids. That alone is not an error. So report `IdsExhausted` only if this change
+        // has also assigned a new id.
         let is_beyond = next.next_replica.0 > end && next.next_replica != membership.next_replica;
         if is_beyond { Err(ChangeError::IdsExhausted) } else { Ok(next) }
     }
 
-    /// Appends a configuration that contains only this replica, in a new term. After the next boot,
-    /// this replica is the only voter. So it becomes the leader and commits every earlier entry.
+    /// Enters a new term, and appends a configuration that contains only this replica. After the
+    /// next boot, this replica is the only voter. So it becomes the leader and commits every
+    /// earlier entry.
     pub(crate) fn become_sole_member(&mut self, node: NodeId) -> Result<(), StepError> {
         if self.meta.term >= TERM_MAX {
             return Err(StepError::Unsupported("a term above the maximum"));
@@ -242,7 +245,7 @@ impl Raft {
     }
 
     /// Whether this leader may start a membership change or a leadership transfer on its own
-    /// initiative. The leader must be serving, and no other change or transfer may be under way.
+    /// initiative. True if the leader is serving and no other change or transfer is under way.
     pub(crate) fn may_start_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         self.is_serving()

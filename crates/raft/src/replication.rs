@@ -70,10 +70,10 @@ impl Raft {
         if let Some(prev) = self.ballot_known(peer, peer.next.before()) {
             self.send_append(to, peer, prev, Entries::default());
         } else if peer.poke {
-            // An acknowledgement is overdue, so the leader must send something: if all messages in
-            // flight were lost, it would wait forever. It cannot send an empty `Append`, because
-            // the ballot at `next - 1` is no longer in memory. So it reads the entries after
-            // `matched` from the log, and sends them again.
+            // An acknowledgement is overdue, and all messages in flight may be lost. The leader
+            // must send something, or it could wait forever. It cannot send an empty `Append`,
+            // because the ballot at `next - 1` is no longer in memory. So it reads the entries
+            // after `matched` from the log, and sends them again.
             peer.poke = false;
             peer.probe_from(peer.matched.next());
             self.send_to(to, peer);
@@ -213,8 +213,8 @@ impl Raft {
     }
 
     /// Whether accepting the entries would make terms decrease along the log. No correct leader
-    /// sends such entries. The check is needed only if `prev_slot` is committed. For later slots,
-    /// [`on_append`](Self::on_append) compares the previous entry itself.
+    /// sends such entries. The check is needed only if `prev_slot` is committed. Otherwise,
+    /// [`on_append`](Self::on_append) checks that both logs have the same term at `prev_slot`.
     pub(crate) fn would_decrease_terms(&self, append: &Append, entries: &[Entry]) -> bool {
         if Slot(append.prev_slot) > self.committed {
             return false;
@@ -296,10 +296,10 @@ impl Raft {
             return;
         }
         let hint = Slot(reply.hint_slot).min(log.last());
-        // Find the next slot to try. Up to `hint`, the follower's terms are at most `hint_term`, so
-        // the logs cannot match where the leader has a higher term. Skip these slots. If the
-        // resulting slot is no longer in memory, try `hint` itself. The search always terminates,
-        // because each hint is lower than the rejected slot.
+        // Find the next slot to try. In all slots up to `hint`, the follower's entries have a term
+        // of at most `hint_term`. So the logs cannot match in slots where the leader's entry has a
+        // higher term. Skip these slots. If the resulting slot is no longer in memory, try `hint`
+        // itself. The search always terminates, because each hint is lower than the rejected slot.
         let found = log.last_at_most(hint, Ballot::term(reply.hint_term)).unwrap_or(hint);
         peer.probe_from(found.next());
     }
@@ -346,8 +346,8 @@ impl Raft {
         if self.now < leader.beat_due {
             return;
         }
-        // Reads cause additional heartbeats, which do not change `beat_due`. If they did, a
-        // constant stream of reads would postpone the periodic work below forever.
+        // Reads cause additional heartbeats, which do not change `beat_due`. Otherwise, a constant
+        // stream of reads would forever postpone the periodic work of this function.
         leader.beat_due = self.now.after(self.settings.timing.heartbeat);
         for (_, peer) in leader.peers.iter_mut() {
             peer.overdue = peer.awaits_acknowledgement();
@@ -396,8 +396,8 @@ impl Raft {
     }
 
     /// Commits the entries that a quorum durably holds, but only if the last of them has the
-    /// leader's own term (Raft paper, section 5.4.2). The leader counts itself only after its own
-    /// disk holds the entries.
+    /// leader's own term (Raft paper, section 5.4.2). The leader counts itself as part of the
+    /// quorum only after its own disk holds the entries.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let persisted = self.persisted.slot();

@@ -7,8 +7,8 @@
 //!
 //! Each replica has a [priority](conclave_consensus::Settings::priority). Elections ignore the
 //! priorities, so that the group quickly gets a new leader when the replica with the highest
-//! priority is down. After this replica has returned, the leader transfers leadership to it. This
-//! transfer takes only one round trip.
+//! priority is down. After the replica with the highest priority has returned, the leader transfers
+//! leadership to it. This transfer takes only one round trip.
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
