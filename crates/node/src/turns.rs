@@ -12,8 +12,8 @@ use tokio::task::spawn_blocking;
 pub(crate) struct Turns {
     count: usize,
     all: Arc<Semaphore>,
-    /// The separate queue for one user of the limit, for example for one store. `None` if the limit
-    /// has only one user. See [`of_user`](Turns::of_user).
+    /// Several users, for example stores, can share one limit. This is the queue of one such user,
+    /// or `None` if the limit has only one user. See [`of_user`](Turns::of_user).
     own: Option<Arc<Semaphore>>,
 }
 
@@ -50,8 +50,8 @@ async fn permit(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 impl Turn {
-    /// Runs the work. The work counts towards the limit until it ends, even if the client
-    /// disconnects earlier.
+    /// Runs the work. Until the work ends, it counts towards the limit, even if the client that
+    /// requested the work has disconnected.
     ///
     /// # Errors
     /// `Stopped` if the node stops before the work begins, or if the work panics.

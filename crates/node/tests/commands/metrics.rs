@@ -35,7 +35,7 @@ async fn the_names_of_metrics_stay() {
     expect_file!["../../testdata/metrics.txt"]
         .assert_eq(&format!("{DESCRIPTION}{}\n", names.join("\n")));
     // Dashboards subtract and divide these counters. So each counter must exist, with the value 0,
-    // even before the first call of its method.
+    // even before any client has called the gRPC method.
     for series in [
         r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 0"#,
         r#"grpc_server_handled_total{grpc_code="Unavailable",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 0"#,

@@ -78,7 +78,7 @@ pub(crate) struct Fake {
     pub(crate) proposed: Mutex<Vec<Bytes>>,
     /// Commands that only the other members have applied.
     missed: Mutex<Vec<Bytes>>,
-    /// For each read barrier, the maximum age of the data that the caller accepted.
+    /// One entry for each read barrier. The entry says how old the caller allowed the data to be.
     pub(crate) barriers: Mutex<Vec<Duration>>,
     pub(crate) state_age: Mutex<Option<Duration>>,
 }
@@ -345,8 +345,9 @@ pub(crate) struct Running {
     pub(crate) fake: Arc<Fake>,
 }
 
-/// Starts the client-facing server with the shortest possible request timeout: five seconds plus
-/// two election timeouts of 50 ms.
+/// Starts the client-facing server with the shortest possible request timeout. The request timeout
+/// is always five seconds plus two election timeouts, so this function sets the election timeout to
+/// 50 ms.
 pub(crate) fn start(change: impl FnOnce(&mut Config)) -> Running {
     serve(change, |listeners, config, fake| Front::serve(listeners, config, fake))
 }

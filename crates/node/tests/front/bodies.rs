@@ -23,8 +23,8 @@ pub(crate) fn framed(message: &impl Message) -> Vec<u8> {
     frame
 }
 
-/// Sends the bytes of a request body unchanged. Returns the number of bytes in the response body
-/// and the gRPC status.
+/// Sends the bytes of a request body unchanged. Returns a text with the length of the response
+/// body, followed by the gRPC status.
 async fn ask(running: &Running, path: &str, body: Vec<u8>) -> String {
     let stream = TcpStream::connect(running.front.client_addr()).await.unwrap();
     let (mut client, connection) = h2::client::handshake(stream).await.unwrap();

@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The group that contains all keys.
 const DATA: GroupId = GroupId(1);
 
-/// Members on loopback that compare their data every second.
+/// A cluster on the loopback address. Its members compare their data every second.
 struct Cluster {
     directory: TempDir,
     ports: Vec<u16>,
@@ -206,9 +206,10 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
 }
 
-/// `--rejoin` lets a member replace its data if this data differs from that of the majority. But
-/// the data of the majority may be the wrong data. So the operator must decide, by setting the flag
-/// after the member has stopped. If the flag was set earlier, the member must keep its data.
+/// If a member's data differs from the majority's data, the member stops. `--rejoin` lets the
+/// member replace its data. But the majority may be wrong, so the operator must decide. To allow
+/// the replacement, the operator sets the flag after the member has stopped. If the flag was set
+/// earlier, the member must keep its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     let mut cluster = Cluster::start(3).await;
@@ -240,8 +241,8 @@ async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
     for member in 0..2 {
         cluster.nodes[member].take().unwrap().shutdown().await;
     }
-    // The member must run alone after a start with `--force-new-cluster`, and also after the next
-    // start without this flag.
+    // After a start with `--force-new-cluster`, the member must work without the other members. It
+    // must also work after the next start, which does not use this flag.
     for force_new_cluster in [true, false] {
         let config = Config { force_new_cluster, ..cluster.config(2) };
         cluster.nodes[2] = Some(Node::start(config).await.unwrap());

@@ -1,5 +1,5 @@
-//! Tests the consistency levels of reads. The member applies the last write only when it passes a
-//! read barrier. So each answer shows whether the read waited for a barrier.
+//! Tests the consistency levels of reads. In these tests, the member lags behind by one write, and
+//! catches up only at a read barrier. So each answer shows whether the read waited for a barrier.
 
 use std::time::Duration;
 
@@ -132,8 +132,8 @@ async fn a_session_continues_when_its_revision_arrives_even_without_a_barrier() 
 }
 
 /// A transaction that is still prepared in this store may already be committed and visible in
-/// another store. A linearizable read must not miss it, so the read waits. Weaker consistency
-/// levels do not wait.
+/// another store. A linearizable read must not miss such a transaction, so the read waits for the
+/// outcome. Weaker consistency levels do not wait.
 #[tokio::test]
 async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     for way in WAYS {
@@ -198,8 +198,8 @@ async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
         assert_eq!(told(&read(&running, way, "linearizable").await.unwrap().1), Some(0), "{way:?}");
         assert_eq!(told(&read(&running, way, "bounded=9ms").await.unwrap().1), Some(9), "{way:?}");
         let age = told(&read(&running, way, "stale").await.unwrap().1).unwrap();
-        // The server reports the age that the data had when the request arrived. So the age can be
-        // a little less than one hour.
+        // The backend says that the data is one hour old. The server reports the age at an earlier
+        // time, when the request arrived. So the reported age can be a little less.
         assert!((3_540_000..=3_600_000).contains(&age), "{way:?}: {age}");
     }
     let plain = running.kv().range(get()).await.unwrap();

@@ -292,8 +292,8 @@ async fn the_health_protocol_of_grpc_is_served() {
     drop(unknown);
     let mut updates = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(updates.message().await.unwrap().unwrap().status, 1);
-    // The shutdown sends a last status and ends the stream. So the shutdown does not wait until
-    // clients end their watches.
+    // During the shutdown, the server sends a last status and ends the stream itself. So the server
+    // does not have to wait until clients close their health streams.
     let stop = tokio::spawn(running.front.shutdown());
     assert_eq!(updates.message().await.unwrap().unwrap().status, 2);
     assert!(updates.message().await.unwrap().is_none());

@@ -26,7 +26,7 @@ fn request<T>(message: T, requires_leader: bool) -> Request<T> {
 
 type Opened = Result<BoxStream<'static, Result<(), Status>>, Status>;
 
-/// Converts the answer to an `Opened` stream, which discards the contents of each response.
+/// Converts the answer to an `Opened` stream. This stream discards the contents of each response.
 fn opened<T: Send + 'static>(answer: Result<Response<Streaming<T>>, Status>) -> Opened {
     answer.map(|answer| answer.into_inner().map_ok(drop).boxed())
 }

@@ -1,4 +1,4 @@
-//! Tests members that connect with TLS: three nodes in this process.
+//! Tests TLS connections between members. The tests run three members in this process.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -143,8 +143,8 @@ async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates
     cluster.stop().await;
 }
 
-/// The members' addresses in the registry keep the scheme `http` for the whole test. A member that
-/// listens only with TLS must connect to these addresses with TLS anyway.
+/// The members' addresses in the registry keep the scheme `http` for the whole test. If a member
+/// listens only with TLS, it must ignore this scheme, and connect to these addresses with TLS.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
     let mut cluster = Cluster::new();

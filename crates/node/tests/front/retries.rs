@@ -113,8 +113,8 @@ async fn a_repeated_lock_without_a_lease_returns_the_first_lock() {
     let first = locks.lock(lock(1)).await.unwrap();
     let again = soon(locks.lock(lock(1))).await.unwrap();
     assert_eq!((token(&first), &first.get_ref().key), (token(&again), &again.get_ref().key));
-    // The client cancels this call while it waits. A retry of the call gets the lock after the
-    // unlock below.
+    // While this call waits for the lock, the client cancels the call. A retry of the call gets the
+    // lock after the unlock below.
     let waiting = tokio::time::timeout(Duration::from_millis(50), locks.lock(lock(2)));
     assert!(waiting.await.is_err());
     let mut others = locks.clone();

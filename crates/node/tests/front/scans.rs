@@ -1,5 +1,5 @@
-//! Provides a state store whose scans a test can pause. A paused scan blocks one of the threads
-//! that serve long reads.
+//! Provides a state store for tests. A test can pause the scans of this store. A paused scan blocks
+//! one of the threads that serve long reads.
 
 use std::ops::Bound;
 use std::sync::{Arc, Condvar, Mutex};

@@ -66,8 +66,8 @@ impl Office {
         config.client_tls.key_file = Some(self.path("server.key"));
     }
 
-    /// Creates a client that trusts the authority. `made` is the client's own certificate, if it
-    /// has one.
+    /// Creates a client that trusts the authority. `made` is the client's own certificate, or
+    /// `None` for a client without a certificate.
     pub(crate) fn client(&self, made: Option<Made>) -> Client {
         let authorities = Some(self.path("ca.pem"));
         let settings = ClientSettings {
@@ -210,7 +210,8 @@ async fn a_revoked_certificate_is_refused_at_every_address_as_soon_as_it_is_list
     let get_in = async |address, made: &Made| {
         let stream = TcpStream::connect(address).await.unwrap();
         let connected = office.client(Some(made.clone())).connect(stream, "127.0.0.1").await;
-        // With TLS 1.3, a client notices the refusal only when it reads.
+        // With TLS 1.3, `connect` can succeed although the server refuses the certificate. The
+        // client notices the refusal only when it reads from the stream.
         let Ok(mut stream) = connected else { return false };
         let request = b"GET /health HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n";
         let sent = stream.write_all(request).await.is_ok();

@@ -12,7 +12,8 @@ async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     source.put("key", "value").await.unwrap();
-    // A socket that does not listen refuses connections, and no other process can use its port.
+    // These sockets do not listen, so they refuse connections. They are bound, so no other process
+    // can use their ports.
     let refusing = [(); 3].map(|()| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();

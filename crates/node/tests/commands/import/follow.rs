@@ -39,9 +39,9 @@ async fn work(client: Client, is_done: Arc<AtomicBool>) {
     }
 }
 
-/// Deletes so many keys at once that one transaction could not change them all. Does this in two
-/// ways: with a single request, and by ending a lease. Creates these keys first, together with some
-/// keys that stay.
+/// Creates many keys, and then deletes keys in two large batches: one with a single request, and
+/// one by revoking a lease. Each batch has more keys than one transaction can change. Some of the
+/// new keys stay.
 pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.grant(lease, HOUR).await.unwrap();
     for at in 0..150 {
@@ -80,7 +80,7 @@ async fn a_target_follows_whole_transactions_until_the_clients_move() {
     assert_eq!(running.end().await, (0, String::new()));
 
     // The import renews all leases once more before it ends, so that the clients have time to move
-    // to the target. The remaining time is in whole seconds.
+    // to the target. The server reports a lease's remaining time only in whole seconds.
     let status = target.lease_status(short.id(), true).await.unwrap().unwrap();
     let after_renewal = status.remaining + interrupted.elapsed();
     assert!(after_renewal >= Duration::from_secs(3), "{status:?}");
@@ -143,8 +143,9 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     let mut running = Running::start(&from, &to, "--follow");
     running.until_at(&source).await;
     running.kill();
-    // Simulate an import that recorded its next transaction, but was killed before sending it. The
-    // deletion below simulates the end of a lease at the target.
+    // Simulate an import that announced its next transaction in the key `RECORD`, but was killed
+    // before it sent the transaction. The deletion below simulates the end of a lease at the
+    // target.
     let record = target.get(RECORD).await.unwrap().unwrap();
     let mut json: Value = serde_json::from_slice(&record.value).unwrap();
     json["announces"] = true.into();

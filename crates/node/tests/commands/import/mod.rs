@@ -24,8 +24,9 @@ async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
         source.put(format!("key/{at}"), "value").await.unwrap();
     }
     source.write(Put::new("leased", "1").with_lease(LeaseId(7))).await.unwrap();
-    // Both values are close to the size limit of a transaction. `large` leaves room for the key
-    // that records the import's position, but `larger` does not.
+    // Both values are close to the size limit of a transaction. The key that records the import's
+    // position fits into the same transaction as `large`, but not into the same transaction as
+    // `larger`.
     for (key, bytes) in [("large", (3 << 19) - 9000), ("larger", (3 << 19) - 500)] {
         source.put(key, vec![b'v'; bytes]).await.unwrap();
     }

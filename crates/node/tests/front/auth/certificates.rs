@@ -75,7 +75,8 @@ async fn the_common_name_of_a_certificate_is_its_user() {
     running.front.shutdown().await;
 }
 
-/// ZooKeeper's CVE-2023-44981: a client without an identity could avoid the check of identities.
+/// ZooKeeper's CVE-2023-44981: if a client presented no identity, it could bypass the identity
+/// check.
 #[tokio::test]
 async fn a_certificate_without_a_name_identifies_nobody() {
     let office = Office::open();

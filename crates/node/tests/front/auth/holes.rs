@@ -51,8 +51,8 @@ async fn members_alarms_and_leases_are_refused_without_authentication() {
     running.front.shutdown().await;
 }
 
-/// CVE-2023-32082: with a request for the time to live of a lease, any user could read the names of
-/// the lease's keys.
+/// CVE-2023-32082: any user could read the names of a lease's keys with a `LeaseTimeToLive`
+/// request.
 #[tokio::test]
 async fn a_lease_is_refused_to_users_without_permission_for_its_keys() {
     let running = start_guarded().await;
@@ -90,7 +90,8 @@ pub(super) async fn open_watch(
     client.watch(by(token, stream::iter([request]))).await.unwrap().into_inner()
 }
 
-/// Creates a watch and returns the reason why the server immediately cancels the watch.
+/// Creates a watch. If the server cancels the watch immediately, returns the reason. Otherwise
+/// returns an empty string.
 pub(super) async fn watch(running: &Running, token: &str, key: &str, range_end: &str) -> String {
     let mut answers = open_watch(running, token, key, range_end).await;
     let answer = answers.message().await.unwrap().unwrap();
@@ -163,7 +164,7 @@ async fn secrets_are_in_no_log_metric_command_or_snapshot() {
     running.front.shutdown().await;
 }
 
-/// The server logs the name in every failed login, and any client can send a name of any length.
+/// For every failed login, the server logs the user name. Any client can send a name of any length.
 #[tokio::test]
 async fn a_long_name_does_not_fill_the_log() {
     let running = start_with(|_| {});

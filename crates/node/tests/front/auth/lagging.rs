@@ -1,5 +1,5 @@
-//! Checks that a member that lags behind does not refuse users who just got a permission at another
-//! member.
+//! Tests a member that lags behind. If a user has just got a permission at another member, the
+//! lagging member must not refuse this user.
 
 use conclave_api::etcdserverpb::cluster_client::ClusterClient;
 use conclave_api::etcdserverpb::{
@@ -17,7 +17,7 @@ use super::{by, start_guarded, start_with};
 use crate::backend::{Running, told};
 
 impl Running {
-    /// Simulates that root has changed the users at another member, and that this member has not
+    /// Simulates a change to the users that `root` has made at another member. This member has not
     /// applied the change yet.
     fn change_elsewhere(&self, change: Change) {
         let root = Caller { user: "root".to_owned(), auth_revision: u64::MAX };

@@ -120,8 +120,9 @@ async fn a_key_that_everybody_can_read_gives_a_warning() {
     assert!(!logs::has(&["closed.key"]));
 }
 
-/// After each change to a user, commands that carry the previous auth revision fail. The server
-/// must retry these commands, so that other users notice nothing.
+/// Each change to a user increases the auth revision. Commands then fail if they still carry the
+/// previous auth revision. The server must retry these commands, so that other users notice
+/// nothing.
 #[tokio::test]
 async fn writes_succeed_while_users_change() {
     let running = start_guarded().await;

@@ -1,4 +1,4 @@
-//! Tests the console: its page, and its API as the page uses it.
+//! Tests the console's web page and API. The tests call the API in the same way as the page does.
 
 mod keys;
 mod load;

@@ -61,7 +61,7 @@ async fn the_console_can_be_turned_off() {
 async fn pages_of_other_websites_cannot_use_the_api() {
     let open = start(|_| {});
     let listed = start(|config| config.cors = vec!["https://a.example".to_owned()]);
-    // The requests of these tests name the host `h:1`.
+    // Each request has the header `host: h:1`, so `http://h:1` is the server's own origin.
     for (headers, expected) in [
         ("", [200, 200]),
         ("origin: http://h:1\r\n", [200, 200]),

@@ -120,7 +120,7 @@ async fn apisix_writes_and_reads_routes() {
     assert_eq!(apisix.call("/kv/txn", &change).await["succeeded"], true);
     assert_eq!(apisix.call("/kv/txn", &change).await.get("succeeded"), None);
     // The key exists. So the first transaction, which can only create the key, has no effect. The
-    // second transaction replaces its value.
+    // second transaction replaces the key's value.
     let absent = json!({"key": base64(ROUTE), "target": "CREATE", "createRevision": 0});
     for branch in ["success", "failure"] {
         let put = json!({"requestPut": {"key": base64(ROUTE), "value": value}});

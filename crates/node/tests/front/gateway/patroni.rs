@@ -1,5 +1,5 @@
-//! Sends the same requests as Patroni, a tool that uses etcd to store which PostgreSQL server is
-//! the leader. In each answer, the tests check the fields that Patroni uses.
+//! Sends the same requests as Patroni. This tool records in etcd which PostgreSQL server is the
+//! leader. In each answer, the tests check the fields that Patroni uses.
 
 use serde_json::{Value, json};
 

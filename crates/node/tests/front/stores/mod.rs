@@ -39,8 +39,8 @@ pub(crate) struct Cluster {
     node: Mutex<Node>,
     moves_are_stopped: AtomicBool,
     domain: Mutex<Option<Arc<str>>>,
-    /// Whether this node is starting. A starting node does not yet know the DNS domain to which the
-    /// host names of stores belong.
+    /// Whether this node is starting. While the node starts, it does not yet know the DNS domain of
+    /// the stores.
     is_starting: AtomicBool,
     /// Number of times that the server has asked whether this node knows the DNS domain of the
     /// stores.
@@ -75,7 +75,7 @@ impl Cluster {
         fake
     }
 
-    /// Lets a store serve only clients whose certificate has one of these names.
+    /// Restricts a store to clients whose certificate has one of these names.
     fn list_clients(&self, store: &str, names: &[&str]) {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         self.clients.lock().unwrap().insert(store.to_owned(), names);
@@ -221,7 +221,7 @@ impl Stores for Cluster {
 }
 
 impl Running {
-    /// Returns a connection whose requests name this host.
+    /// Returns a connection that sends `host` as the host name of each request.
     fn channel_to(&self, host: &str) -> Channel {
         let origin = format!("http://{host}:2379").parse().unwrap();
         let address = format!("http://{}", self.front.client_addr());

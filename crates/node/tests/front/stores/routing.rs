@@ -29,7 +29,7 @@ async fn name_stores(running: &Running) {
     }
 }
 
-/// Returns the value that a read found, or the error text.
+/// Returns the value from a range response, or the error text.
 fn value(answer: Result<Response<RangeResponse>, Status>) -> String {
     match answer {
         Ok(answer) => match answer.into_inner().kvs.pop() {
