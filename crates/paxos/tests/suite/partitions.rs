@@ -185,8 +185,8 @@ fn the_candidate_promised_first_stays_leader() {
 }
 
 /// Two of five replicas are down, so each of the two candidates needs the other candidate's
-/// promise. The candidate with the lower ballot gives up. It reports this to the replica that has
-/// promised its ballot.
+/// promise. The candidate with the lower ballot gives up. It announces this, so that its supporter
+/// can promise the higher ballot.
 #[test]
 fn the_higher_ballot_wins_if_two_candidates_need_each_other() {
     let mut cluster = two_stand(&[2, 4]);
