@@ -4,9 +4,10 @@
 //!
 //! 1. A replica id is never reused, and never moves to another node. So an old configuration still
 //!    names the right node of a removed replica.
-//! 2. A replica is *unknown* while no configuration on this node contains it. To answer such a
-//!    replica, the host remembers which node sent its first accepted message. If a later message of
-//!    this replica comes from another node, the host drops the message.
+//! 2. A replica is *unknown* while no configuration on this node contains it. When the core first
+//!    accepts a message from such a replica, the host remembers the sending node, so that it can
+//!    send answers there. If a later message of this replica comes from another node, the host
+//!    drops the message.
 //! 3. The lists of former members and of unknown replicas are bounded. When a list is full, the
 //!    host forgets the member that was removed first, or the unknown replica that has been silent
 //!    longest.
@@ -18,7 +19,7 @@ use conclave_consensus::{MEMBERS_MAX, Membership, NodeId, ReplicaId};
 /// Maximum length of the list [`Addresses::former`], and also of the list [`Addresses::heard`].
 const REMEMBERED_MAX: usize = MEMBERS_MAX;
 
-/// Records on which node each replica of one group runs, as far as this host knows.
+/// Maps the replicas of one group to their nodes, as far as this host knows them.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     in_force: Membership,

@@ -50,7 +50,7 @@ impl Core {
         guard(self.is_isolated, &self.has_failed, || method(&*self.core))
     }
 
-    /// Marks the core as failed if it has found a violated invariant.
+    /// Marks the core of an isolated group as failed if `result` reports a violated invariant.
     #[inline]
     fn check(&self, result: Option<Result<(), StepError>>) -> Result<(), StepError> {
         let result = result.unwrap_or(Err(StepError::Broken(PANICKED)));

@@ -15,8 +15,8 @@ use crate::HostInput;
 /// Maximum time for which the node keeps a message for a group that it does not have yet. After
 /// this time, the sender has probably sent a new message.
 const KEPT_FOR: Duration = Duration::from_secs(1);
-/// Maximum number of messages that are kept for unknown groups. A further message replaces the
-/// oldest kept message.
+/// Maximum number of messages that are kept for unknown groups. At this limit, each new message
+/// replaces the oldest one.
 const MESSAGES_MAX: usize = 4_096;
 /// Maximum size of a message that is kept for an unknown group, in bytes. Requests for votes are
 /// always smaller than this maximum.

@@ -3,11 +3,11 @@
 //! pieces at a time from one source. If that source fails, the fetch tries other sources until one
 //! of them can continue.
 //!
-//! Pieces can arrive in any order, but are passed to storage in sequence. At any time, at most
-//! [`PIECES_INFLIGHT_MAX`] pieces and about [`BYTES_INFLIGHT_MAX`] bytes are requested but not
-//! stored yet. So the receiver controls the speed. Several requests at a time also make good use of
-//! a link with high latency. Until a source has sent its first piece, only one piece is requested
-//! from it.
+//! Pieces can arrive in any order, but are passed to storage in sequence. A piece is *in flight*
+//! from its request until it is stored. At most [`PIECES_INFLIGHT_MAX`] pieces and about
+//! [`BYTES_INFLIGHT_MAX`] bytes are in flight at a time. So the receiver controls the speed.
+//! Several requests at a time also make good use of a link with high latency. Until a source has
+//! sent its first piece, only one piece is requested from it.
 //!
 //! # When a source fails
 //!
@@ -23,8 +23,8 @@
 //! - If the next source has the same snapshot, the fetch continues where the previous source
 //!   stopped. If every source that answers has a different snapshot, the fetch first retries the
 //!   silent sources. The retries last one second per 16 MiB of received data, but at most 60
-//!   timeouts. If they fail, the fetch drops the received data, and starts again with another
-//!   snapshot.
+//!   timeouts. If the retries fail, the fetch drops the received data, and starts again with
+//!   another snapshot.
 //! - A fetch also ends if it stores nothing for [`STANDSTILL_MAX`] timeouts, or if nothing was
 //!   received and no source can send the snapshot. If the core still needs a snapshot, the core
 //!   requests one again. The host keeps the received data for [`KEPT_FOR`] timeouts, so that the
@@ -38,17 +38,17 @@ use conclave_transport::SnapshotPrefix;
 
 use crate::snapshot::{BYTES_INFLIGHT_MAX, PIECES_INFLIGHT_MAX};
 
-/// Number of [timeouts](super::HostConfig::piece_timeout) without an answer after which the fetch
+/// If a source is silent for this many [timeouts](super::HostConfig::piece_timeout), the fetch
 /// tries another source.
 const PATIENCE: u32 = 4;
-/// Maximum silence of a fetch's only source before the first piece, in
-/// [timeouts](super::HostConfig::piece_timeout). After this time, the fetch ends.
+/// If a fetch has only one source, it waits this many [timeouts](super::HostConfig::piece_timeout)
+/// for the first piece. If the source stays silent, the fetch then ends.
 const SILENCE_MAX: u32 = 10;
-/// Number of [timeouts](super::HostConfig::piece_timeout) without a stored piece after which a
-/// fetch ends, even if sources answer.
+/// A fetch ends if it stores no piece for this many [timeouts](super::HostConfig::piece_timeout),
+/// even if sources answer.
 const STANDSTILL_MAX: u32 = 60;
-/// Number of [timeouts](super::HostConfig::piece_timeout) for which the received data is kept after
-/// a fetch has ended.
+/// After a fetch has ended, the host keeps the received data for this many
+/// [timeouts](super::HostConfig::piece_timeout).
 pub(super) const KEPT_FOR: u32 = 120;
 /// The amount of received data that justifies one second of retries. Before a fetch drops its
 /// received data, it retries the silent sources. The more data the fetch would lose, the longer it
@@ -285,8 +285,9 @@ impl Fetch {
         self.ask(now, steps);
     }
 
-    /// Handles the report that storage has dropped `piece`, because it is not the next piece after
-    /// the stored pieces. After a timeout, the fetch requests all remaining pieces again.
+    /// Handles the report that storage has dropped `piece`. Storage drops a piece that does not
+    /// directly follow the stored pieces. After a timeout, the fetch requests all remaining pieces
+    /// again.
     pub(super) fn mismatched(&mut self, now: Time, piece: u64) {
         if piece >= self.handed {
             return;
@@ -417,7 +418,8 @@ impl Fetch {
         let timeouts = if self.sources.len() == 1 { SILENCE_MAX } else { PATIENCE };
         let ends = self.heard.after((self.timeout * timeouts).max(self.pace * 2));
         // End the wait no later than `retry_until`. But ignore this limit if it had already passed
-        // when the current source last answered, or was first asked (the time `heard`).
+        // at the time `heard`. That is the time of the current source's last answer, or of the
+        // first request to this source.
         self.retry_until.filter(|until| *until > self.heard).map_or(ends, |until| ends.min(until))
     }
 
@@ -425,7 +427,7 @@ impl Fetch {
         self.progressed.after(self.timeout * STANDSTILL_MAX)
     }
 
-    /// The time to wait for a piece after the host has requested it `times` times.
+    /// How long to wait for a piece. `times` counts the requests for this piece so far.
     fn wait(&self, times: u32) -> Duration {
         let factor = 2_u32.saturating_pow(times - 1).min(BACKOFF_MAX);
         (self.timeout.max(self.latency * 2) * factor).min(self.timeout * (2 * BACKOFF_MAX))

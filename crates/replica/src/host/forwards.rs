@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{HostEffect, ProposeError};
 
-/// Maximum time after a command's deadline for which the host keeps resending the command, as a
-/// multiple of [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients give up much
-/// earlier.
+/// After a command's deadline, the host keeps resending the command for a limited time. This time
+/// is `PATIENCE` multiplied by [`HostConfig::parked_for`](super::HostConfig::parked_for). Clients
+/// give up much earlier.
 const PATIENCE: u32 = 3;
 /// Minimum time between two notifications by [`Host::announce_bindings`] for the same group.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -156,8 +156,9 @@ impl Host {
     }
 
     /// Reminds a node that this leader supports [bindings](super::in_flight), because the node has
-    /// forwarded commands without a binding. Sends at most one reminder per [`ANNOUNCE_EVERY`],
-    /// because nodes of an earlier release never use bindings.
+    /// forwarded commands without a binding. Sends at most one reminder per [`ANNOUNCE_EVERY`].
+    /// Otherwise a node of an earlier release would get a reminder for every batch, because such a
+    /// node never uses bindings.
     fn announce_bindings(&mut self, group: GroupId, to: NodeId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };

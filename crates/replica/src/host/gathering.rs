@@ -5,8 +5,9 @@
 //! command. Without gathering, most batches on a node with many busy groups would be small. The
 //! overhead per batch would exceed the cost of the commands.
 //!
-//! The host waits for each group separately. A common pause for all groups would save a little more
-//! CPU time under full load, but it would halve the rate of puts under moderate load.
+//! Each group has its own pause, in which the host waits for more commands. A common pause for all
+//! groups would save a little more CPU time under full load, but it would halve the rate of puts
+//! under moderate load.
 //!
 //! # Rules
 //!
@@ -16,13 +17,13 @@
 //! 2. A batch is complete when it has a command from each client that is using the group. The host
 //!    does not know the clients. It assumes that each client has one command at a time, and that a
 //!    client sends its next command soon after its last command was chosen.
-//! 3. No command waits longer than [`ROUNDS_MAX`] times the duration of the group's last round, and
-//!    never longer than [`HostConfig::gather_for`]. A round begins when the leader proposes
-//!    commands, and ends when all proposed commands are chosen. If several batches in a row are
-//!    still incomplete when their wait ends, the missing clients have probably left. So the next
-//!    batch waits for only one round.
+//! 3. A command waits at most [`ROUNDS_MAX`] times the duration of the group's last *round*, and at
+//!    most [`HostConfig::gather_for`]. A round begins when the leader proposes commands, and ends
+//!    when all proposed commands are chosen. If several batches in a row are still incomplete when
+//!    their wait ends, the missing clients have probably left. So the next batch waits for only one
+//!    round.
 //! 4. The host delays the commands on their way to the consensus engine, and keeps their order. So
-//!    to the engine and to the other nodes, a gathered command only seems to have arrived a little
+//!    the engine and the other nodes see only one difference: a gathered command arrives a little
 //!    later.
 //!
 //! [`HostConfig::gather_groups_min`]: super::HostConfig::gather_groups_min
@@ -40,9 +41,9 @@ const GATHERED_MAX: usize = 1_024;
 /// many groups are busy, a client needs several rounds to get its answer and to send its next
 /// command.
 const ROUNDS_MAX: u32 = 6;
-/// Number of incomplete batches in a row after which the next batch waits for only one round.
+/// After this many incomplete batches in a row, the next batch waits for only one round.
 const INCOMPLETE_MAX: u32 = 4;
-/// Number of calls of [`Host::drain`] over which the host averages the number of busy groups.
+/// The host averages the number of busy groups over this many calls of [`Host::drain`].
 const DRAINS: usize = 16;
 
 /// Commands that have arrived at the leader.

@@ -1,8 +1,8 @@
 //! Tracks forwarded commands until the host knows their outcome.
 //!
 //! A follower forwards a command to the leader. If that leader dies, either the command is lost, or
-//! the log of some replica still contains it. The host sends the command again only when it knows
-//! that no earlier copy can still be chosen.
+//! the log of some replica still contains it. The host sends the command to the next leader only
+//! when it knows that no earlier copy can still be chosen.
 //!
 //! # Rules
 //!
@@ -11,8 +11,8 @@
 //! batch of bound commands has a number.
 //!
 //! 1. A leader proposes a batch only within these limits. Within a ballot, the batch numbers from
-//!    each node must also increase ([`Taken`]). So the leader never proposes a copy that arrives
-//!    late or twice.
+//!    each node must also increase ([`Taken`]). So the leader never proposes a late or duplicate
+//!    copy of a batch.
 //! 2. A leader appends batches in the order in which it accepts them. So once a command is chosen,
 //!    the outcome of each earlier command of the same node and ballot is final too: the earlier
 //!    command is already chosen, or it is lost.
@@ -21,13 +21,15 @@
 //!    which commands of earlier ballots can be chosen. Once the log is chosen up to this slot, each
 //!    such command is either in the log or lost. This rule holds only until a later ballot begins,
 //!    because a later leader can put another entry into the named slot.
-//! 5. The host sends only lost commands again. If it cannot find out whether a command is lost, the
-//!    client gets the error [`Unknown`](crate::ProposeError::Unknown).
+//! 5. The host may repeat a batch with the same binding, because rule 1 makes this safe. Otherwise
+//!    the host sends a command again only if the command is lost. If the host cannot find out
+//!    whether a command is lost, the client gets the error
+//!    [`Unknown`](crate::ProposeError::Unknown).
 //!
 //! Raft uses rule 4, and its bindings allow any slot. Multi-Paxos uses rule 3, because a command
 //! can still be chosen in its slot until another entry is chosen there. A Multi-Paxos binding
-//! allows only a few slots beyond the end of the log. A new leader fills these slots with no-ops
-//! when a follower asks it to.
+//! allows only a few slots beyond the end of the log. At the request of a follower, a new leader
+//! fills these slots with no-ops.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,7 +42,8 @@ use conclave_consensus::{Ballot, Entry, NodeId, Proposal, ProposalId, Slot, Time
 
 use super::notes::{Binding, Leads};
 
-/// Time without an answer after which the host sends a command to the same leader again.
+/// If a command has had no answer for this long, the host sends the command to the same leader
+/// again.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
 /// Maximum total size of commands that are sent again at the same time, in bytes. The limit
 /// protects a slow leader from overload.
@@ -63,8 +66,8 @@ pub(super) struct Sent {
     pub(super) until: Time,
     /// The ballot of the leader to which the command was sent.
     ballot: Ballot,
-    /// The number of the command's batch. `None` if the command was sent without a binding (limits
-    /// for its ballot and slot).
+    /// The number of the command's batch. `None` if the command was sent without a binding. A
+    /// binding limits the command's ballot and slot.
     number: Option<u64>,
     /// The last slot that the command can take.
     upto: Slot,
@@ -159,8 +162,9 @@ impl InFlight {
     ///
     /// A slot limit is the known end of the log plus [`reach`](Self::reach). So a limit can be too
     /// low because the known end was out of date, or because `reach` is too small. This function
-    /// doubles `reach` only in the second case: a declined limit was at least `reach` slots beyond
-    /// the end that the leader reported the previous time.
+    /// doubles `reach` only in the second case. It detects that case by comparing the declined
+    /// limits with the previous value of `last`. If a limit was at least `reach` slots beyond that
+    /// value, `reach` is too small.
     pub(super) fn reach_beyond(&mut self, last: Slot, declined: &[Sent]) {
         let known = self.leader_last.replace(last);
         let is_short = |sent: &Sent| known.is_some_and(|known| sent.upto.0 >= known.0 + self.reach);
@@ -215,13 +219,13 @@ impl InFlight {
         lost
     }
 
-    /// Removes and returns the commands that this node no longer waits for. Each returned command
-    /// is lost if it is [bound](self). If it is unbound, its outcome stays unknown.
+    /// Removes and returns the commands that this node no longer waits for. Among these commands,
+    /// the [bound](self) ones are lost. The outcome of the unbound ones stays unknown.
     pub(super) fn decided(&mut self, present: Ballot) -> Vec<Sent> {
         let delivered = self.delivered;
-        // Fast path: usually no command is decided yet. The commands are sorted by ballot, and the
-        // bound commands also by their slot limit. So it is enough to check the oldest command and
-        // the oldest bound command.
+        // Fast path: usually no command is decided yet. All commands are sorted by ballot. The
+        // bound commands are also sorted by their slot limit. So it is enough to check the oldest
+        // command and the oldest bound command.
         let is_earlier = self.sent.front().is_some_and(|oldest| oldest.ballot < present);
         let oldest_bound =
             if self.bound > 0 { self.sent.iter().find(|sent| sent.is_bound()) } else { None };
@@ -274,8 +278,9 @@ impl InFlight {
         expired
     }
 
-    /// Returns the bound batches to send again to the leader of `ballot`, the oldest first. These
-    /// batches are unanswered, and were last sent at least [`RESEND_AFTER`] ago.
+    /// Returns the bound batches that the host must resend to the leader of `ballot`. The oldest
+    /// batch comes first. These batches are unanswered, and were last sent at least
+    /// [`RESEND_AFTER`] ago.
     pub(super) fn resend(&mut self, now: Time, ballot: Ballot) -> Vec<(Binding, Vec<Proposal>)> {
         let mut batches: Vec<(Binding, Vec<Proposal>)> = Vec::new();
         let mut bytes = 0;

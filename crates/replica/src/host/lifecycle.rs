@@ -14,8 +14,8 @@ use super::{
 use crate::{HostEffect, Room};
 
 impl Host {
-    /// Adds the replica of a group. `generation` is the number of the replica's current state on
-    /// disk. Fetched snapshots get higher numbers.
+    /// Adds the replica of a group. `generation` is the number of the replica's current state
+    /// directory. Fetched snapshots get higher numbers.
     pub fn add_group(&mut self, group: GroupId, core: Box<dyn Consensus>, generation: u64) {
         self.add(group, Core::new(core, false), generation);
     }

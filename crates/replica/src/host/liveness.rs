@@ -3,28 +3,28 @@
 //!
 //! # Invariants
 //!
-//! 1. Every [`HostConfig::alive_every`](super::HostConfig::alive_every), a node sends a heartbeat
-//!    to each node with which it shares a group. The node stops its heartbeats if the log seems to
-//!    hang: a group waits for a sync, and no sync of this group has completed for
+//! 1. A node sends heartbeats to each node with which it shares a group. The interval is
+//!    [`HostConfig::alive_every`](super::HostConfig::alive_every). The node stops its heartbeats if
+//!    the log seems to hang: a group waits for a sync, and no sync of this group has completed for
 //!    [`HostConfig::alive_for`](super::HostConfig::alive_for). If the heartbeats continued,
 //!    sleeping groups would rely on a replica that cannot act.
-//! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. When a
-//!    remote node returns, restarts or falls silent, the host immediately informs the groups whose
-//!    leader is on that node or on the local node. The remaining groups do not rely on that remote
-//!    node while they sleep. So the host informs each of them only just before the next step of its
-//!    core.
-//! 3. The host tells a core with `Input::Peer` until when another node counts as alive. Before each
-//!    step of the core, the host renews this report if it expires in less than half of `alive_for`.
-//!    The host reports on the leader's node first, because a follower checks that node for every
-//!    request.
+//! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. A remote
+//!    node can fall silent, come back or restart. The host reports such a change immediately to
+//!    each group whose leader is on that remote node or on the local node. The other groups do not
+//!    rely on that remote node while they sleep. So the host delays the report to such a group
+//!    until the next step of the group's core.
+//! 3. `Input::Peer` reports to a core that another node counts as alive until a given time. Before
+//!    each step of the core, the host renews this report if the remaining time is less than half of
+//!    `alive_for`. The report about the leader's node comes first, because a follower checks that
+//!    node for every request.
 //! 4. A node keeps sending heartbeats after it removes its replica of a group. So heartbeats do not
 //!    reveal the removal, and the host must announce it to the group's other nodes. Each of these
-//!    nodes then reports the sender as silent, but only to the core of this group. The host repeats
-//!    the announcement after `alive_for`, because the first packet can be lost. If both packets are
-//!    lost, the sender's heartbeats are usually lost too, so the other nodes treat the sender as
-//!    silent anyway.
-//! 5. If a heartbeat changes nothing about a node's liveness, its cost is the same with ten
-//!    thousand groups as with one group.
+//!    nodes then tells the group's core that the sender of the announcement is silent. Other groups
+//!    are not affected. The host repeats the announcement after `alive_for`, because the first
+//!    packet can be lost. If both packets are lost, the sender's heartbeats are usually lost too,
+//!    so the other nodes treat the sender as silent anyway.
+//! 5. The cost of a heartbeat does not depend on the number of groups, unless the heartbeat changes
+//!    a node's liveness.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

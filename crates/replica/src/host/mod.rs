@@ -1,4 +1,4 @@
-//! The host: all groups of a process as one value.
+//! The host, which holds and drives all groups of a process.
 //!
 //! A host owns consensus cores and knows the node of each replica. A caller passes [`HostInput`]s
 //! to [`Host::step`], and takes [`HostEffect`]s from [`Host::drain`]. Like a core, a host reads no
@@ -10,7 +10,8 @@
 //!   a different node (see `addresses`).
 //! - It forwards proposals to the leader's node. If the leader fails and a proposal is lost, the
 //!   host forwards the proposal to the next leader (see `in_flight`). While no leader is known,
-//!   proposals are *parked*: they wait, with limits for their number, bytes and time.
+//!   proposals are *parked*: they wait in a queue. Their number, their total size and their waiting
+//!   time are limited.
 //! - It fetches snapshots in pieces. If the sending node fails, another node can continue the
 //!   transfer (see `fetch`).
 //! - It exchanges heartbeats with the other nodes. One heartbeat serves all groups together (see
@@ -68,7 +69,7 @@ pub struct HostConfig {
     /// The number that [`begin_epoch`](crate::begin_epoch) returned at this start of the node. The
     /// host ignores answers to requests that the node sent before this start.
     pub epoch: Epoch,
-    /// Maximum number of proposals in a group that can wait for a leader. Further proposals fail
+    /// Maximum number of proposals that can wait for a leader, per group. Further proposals fail
     /// with [`ProposeError::Busy`]. Default 4,096.
     pub parked_max: usize,
     /// Maximum total size of the proposals that wait for a leader. A new leader gets all these
@@ -94,8 +95,9 @@ pub struct HostConfig {
     /// timeout. This time should be several times `alive_every`. Default 1 s.
     pub alive_for: Duration,
     /// Maximum time for which the leader of a group gathers commands before it proposes them
-    /// together. The host gathers commands only while many groups are busy, and usually for a much
-    /// shorter time. With zero, the default, the host proposes each command immediately.
+    /// together. The host gathers commands only while many groups are busy. The actual wait is
+    /// usually much shorter than this maximum. With zero, the default, the host proposes each
+    /// command immediately.
     pub gather_for: Duration,
     /// The host gathers commands while at least this number of groups are busy at the same time.
     /// Default 8.
@@ -175,7 +177,8 @@ struct Group {
     fetch_after: Time,
     generation: u64,
     unknown_node: Option<UnknownNode>,
-    /// The time at which the host proposes refused commands again.
+    /// The time at which the host proposes the parked commands again. Set if commands are parked
+    /// although a leader is known, for example because the leader has refused them.
     unpark_at: Option<Time>,
     /// The other nodes that have a replica in this group's membership.
     nodes: BTreeSet<NodeId>,
@@ -185,8 +188,8 @@ struct Group {
     refresh_at: Time,
     /// The group's deadline in [`Deadlines`].
     indexed: Option<Time>,
-    /// Whether the group is in the list [`Touched`], because it has changed since the last call of
-    /// [`Host::drain`].
+    /// Whether the group is in the list [`Touched`]. That list holds the groups that have changed
+    /// since the last call of [`Host::drain`].
     touched: bool,
     /// Whether the core needs the input `Applied` before it can deliver more entries. Updated by
     /// each call of [`Host::drain`].
@@ -206,7 +209,7 @@ impl Touched {
     }
 }
 
-/// All groups of a process as one value. Pass [`HostInput`]s to [`step`](Self::step), and take
+/// Holds and drives all groups of a process. Pass [`HostInput`]s to [`step`](Self::step), and take
 /// [`HostEffect`]s from [`drain`](Self::drain).
 #[derive(Debug)]
 pub struct Host {
@@ -366,8 +369,8 @@ impl Host {
         }
     }
 
-    /// Lets a group cut its log below a slot, because old entries take too much of the disk. Call
-    /// this after `Checkpointed`, if
+    /// Lets a group remove its log entries before the slot `below`, because old entries use too
+    /// much disk space. Call this after `Checkpointed`, if
     /// [`LogStore::wanted_cut`](conclave_storage::LogStore::wanted_cut) returns a slot.
     pub fn cut_log(&mut self, group: GroupId, below: Slot) {
         let Some(g) = self.groups.get_mut(group) else { return };
@@ -375,9 +378,9 @@ impl Host {
         g.core.cut_log(below);
     }
 
-    /// Like [`cut_log`](Self::cut_log), for a group that has had no work for some time. Does
-    /// nothing unless all nodes of the group are alive, because a node that returns can need the
-    /// entries.
+    /// Like [`cut_log`](Self::cut_log), for a group that has had no work for some time. Cuts the
+    /// log only if all nodes of the group are alive, because a silent node may need the entries
+    /// when it comes back.
     pub(crate) fn cut_idle_log(&mut self, group: GroupId, below: Slot) {
         if self.groups.get(group).is_some_and(|g| self.nodes.are_alive(&g.nodes)) {
             self.cut_log(group, below);
@@ -445,8 +448,9 @@ impl Host {
         self.call_core(group, |core, now| core.step(now, input))
     }
 
-    /// Tells a core which nodes are alive, if necessary, and then calls a method of the core. A
-    /// violated invariant stops the node. Returns `None` for an unknown group.
+    /// Calls a method of a core. Before the call, tells the core which nodes are alive, if the last
+    /// report could be outdated. A violated invariant stops the node. Returns `None` for an unknown
+    /// group.
     fn call_core(
         &mut self,
         group: GroupId,
@@ -573,8 +577,8 @@ impl Host {
                 }
                 Effect::FetchSnapshot { at_least, from } => self.fetch(group, at_least, &from),
                 Effect::InstallSnapshot { mark, meta } => {
-                    // `generation` numbers the state directories. Never lower this number, because
-                    // a later fetch may already use a higher number.
+                    // `generation` numbers the state directories. Never decrease it: a later fetch
+                    // may already use a higher number than this snapshot does.
                     g.generation = g.generation.max(meta.generation);
                     // The snapshot does not show which forwarded commands it contains. So their
                     // outcome is unknown.

@@ -4,8 +4,8 @@
 //! support notes, and ignore such a packet.
 //!
 //! A [`Binding`] limits the ballot and the slots in which the leader can propose a forwarded batch.
-//! The binding travels as the first element of the batch, with the empty proposal id. A host sends
-//! bindings only to a leader that has announced support for them.
+//! The binding travels as the first element of the batch. This element has the id
+//! `ProposalId::NONE`. A host sends bindings only to a leader that has announced support for them.
 
 use bytes::Bytes;
 use conclave_consensus::{Ballot, GroupId, LossRule, Proposal, ProposalId, ReplicaId, Slot};
@@ -38,8 +38,8 @@ impl From<BallotRecord> for Ballot {
     }
 }
 
-/// Restricts the batch that follows the binding. The leader must propose this batch at most once,
-/// only in the ballot `ballot`, and only in slots up to `upto`.
+/// Restricts the batch that follows the binding. The leader may propose this batch only once, only
+/// in `ballot`, and only in slots up to `upto`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct Binding {
     #[prost(message, required, tag = "1")]
