@@ -1,16 +1,18 @@
 //! The log in memory: the last accepted entry of each slot, with gaps.
 //!
-//! The durable log holds, or is about to hold, every accepted entry from [`Log::first`] on. This
-//! module keeps the newest entries in memory. The engine reads older entries back with
-//! `Effect::ReadLog`, which is asynchronous, so no step waits for a disk. Entries that are not
-//! known to be chosen are always in memory, because a new leader can ask for them.
+//! The durable log begins at [`Log::first`]. Every accepted entry at this slot or a later slot is
+//! in the durable log, or is about to be written there. This module keeps the newest entries in
+//! memory. The engine reads older entries back with `Effect::ReadLog`, which is asynchronous, so no
+//! step waits for a disk. Entries that are not known to be chosen are always in memory, because a
+//! new leader can ask for them.
 //!
 //! Entries arrive in [runs](Entries), which are groups of entries at consecutive slots. The log
 //! stores these runs, and usually returns them without splitting them. Each run stores the ballot
 //! in which it was accepted. Its entries do not carry the ballot, so the log can share them with
 //! the state machine. Writes to the disk are numbered, and each run also stores the number of the
-//! write that makes it durable. Entries that replace earlier entries form a new run with its own
-//! write. So the late completion of an old write never marks a new entry as durable.
+//! write that makes it durable. If new entries replace earlier entries, the new entries form a
+//! separate run. This run stores the number of the new write. So the late completion of an old
+//! write never marks a new entry as durable.
 
 use std::collections::VecDeque;
 
@@ -103,7 +105,8 @@ impl Log {
         }
     }
 
-    /// The run of consecutive entries that holds the slot, and the slot's position in this run.
+    /// Finds the run that holds `slot`. Returns the index of this run, and the slot's position in
+    /// the run.
     fn place(&self, slot: Slot) -> Option<(usize, usize)> {
         let at = self.begun_by(slot).checked_sub(1)?;
         let run = &self.runs[at];
@@ -115,7 +118,8 @@ impl Log {
         self.runs[at].entries.get(place)
     }
 
-    /// The ballot in which the entry at the slot was accepted, if it is in memory.
+    /// The ballot in which the entry at `slot` was accepted. `None` if no entry for this slot is in
+    /// memory.
     pub(crate) fn ballot_at(&self, slot: Slot) -> Option<Ballot> {
         self.place(slot).map(|(at, _)| self.runs[at].ballot)
     }
@@ -253,9 +257,9 @@ impl Log {
         self.accepted(from, to).take_while(within).collect()
     }
 
-    /// The entries at `from` and the following slots, without ballots. The result ends at the first
-    /// of these three points: at `to`, before a gap, or before its size would exceed `bytes_max`.
-    /// If there is an entry at `from`, it is always included.
+    /// The entries at `from` and the following slots, without ballots. The result includes as many
+    /// entries as possible, but it has no gap, no slot after `to`, and at most `bytes_max` bytes.
+    /// An entry at `from` is always included, even if it exceeds `bytes_max`.
     pub(crate) fn run(&self, from: Slot, to: Slot, bytes_max: usize) -> Entries {
         let Some((at, place)) = self.place(from) else { return Entries::default() };
         let came = &self.runs[at];
@@ -292,8 +296,8 @@ impl Log {
         runs.map(size_of).sum()
     }
 
-    /// The oldest run in memory. `None` if the run does not start at `base + 1`, directly after the
-    /// released slots.
+    /// The oldest run in memory. `None` if this run does not start at `base + 1`, which is the
+    /// first slot after the released slots.
     pub(crate) fn front(&self) -> Option<&Entries> {
         self.runs.front().filter(|run| run.first == self.base.next()).map(|run| &run.entries)
     }

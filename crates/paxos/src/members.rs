@@ -7,10 +7,10 @@
 //! and this cannot be undone. This module also keeps the previous configuration, because the leader
 //! must inform the removed replicas.
 //!
-//! A configuration is *settled* when one of its commit quorums durably holds all entries of earlier
-//! configurations and has recorded that the configuration is in force. From then on, the previous
-//! configuration is no longer needed. Before that, the next change cannot begin, and removed
-//! replicas cannot be destroyed.
+//! A new configuration is *settled* when one of its commit quorums durably holds all entries of
+//! earlier configurations. This quorum must also have recorded that the new configuration is in
+//! force. From then on, the previous configuration is no longer needed. Before that, the next
+//! change cannot begin, and removed replicas cannot be destroyed.
 
 use conclave_consensus::{Membership, ReplicaId, Slot};
 

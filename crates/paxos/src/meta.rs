@@ -31,8 +31,9 @@ struct Record {
 pub(crate) struct Meta {
     /// One promise for all slots.
     pub(crate) promise: Promise,
-    /// The duration of this replica's longest lease promise that may still be in force, or zero if
-    /// there is none. A lease promise is a promise to elect no other leader ([`crate::lease`]).
+    /// The longest duration among this replica's lease promises that may still be in force. Zero if
+    /// there is no such promise. A lease promise is a promise to elect no other leader
+    /// ([`crate::lease`]).
     pub(crate) lease: Duration,
 }
 
@@ -48,7 +49,8 @@ impl Meta {
     }
 
     /// Decodes a record that [`encode`](Self::encode) wrote. Also accepts a record from a newer
-    /// release, if its `version` field allows this. Empty bytes mean the first boot.
+    /// release, if this release supports the format in the record's `version` field. Empty bytes
+    /// mean the first boot.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, Slot)> {
         if bytes.is_empty() {
             return Some((Self::default(), Slot(0)));

@@ -13,8 +13,8 @@ use conclave_consensus::{
     parts::{Contact, Inflight, LiveFollower},
 };
 
-/// Maximum number of acknowledged slot ranges that the leader remembers beyond a gap in a
-/// follower's log. The leader forgets further ranges, and sends their entries again.
+/// A follower can acknowledge ranges of slots beyond a gap in its log. The leader remembers at most
+/// this number of such ranges. It forgets further ranges, and sends their entries again.
 const RUNS_MAX: usize = 64;
 
 /// How the leader sends entries to a follower.
@@ -55,17 +55,17 @@ pub(crate) struct Peer {
     /// Whether the leader must ask the follower which entries it holds durably, even if there are
     /// no entries to send.
     pub(crate) poke: bool,
-    /// Whether the leader still waits for an acknowledgement that it already expected at the last
-    /// heartbeat.
+    /// Whether an acknowledgement was already missing at the last heartbeat, and the leader still
+    /// waits for it.
     pub(crate) overdue: bool,
     /// The value of `matched` at the last heartbeat. If the follower reports a lower slot, the
     /// follower has rebooted since that heartbeat.
     expected: Slot,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
-    /// The slot at which the leader's log began when the leader told the follower to fetch a
-    /// snapshot. The leader keeps its log from this slot on, so that it can send the follower the
-    /// entries that follow the snapshot.
+    /// The first slot of the leader's log, recorded when the leader told the follower to fetch a
+    /// snapshot. The leader keeps this slot and all later slots in its log, because the follower
+    /// will need the entries after the snapshot.
     pub(crate) awaits: Slot,
     inflight: Inflight,
 }
@@ -164,7 +164,8 @@ impl Peer {
                 self.poke = received > self.matched;
             }
             // A rebooted follower still holds the entries that it acknowledged, but it might not
-            // know that they are chosen. So the leader sends these entries again.
+            // know that they are chosen. If it accepted them in an earlier ballot, they then no
+            // longer count in `received`. So the leader sends these entries again.
             Mode::Replicate if received < self.expected => {
                 (self.matched, self.expected) = (received, received);
                 self.above.clear();
@@ -341,8 +342,8 @@ mod tests {
         peer.sent(Slot(4), 100);
         peer.note_beat();
         peer.note_received(Slot(0));
-        // The leader sends the first entries again, together with new entries. Only the first
-        // message arrives.
+        // A second message repeats the entries of the first message, and adds new entries. Only the
+        // first message arrives.
         peer.sent(Slot(6), 100);
         peer.accepted(Slot(4), std::iter::empty(), Slot(0));
         assert!(!peer.may_send(&settings));

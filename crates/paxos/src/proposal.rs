@@ -40,9 +40,9 @@ impl Paxos {
         }
         let Role::Leader(leader) = &self.role else { return self.keep(batch) };
         if leader.transfers.is_under_way() || leader.stop.is_some() || leader.is_over {
-            // This leader accepts no proposals during a leadership transfer, or after it has
-            // proposed a *stop* (the entry that ends its configuration). In both cases it will soon
-            // stop leading, so the error is `NotLeader`, not `Busy`.
+            // This leader refuses proposals during a leadership transfer, and after it has proposed
+            // a *stop*. A stop is the entry that ends a configuration. In both cases the leadership
+            // will end soon, so the error is `NotLeader`, not `Busy`.
             return Err(StepError::NotLeader { leader: None });
         }
         self.settings.check_sizes(&batch)?;
@@ -132,7 +132,7 @@ impl Paxos {
     /// Records that `entry` is no longer in this replica's log. There are two possible reasons:
     ///
     /// - Another entry replaced it.
-    /// - It was proposed in a configuration that ended before the entry's slot.
+    /// - It was proposed in a configuration that ended at an earlier slot.
     pub(crate) fn note_replaced(&mut self, entry: &Entry) {
         if entry.id.is_none()
             || !self.own.contains(entry.slot)

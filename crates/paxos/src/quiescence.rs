@@ -75,8 +75,8 @@ impl Paxos {
         }
     }
 
-    /// Call this after sending the leader a message that needs an answer. If the answer does not
-    /// arrive in time, a sleeping follower wakes.
+    /// Call this after sending a message that the leader must answer. If the answer does not arrive
+    /// in time, a sleeping follower wakes.
     pub(crate) fn expect_leader(&mut self) {
         self.sleep.expect_leader(self.now.after(self.settings.timing.election));
     }
@@ -95,8 +95,8 @@ impl Paxos {
         self.answer_beat(leader, 0, false);
     }
 
-    /// Handles the leader's request to sleep. The leader's log ends at slot `last`, and all of it
-    /// is chosen. Returns whether this replica sleeps now.
+    /// Handles the leader's request to sleep. The leader's log ends at slot `last`, and all its
+    /// entries are chosen. Returns whether this replica sleeps now.
     ///
     /// This replica can hold entries after `last`. These entries were accepted in an earlier
     /// ballot, and have no effect unless a later leader proposes them again.

@@ -20,29 +20,30 @@
 //! 2. The next configuration comes into force when the stop is chosen, never earlier, so it is
 //!    never rolled back. The configuration number is the most significant field of a ballot.
 //!    Replicas that know the new configuration refuse ballots of the old configuration.
-//! 3. The first leader of the new configuration runs phase 1 among the new members, from the slot
-//!    after the stop on. Members that lack entries up to the stop catch up like any other replica.
-//! 4. The next change can begin as soon as the previous change is *settled*: a commit quorum of the
-//!    configuration in force durably holds all entries of earlier configurations and has recorded
-//!    that this configuration is in force. Until then, the leader does not allow removed replicas
-//!    to be destroyed. Without this rule, the only replicas that hold the earlier decisions could
-//!    be destroyed. Or, after a power failure, the group could wait for a quorum of replicas that
-//!    no longer exist.
-//! 5. A change of the voters takes two steps, through a joint configuration in which each decision
-//!    needs a quorum of the old voters and a quorum of the new voters. Paxos does not need this for
-//!    safety. The joint configuration helps during the transition: while new voters fetch the
-//!    earlier decisions, the old voters can still lead and supply missing entries, no matter which
-//!    replica fails.
+//! 3. The first leader of the new configuration runs phase 1 among the new members, for all slots
+//!    after the stop. Members that lack entries up to the stop catch up like any other replica.
+//! 4. The next change can begin as soon as the previous change is *settled*. A change is settled
+//!    when a commit quorum of the new configuration durably holds all entries of earlier
+//!    configurations. This quorum must also have recorded that the new configuration is in force.
+//!    Until the change is settled, the leader does not allow removed replicas to be destroyed.
+//!    Without this rule, the only replicas that hold the earlier decisions could be destroyed. Or,
+//!    after a power failure, the group could wait for a quorum of replicas that no longer exist.
+//! 5. A change of the voters takes two steps. The first step leads to a joint configuration, in
+//!    which each decision needs a quorum of the old voters and a quorum of the new voters. Paxos
+//!    does not need the joint configuration for safety, but it helps while new voters fetch the
+//!    earlier decisions. During this time, the old voters can still lead and supply missing
+//!    entries, no matter which replica fails.
 //! 6. If the next configuration does not contain the leader, the leader transfers leadership to a
 //!    voter that holds every entry up to the stop. Until there is such a voter, the leader
 //!    continues to send entries to the other replicas.
 //! 7. A removed replica belongs to no quorum. The leader still sends messages to this replica, so
 //!    that it learns of its removal. After the removal is settled, the leader keeps sending for
 //!    [`LEAVING_ELECTIONS`] election timeouts.
-//! 8. The stop contains the ids of new replicas. These ids are valid only after the stop is chosen,
-//!    so no two replicas get the same id.
+//! 8. The stop contains the ids of new replicas. If the stop is never chosen, a later stop can
+//!    contain the same ids. So the ids are valid only after the stop is chosen. This rule ensures
+//!    that no two replicas get the same id.
 //!
-//! The first stop of a change carries the id of the request for this change. One `Membership`
+//! A change can need two stops. Only the first stop carries the id of the request. One `Membership`
 //! effect reports that a configuration is in force. A second effect, marked as committed, reports
 //! that the configuration is settled.
 
@@ -264,10 +265,10 @@ impl Paxos {
         self.settle_if_held();
     }
 
-    /// Marks the current configuration as *settled* and tells all replicas, as soon as one of its
-    /// commit quorums holds all entries of earlier configurations. The previous configuration is
-    /// then no longer needed. If the current configuration is joint, the leader also proposes the
-    /// final configuration.
+    /// Checks whether a commit quorum of the current configuration holds all entries of earlier
+    /// configurations. If so, marks the current configuration as *settled*, and tells all replicas.
+    /// The previous configuration is then no longer needed. If the current configuration is joint,
+    /// the leader also proposes the final configuration.
     pub(crate) fn settle_if_held(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if leader.is_over {
@@ -301,8 +302,8 @@ impl Paxos {
         }
     }
 
-    /// Proposes the final configuration as soon as the joint configuration is *settled*, that is,
-    /// no longer needs the previous configuration.
+    /// Proposes the final configuration as soon as the joint configuration is *settled*. A settled
+    /// configuration no longer needs the previous configuration.
     fn leave_joint_if_settled(&mut self) {
         let membership = self.members.current();
         if !membership.is_joint() || !self.members.is_settled() || !self.is_serving() {

@@ -1,29 +1,31 @@
 //! Phase 1, which covers all slots together: a new leader learns what it must know before it
 //! proposes anything.
 //!
-//! A candidate asks the other replicas to promise its ballot. Its request names the first slot that
-//! it does not know to be chosen. If a replica promises the ballot, it reports its accepted entries
-//! from this slot on, in *pages*. The candidate requests each page when the previous page arrives.
-//! Each page has a limited size, so the size of a message does not depend on the length of the log.
-//! The replica also reports the last slot that it knows to be chosen. The candidate then fetches
-//! missing chosen entries like any other replica ([`crate::catchup`]).
+//! A candidate asks the other replicas to promise its ballot. The request names the first slot that
+//! the candidate does not know to be chosen. If a replica promises the ballot, it reports the
+//! entries that it has accepted at this slot and at later slots. The report is split into *pages*.
+//! The candidate requests each page when the previous page arrives. Each page has a limited size,
+//! so the size of a message does not depend on the length of the log. The replica also reports the
+//! last slot that it knows to be chosen. The candidate then fetches missing chosen entries like any
+//! other replica ([`crate::catchup`]).
 //!
 //! # Invariants
 //!
 //! 1. A replica makes its promise durable before it sends the first page. The candidate's own
 //!    promise counts only after it is durable.
 //! 2. The candidate becomes the leader as soon as an elect quorum has reported all its accepted
-//!    entries, and the candidate holds every entry that these replicas know to be chosen. After
-//!    that, it proposes an entry at each slot after these chosen entries, up to the last slot in
-//!    any report. At each slot, it proposes the entry that was accepted there in the highest ballot
-//!    ([`Reports`]). If no entry was accepted there, the candidate proposes a no-op, because a gap
-//!    would block the delivery of later slots.
+//!    entries, and the candidate holds every entry that these replicas know to be chosen. Then it
+//!    proposes an entry at each later slot, up to the highest reported slot. At each slot, it
+//!    proposes the entry that was accepted there in the highest ballot ([`Reports`]). If no entry
+//!    was accepted there, the candidate proposes a no-op, because a gap would block the delivery of
+//!    later slots.
 //! 3. The recovery ends at the first *stop*, the entry that ends a configuration. The candidate
 //!    ignores entries beyond the stop, because they come from a leader that did not know the stop.
-//!    That leader's own value at the stop's slot was never chosen. Entries are delivered in slot
-//!    order, so no replica has delivered the ignored entries.
-//! 4. At a slot that a later configuration governs, the candidate ignores entries with a ballot of
-//!    an earlier configuration.
+//!    That leader had another value at the stop's slot, and this value was never chosen. Entries
+//!    are delivered in slot order, so no replica has delivered the ignored entries, which follow
+//!    this value.
+//! 4. The candidate ignores an entry if the entry's ballot belongs to a configuration that ended at
+//!    an earlier slot.
 //! 5. A candidate gives up if it learns that its configuration has ended, or that it has no vote in
 //!    the configuration of its ballot.
 //! 6. A replica that has seen a ballot of a later configuration starts its elections in that
@@ -85,8 +87,8 @@ pub(crate) struct Candidate {
 }
 
 impl Paxos {
-    /// Asks all voters to promise this replica's ballot. Its own promise is already in the current
-    /// batch of writes.
+    /// Asks all voters to promise this replica's ballot. This replica's own promise is already in
+    /// the current batch of writes.
     pub(crate) fn prepare(
         &mut self,
         promised_in: u64,
@@ -124,7 +126,8 @@ impl Paxos {
         self.outbox.send_after_meta(message);
     }
 
-    /// The candidate's timer: repeats unanswered requests, and gives up if it makes no progress.
+    /// Handles a tick of the candidate. The candidate repeats unanswered requests, and gives up if
+    /// it makes no progress.
     pub(crate) fn tick_candidate(&mut self) {
         let heartbeat = self.settings.timing.heartbeat;
         let (now, stalls) = (self.now, self.disk_stalls());
@@ -164,8 +167,9 @@ impl Paxos {
     /// ballot, and on whether this replica still has a live leader.
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, prepare: wire::Prepare) {
         // In a transfer, the old leader has given up its lease, so this replica need not wait
-        // before it promises. But if a later ballot exists, its leader may hold a lease. So treat
-        // the request as a transfer only if this replica has promised no later ballot.
+        // before it promises. But there may be a later ballot than the old leader's ballot, and the
+        // leader of that ballot may hold a lease. So treat the request as a transfer only if this
+        // replica has promised no such ballot.
         let is_handed_over =
             prepare.handed_over_in.is_some_and(|ballot| Ballot::from(ballot) >= self.ballot());
         #[cfg(feature = "mutants")]
@@ -272,9 +276,9 @@ impl Paxos {
         self.propose_waiting(waiting);
     }
 
-    /// Continues phase 1 when this candidate does not yet know the members of its ballot's
-    /// configuration. The candidate searches the reports for the *stop*, the entry that names the
-    /// next members. Then it sends `Prepare` to these members.
+    /// Continues phase 1 if the candidate's ballot belongs to a configuration whose members the
+    /// candidate does not know yet. The candidate searches the reports for the *stop*, the entry
+    /// that names the next members. Then it sends `Prepare` to these members.
     fn recover_stop(&mut self) {
         let mut reports = match &self.role {
             Role::Candidate(candidate) => candidate.reports.clone(),

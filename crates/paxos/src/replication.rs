@@ -39,8 +39,9 @@ use crate::{
     wire::{self, Accept, Accepted, Beat, BeatReply, Body, RUNS_MAX},
 };
 
-/// Maximum number of entries that a follower accepts beyond its first gap, as a multiple of the
-/// leader's limit on undecided entries.
+/// The factor by which a follower multiplies the leader's limits on undecided entries. The results
+/// limit how many slots the follower accepts beyond its first gap, and how many undecided bytes it
+/// holds.
 const WINDOW: u64 = 2;
 
 impl Paxos {
@@ -327,8 +328,9 @@ impl Paxos {
         if self.now < leader.beat_due {
             return;
         }
-        // Only this function sets `beat_due`. If the extra heartbeats for reads also moved
-        // `beat_due`, a constant stream of reads would postpone the periodic work below forever.
+        // Only this function postpones the leader's `beat_due`. If the extra heartbeats for reads
+        // also moved `beat_due`, a constant stream of reads would postpone the periodic work below
+        // forever.
         leader.beat_due = self.now.after(self.settings.timing.heartbeat);
         for (_, peer) in leader.peers.iter_mut() {
             peer.note_beat();
@@ -425,8 +427,8 @@ impl Paxos {
             let reached = membership.committed(held);
             #[cfg(feature = "mutants")]
             let reached = if Mutant::CommitQuorumTooSmall.is_on() && membership.number > 0 {
-                // The bug `CommitQuorumTooSmall` is switched on, so one voter fewer than a majority
-                // is enough.
+                // The bug `CommitQuorumTooSmall` is switched on, so the quorum is a majority minus
+                // one voter.
                 let enough = membership.voters.len() / 2;
                 let mut all: Vec<Slot> =
                     membership.voters.iter().map(|replica| held(*replica)).collect();
