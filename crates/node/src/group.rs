@@ -101,7 +101,7 @@ impl<R> Group<R> {
         self.handle.reconfigure(self.id, changes.to_vec()).await
     }
 
-    /// Adds a learner on `node`. Its id, `replica`, comes from the catalog.
+    /// Adds a learner on `node`. `replica` is the learner's id, which comes from the catalog.
     pub(crate) async fn add_learner(
         &self,
         replica: ReplicaId,

@@ -131,8 +131,8 @@ pub(crate) fn new_member_id(peer_urls: &[String], token: &str) -> u64 {
     digest(parts.chain([token.as_bytes().to_vec(), now.to_be_bytes().to_vec()]))
 }
 
-/// Creates a random id that is never zero. New data directories get such an id, and so does the new
-/// cluster after `--force-new-cluster`.
+/// Creates a random id that is never zero. Each new data directory gets such an id. After
+/// `--force-new-cluster`, the new cluster also gets such an id.
 pub(crate) fn new_incarnation() -> u64 {
     use std::hash::{BuildHasher as _, Hasher as _};
     std::hash::RandomState::new().build_hasher().finish().max(1)

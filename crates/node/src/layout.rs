@@ -33,15 +33,15 @@ pub(crate) fn is_in_use(data_dir: &Path) -> bool {
     data_dir.join(IDENTITY).exists()
 }
 
-/// Whether the member has run before, so that its write-ahead log must exist. This is the case if
-/// `STATE` or `PEERS` exists, because the node creates both after the log.
+/// Whether the member has run before. If so, its write-ahead log must exist. This function checks
+/// whether `STATE` or `PEERS` exists, because the node creates the log before both of them.
 pub(crate) fn has_run(data_dir: &Path) -> bool {
     data_dir.join(STATE).exists() || data_dir.join(PEERS).exists()
 }
 
-/// Writes JSON to a temporary file, syncs it and renames it. After a crash, the file has either its
-/// old or its new contents. The caller must sync the directory afterwards to make the rename
-/// durable.
+/// Writes JSON to the file `temporary`, syncs it, and renames it to `file`. After a crash, `file`
+/// has either its old or its new contents. The caller must sync the directory afterwards to make
+/// the rename durable.
 pub(crate) fn replace(temporary: &Path, file: &Path, contents: &impl Serialize) -> io::Result<()> {
     let mut text = serde_json::to_vec_pretty(contents)?;
     text.push(b'\n');

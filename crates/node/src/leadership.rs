@@ -12,8 +12,8 @@ use crate::{group::Group, membership::replica_of};
 /// Maximum time that a stopping node waits for another member to take over the leadership.
 const HANDOVER_LIMIT: Duration = Duration::from_secs(1);
 
-/// Pause before a refused transfer is retried. The engine refuses a transfer, for example, while a
-/// membership change completes.
+/// Pause before a refused transfer is retried. For example, the engine refuses a transfer while a
+/// membership change is still in progress.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// Maximum time that a transfer waits until there is a leader. Under Multi-Paxos, each membership
@@ -71,8 +71,8 @@ pub(crate) async fn hand_over<R>(group: &Group<R>, own: NodeId) {
         return;
     }
     let Some(status) = group.status().await else { return };
-    // As the next leader, choose the voter with the most complete log, because it needs the least
-    // time to catch up.
+    // Transfer the leadership to the voter with the most complete log, because this voter needs the
+    // least time to catch up.
     let heir = status
         .progress
         .iter()

@@ -31,8 +31,9 @@ struct Lines {
 }
 
 impl Lines {
-    /// Decides whether another line fits into this second's limit. Returns `None` if it does not.
-    /// If it does, returns the number of lines that were left out since the last logged line.
+    /// Decides whether another line can be logged in the current second. Returns `None` if the
+    /// limit is reached. Otherwise, returns the number of lines that were left out since the last
+    /// logged line.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
             (self.since, self.count) = (now, 0);

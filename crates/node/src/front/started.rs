@@ -39,7 +39,7 @@ impl Started {
             || Arc::strong_count(&self.servers.serving) > self.references
     }
 
-    /// Whether the servers may have recorded which client uses a lease that still exists. The
+    /// Whether the store has leases, and the servers have recorded which clients use leases. The
     /// console shows these records.
     fn knows_lease_clients(&self) -> bool {
         let serving = &self.servers.serving;

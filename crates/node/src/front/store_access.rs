@@ -1,4 +1,4 @@
-//! Checks which stores a client can use, by the names in its certificate.
+//! Checks which stores a client can use. The check uses the names in the client's certificate.
 //!
 //! The catalog [contains the rules](conclave_catalog::Reader::admits). The check applies to the
 //! connection, not to the user of a request. So it covers the JSON gateway too, and a user's token
@@ -30,21 +30,21 @@ pub(super) struct StoreAccess {
     names: Vec<String>,
     /// The stores that the client has used.
     used: Mutex<BTreeSet<String>>,
-    /// The version of the catalog when `is_lost` last checked the access to the stores in `used`.
+    /// The catalog version that `is_lost` saw during its last check of the stores in `used`.
     checked: AtomicU64,
 }
 
 impl StoreAccess {
     pub(super) fn new(stores: Arc<dyn Stores>, names: Vec<String>) -> Self {
         // Trim invisible characters from the client's names, so that they match the names in the
-        // stores' access lists. Those names are already trimmed.
+        // stores' access lists. The names in these lists are already trimmed.
         let names = names.iter().map(|name| clean(name).to_owned()).collect();
         Self { stores, names, used: Mutex::default(), checked: AtomicU64::new(0) }
     }
 
-    /// Returns the names in the client's certificate. The service `Stores` uses them to refuse a
-    /// change after which this client could no longer use the store `default` and administer the
-    /// cluster.
+    /// Returns the names in the client's certificate. The service `Stores` uses these names to
+    /// refuse a change that would remove this client's access to the store `default`. Without that
+    /// access, the client could not administer the cluster.
     pub(super) fn own_names(&self) -> OwnNames {
         OwnNames(self.names.clone())
     }

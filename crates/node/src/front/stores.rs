@@ -9,9 +9,9 @@
 //!
 //! A request that names an unknown store gets an error. It never falls back to `default`.
 //!
-//! Right after a member starts, its catalog can be outdated. So a request waits for the current
-//! catalog if its host name could select a store, or if the catalog could deny the client access to
-//! the store.
+//! Right after a member starts, its catalog can be outdated. So some requests wait until the
+//! catalog is current. A request waits if its host name could select a store, or if the client
+//! might not be allowed to use the store.
 //!
 //! The servers of a store start with the first request for the store ([`started`](super::started)).
 
@@ -43,13 +43,13 @@ use crate::service::{Serving, StoreHost, store_below};
 /// The metadata that chooses a store.
 const STORE: HeaderName = HeaderName::from_static("conclave-store");
 
-/// The paths of requests for transactions over several stores, in gRPC and in the JSON gateway.
+/// The gRPC path and the JSON gateway's paths for requests that run a transaction across stores.
 /// Each part of such a request names its own store.
 const TXN_PATHS: [&str; 3] =
     ["/conclave.v1.Transactions/Txn", "/v3/transactions/txn", "/v3beta/transactions/txn"];
 
-/// Pause between checks while a request waits for this member to learn the DNS domain of the
-/// stores.
+/// A request may have to wait until this member knows the DNS domain of the stores. This is the
+/// pause between two checks during the wait.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum time that a forwarded call waits until this member can serve it. After this time, the
@@ -91,8 +91,8 @@ impl OtherStores {
         Arc::new(Self { stores, config, default, node, forwarding, stopping, started })
     }
 
-    /// Returns the store that the request chooses with its host name, or `None` if the host name is
-    /// not below the DNS domain of the stores.
+    /// Returns the store that the request chooses with its host name. Returns `None` if the host
+    /// name is not a subdomain of the stores' DNS domain.
     pub(super) fn named_by_host<B>(&self, request: &Request<B>) -> Option<NamedByHost> {
         let domain = self.stores.domain()?;
         let authority = authority(request)?;
@@ -143,7 +143,7 @@ impl OtherStores {
         let Some(authority) = authority(request) else { return false };
         let host = authority.host();
         let mut own = self.config.advertise_client_urls.iter();
-        // Only a host name with a dot can be below the DNS domain of the stores.
+        // Only a host name with a dot can be a subdomain of the stores' DNS domain.
         host.contains('.')
             && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
             && !own.any(|url| url.host().eq_ignore_ascii_case(host))
@@ -297,8 +297,8 @@ pub(super) fn choose(
     by_host: Option<NamedByHost>,
 ) -> Result<Option<String>, Status> {
     let by_metadata = by_metadata(request.headers())?;
-    // The metadata has priority over the host name. So do not record the host name if the metadata
-    // names a different store.
+    // The metadata has priority over the host name. So if the metadata names a different store, do
+    // not attach the host name to the request.
     if let Some(NamedByHost { store, host }) = &by_host
         && by_metadata.as_ref().is_none_or(|name| name == store)
     {

@@ -6,9 +6,9 @@
 //! cores at the same time.
 //!
 //! The connection and its streams often wake each other. A stream wakes the connection when it has
-//! an answer, and the connection wakes a stream when HTTP/2 can send more. The task's normal waker
-//! would schedule the task again each time, although it is already running. To avoid this cost, the
-//! connection and the streams get their own wakers (`Signal`).
+//! an answer, and the connection wakes a stream when HTTP/2 can send more. With the normal waker,
+//! each wake-up would schedule the task again, although the task is already running. To avoid this
+//! cost, the connection and the streams get their own wakers (`Signal`).
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -29,7 +29,8 @@ const POLLS_MAX: usize = 8;
 
 /// Maximum time that the task polls streams before it lets the connection write their answers.
 /// Within this time, the streams can produce many short answers, which the connection sends in one
-/// write. A longer time would delay a large answer while other streams produce theirs.
+/// write. With a higher limit, a large answer would have to wait while other streams produce their
+/// answers.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -89,8 +90,9 @@ impl Signal {
         self.runs.store(true, SeqCst);
     }
 
-    /// Marks the end of a run, so that later signals wake the task. The task must call this method
-    /// each time it yields to the runtime. Returns whether a signal arrived during the run.
+    /// Records that the task stops running, so that later signals wake the task. The task must call
+    /// this method each time it yields to the runtime. Returns whether a signal arrived while the
+    /// task was running.
     fn end(&self) -> bool {
         self.runs.store(false, SeqCst);
         self.woken.load(SeqCst)

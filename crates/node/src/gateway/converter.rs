@@ -12,8 +12,9 @@ const SHORT_BYTES: usize = 64 << 10;
 /// Converts large messages on separate threads, at most one message per CPU core at a time. This
 /// limit also bounds the memory for conversions.
 ///
-/// Further messages wait without a timeout, because a timeout could turn a successful write into an
-/// error. The wait is short, because a conversion never waits for a disk or for another machine.
+/// Further messages wait without a timeout. A waiting message can be the response to a successful
+/// write, and a timeout would turn this response into an error. The wait is short, because a
+/// conversion never waits for a disk or for another machine.
 #[derive(Clone, Debug)]
 pub(super) struct Converter {
     turns: Turns,

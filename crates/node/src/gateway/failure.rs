@@ -1,4 +1,4 @@
-//! Writes errors in the form of etcd's gateway.
+//! Writes errors in the format that etcd's gateway uses.
 //!
 //! The JSON text of an error has different field names in etcd 3.5 and in etcd 3.6. This module
 //! writes the fields of both versions, so that the clients of both versions understand the error.

@@ -2,8 +2,8 @@
 //!
 //! The encoding is the same as in etcd. Byte fields are base64, and 64-bit integers are strings.
 //! Enum values are written as names. Fields have their original names, and fields with default
-//! values are left out. The input can also have other forms: base64 in the URL alphabet, 64-bit
-//! integers and enum values as numbers, and field names in camel case. Unknown fields and unknown
+//! values are left out. The input can also use URL-safe base64, and field names in camel case. In
+//! the input, 64-bit integers and enum values can also be JSON numbers. Unknown fields and unknown
 //! names of enum values are ignored.
 
 use std::sync::LazyLock;
@@ -27,8 +27,8 @@ const OUTPUT: SerializeOptions = SerializeOptions::new().use_proto_field_name(tr
 /// Why a message cannot be converted.
 #[derive(Debug, Error)]
 pub enum JsonError {
-    /// The text is not the JSON form of a message of this type. Objects and arrays can be nested up
-    /// to 127 levels deep.
+    /// The text is not the JSON form of a message of this type. This error also occurs if objects
+    /// and arrays are nested more than 127 levels deep.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     /// The bytes are not a protobuf message of this type.

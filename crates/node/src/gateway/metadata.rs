@@ -15,7 +15,7 @@ fn is_reserved(key: &str) -> bool {
 ///
 /// - the headers that begin with `Grpc-Metadata-`, without this prefix;
 /// - `Authorization`, which holds a user's token;
-/// - the headers of Conclave's own protocol, under the same names.
+/// - Conclave's own headers, which begin with `conclave-` and keep their full names.
 pub(super) fn of_request(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

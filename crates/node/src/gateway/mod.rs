@@ -1,8 +1,9 @@
 //! Serves etcd's JSON gateway: `POST /v3/...` on the client port.
 //!
-//! The gateway translates between JSON and protobuf. It passes each call as a gRPC request to the
-//! server that also serves this method over HTTP/2. So limits, metrics, permissions and the check
-//! for a leader also apply to these calls, without separate code in the gateway.
+//! The gateway translates between JSON and protobuf. It turns each call into a gRPC request, and
+//! passes the request to the same server that answers normal gRPC clients. So limits, metrics,
+//! permissions and the check for a leader also apply to these calls, without separate code in the
+//! gateway.
 //!
 //! ```text
 //!  HTTP request ── requests, metadata ──> gRPC request ──> front::dispatch ──> service
@@ -79,7 +80,8 @@ impl Gateway {
         }
     }
 
-    /// Answers a JSON request. `call` answers the gRPC request that the gateway makes from it.
+    /// Answers a JSON request. The gateway converts the request to a gRPC request, and the closure
+    /// `call` answers this gRPC request.
     pub(crate) async fn answer<A>(
         &self,
         request: Request<Incoming>,
@@ -156,8 +158,9 @@ impl Gateway {
     }
 }
 
-/// Creates the gRPC request for an HTTP request. Copies only metadata from the HTTP request. So the
-/// certificate of the connection never identifies the user of the gRPC request.
+/// Creates the gRPC request for an HTTP request. Copies only metadata from the HTTP request, not
+/// the certificate of the connection. So this certificate never identifies the user of the gRPC
+/// request.
 fn grpc_request(path: &'static str, headers: &HeaderMap, body: Body) -> Request<Body> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;

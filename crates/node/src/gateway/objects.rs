@@ -10,7 +10,8 @@ pub struct NotAnObject;
 
 /// Splits a stream of bytes into JSON objects. There can be white space between the objects.
 ///
-/// This type looks only for the end of each object. The parser checks the rest.
+/// This type looks only for the end of each object. The JSON parser checks the object's contents
+/// later.
 #[derive(Debug, Default)]
 pub struct Objects {
     bytes: BytesMut,

@@ -15,7 +15,8 @@ use super::converter::Converter;
 use super::failure;
 use super::json::MessageType;
 
-/// The length of gRPC's prefix: a flag for compression and the length of the message.
+/// The length of gRPC's message prefix. The prefix has two fields: a compression flag, and the
+/// length of the message.
 const PREFIX_BYTES: usize = 5;
 
 /// The responses of a call. The gateway does not accept compressed responses.

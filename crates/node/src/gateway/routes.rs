@@ -85,7 +85,7 @@ pub(super) fn strip_gateway_prefix(path: &str) -> Option<&str> {
     ["/v3/", "/v3beta/"].iter().find_map(|prefix| path.strip_prefix(prefix))
 }
 
-/// Returns the gRPC path of the method for a path of the gateway.
+/// Converts a gateway path to the path of the matching gRPC method.
 pub(super) fn method_at(path: &str) -> Option<&'static str> {
     let path = strip_gateway_prefix(path)?;
     ROUTES.iter().find(|(known, _)| *known == path).map(|(_, method)| *method)

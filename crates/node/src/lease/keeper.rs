@@ -1,5 +1,5 @@
-//! Manages the leases of a store on the store's leader. The [`Keeper`] decides what must be done
-//! and when, and a task does it.
+//! Manages the leases of a store on the store's leader. The [`Keeper`] decides which work is due at
+//! which time. A task does this work.
 
 use std::{sync::Arc, time::Duration};
 
@@ -79,8 +79,9 @@ impl Leases {
 
     /// Loads the leases into memory. Returns false if this fails.
     ///
-    /// The keeper's task must call `load` before it reads the leases. Without this call, the read
-    /// could hit a disk error. That would end the task, and no lease would ever expire again.
+    /// The keeper's task must call `load` before it reads the leases. Otherwise, the read itself
+    /// might have to load the leases, and would panic on a disk error. The panic would end the
+    /// task, and no lease would ever expire again.
     async fn load(&self) -> bool {
         let is_loaded = self.group.reader.stats().leases == 0 || self.group.load().await;
         if !is_loaded {

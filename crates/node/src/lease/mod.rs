@@ -3,16 +3,16 @@
 //!
 //! # Roles
 //! Every member applies the commands that grant and end leases. Only the leader tracks the
-//! deadlines, in a [`Keeper`]. The keeper tells the leader which work is due. It exists for one
-//! period of leadership, which is identified by a number, the *ballot*.
+//! deadlines, in a [`Keeper`]. The keeper tells the leader which work is due. A keeper exists for
+//! one period of leadership. The *ballot* is the number that identifies this period.
 //!
 //! # Invariants
 //! 1. A quorum must confirm the leader's ballot before the leader answers a renewal or declares a
 //!    lease expired. The leader waits for a read barrier, and then checks that its ballot has not
 //!    changed. The barrier must begin after the renewal arrived, or after the deadline passed.
-//! 2. The leader proposes commands that end a lease or record its remaining time. In this module,
-//!    such a record is called a *checkpoint*. The leader proposes these commands one at a time, and
-//!    only in the confirmed ballot.
+//! 2. The leader proposes commands that end a lease or record its remaining time. In this module, a
+//!    *checkpoint* is the recorded remaining time of a lease. The leader proposes these commands
+//!    one at a time, and only in the confirmed ballot.
 //! 3. If many leases expire at the same time, the leader ends them in batches. A batch has a
 //!    limited number of leases, keys and bytes, and only one batch is in progress at a time. So
 //!    other commands still get their share of the log.
@@ -84,7 +84,8 @@ struct Counts {
     ttl: TtlHistogram,
 }
 
-/// A ballot in which this member leads, and the [`Keeper`] of the leases' deadlines in this ballot.
+/// A ballot in which this member leads, and the [`Keeper`] that tracks the deadlines during this
+/// ballot.
 struct Leadership {
     ballot: Ballot,
     keeper: Keeper,

@@ -1,5 +1,5 @@
-//! Collects lease renewals from all clients of this member, and sends them to the leader with few
-//! requests.
+//! Collects lease renewals from all clients of this member, and sends them to the leader in
+//! batches.
 
 use std::sync::Arc;
 
@@ -38,8 +38,8 @@ enum LeaseRequest {
 }
 
 impl Leases {
-    /// Renews a lease. Every member can do this, because it asks the leader. Returns the lease's
-    /// time to live in seconds, or `None` if the lease does not exist.
+    /// Renews a lease. This method works on every member, because it passes the renewal to the
+    /// leader. Returns the lease's time to live in seconds, or `None` if the lease does not exist.
     ///
     /// # Errors
     /// `Stopped`, or a timeout if no leader answers in time.
@@ -55,8 +55,8 @@ impl Leases {
         self.ask_until_answered(LeaseRequest::Left(id)).await
     }
 
-    /// Returns the remaining seconds of several leases. For a lease that does not exist, the result
-    /// is `None`. If the leader does not answer, the result is shorter than `ids`.
+    /// Returns the remaining seconds of several leases. An element is `None` if its lease does not
+    /// exist. If the leader does not answer, the returned list is shorter than `ids`.
     pub(crate) async fn all_left(&self, ids: &[i64]) -> Vec<Option<i64>> {
         let mut left = Vec::with_capacity(ids.len());
         for ids in ids.chunks(QUESTION_LEASES_MAX) {
@@ -112,8 +112,8 @@ impl Leases {
         }
     }
 
-    /// Sends a request to the leader's node. This node can be the leader itself. If there is no
-    /// reply, the answer is empty.
+    /// Sends a request to the leader. If this member is the leader, it answers the request itself.
+    /// If there is no reply, the answer is empty.
     async fn ask(&self, question: LeaseQuestion) -> LeaseAnswer {
         let leader = self.group.role().leader;
         match leader {
@@ -144,8 +144,8 @@ impl Leases {
     }
 
     /// Sends the waiting renewals to the leader in batches, until the task is aborted. Requests are
-    /// at least [`BATCH_INTERVAL`] apart. If that interval has already passed, a renewal is sent at
-    /// once.
+    /// at least [`BATCH_INTERVAL`] apart. If this interval has already passed since the last
+    /// request, a new renewal is sent at once.
     pub(super) async fn serve_renewals(
         self: Arc<Self>,
         mut pending: mpsc::Receiver<PendingRenewal>,

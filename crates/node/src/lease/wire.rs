@@ -1,8 +1,9 @@
 //! Defines the messages with which members ask the leader about leases. These messages use the same
 //! channel as other requests between members.
 //!
-//! An older version answers a lease request with its name and addresses. That answer uses other
-//! protobuf field numbers, so it cannot be mistaken for a `LeaseAnswer`.
+//! If a member with an older version gets a lease request, the member replies with its own name and
+//! addresses. That answer uses other protobuf field numbers, so it cannot be mistaken for a
+//! `LeaseAnswer`.
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
 /// requests. This struct declares only the field for requests about leases.

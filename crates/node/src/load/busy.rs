@@ -83,9 +83,9 @@ struct Sums {
 impl Sums {
     /// Returns the factor that converts a sum to requests per second at the time `now`.
     fn scale(&self, now: Instant) -> f64 {
-        // At one request per second, the sum approaches 30 (`MEMORY` in seconds), so divide by
-        // `MEMORY`. Soon after the first request, the sum has reached only a fraction of its final
-        // value. `whole` is this fraction, so divide by it too.
+        // At a constant rate, the sum approaches the rate times `MEMORY`, so divide by `MEMORY`.
+        // Soon after the first request, the sum has reached only a fraction of this final value. So
+        // also divide by this fraction, which is `whole`.
         let since = now.saturating_duration_since(self.since).max(Duration::from_secs(1));
         let whole = 1.0 - decay(since);
         decay(now.saturating_duration_since(self.base)) / (MEMORY.as_secs_f64() * whole)
