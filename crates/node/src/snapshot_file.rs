@@ -27,8 +27,8 @@ const SCRATCH: &str = ".snapshot.tmp";
 /// Exports the store's whole content at the time of the call.
 ///
 /// Data that does not fit into memory is sorted in a temporary file in `directory`. The file has no
-/// name and disappears when the process ends. It uses at most half of the free space, because the
-/// node needs the rest for its log and state.
+/// name and disappears when the process ends. The file uses at most half of the free space, because
+/// the node needs the rest for its log and state.
 ///
 /// # Errors
 /// Errors of the store and of the file.
@@ -89,8 +89,8 @@ fn scratch(directory: &Path) -> io::Result<File> {
     let file = loop {
         match options.open(&path) {
             // The file already exists: a killed node left it behind, or another snapshot has just
-            // created it. In both cases, delete the file. The other snapshot keeps its file open,
-            // so it can still use it.
+            // created it. In both cases, delete the file. The other snapshot has an open handle,
+            // and can continue to use the deleted file.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 crate::layout::remove(&path)?;
             }
@@ -131,8 +131,8 @@ pub fn save<E: From<SnapshotFileError>>(
     let unfinished = PathBuf::from(unfinished);
     let saved = save_as(&unfinished, file, write);
     if saved.is_err() {
-        // Ignore an error of this removal. The caller gets the error that prevented the snapshot,
-        // which is more important.
+        // Ignore an error of this removal. The error from `save_as` is more important for the
+        // caller.
         let _ = fs::remove_file(&unfinished);
     }
     saved
@@ -264,8 +264,8 @@ impl SnapshotFile {
         Self::of(file.map_err(read)?, path, check)
     }
 
-    /// Reads a snapshot from an open file and verifies its checksum. `path` is the name of the file
-    /// in errors.
+    /// Reads a snapshot from an open file and verifies its checksum. Error messages use `path` as
+    /// the name of the file.
     ///
     /// # Errors
     /// See [`SnapshotFileError`].

@@ -29,8 +29,8 @@ use crate::{
     stores::{DefaultObserver, InTransactions, NodeStores},
 };
 
-/// Maximum time that a shutdown waits for the last writes. After that, the shutdown waits up to the
-/// same time for requests that still use the disk.
+/// Maximum time that a shutdown waits for the last writes. The shutdown then waits for requests
+/// that still use the disk. This second wait has the same limit.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which a shutdown checks whether a request still uses the disk.
 const RELEASE_PAUSE: Duration = Duration::from_millis(1);
@@ -234,8 +234,8 @@ fn shell_config(
     ShellConfig {
         host: HostConfig {
             parked_for: config.election_timeout * 3,
-            // Idle stores send no heartbeats of their own. They rely on these heartbeats between
-            // nodes.
+            // Idle stores send no heartbeats of their own. They rely on the heartbeats that the
+            // nodes exchange at this interval.
             alive_every: Some(config.heartbeat_interval),
             alive_for: config.election_timeout,
             gather_for: GATHER_FOR,

@@ -34,8 +34,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Starts the tasks that compact and back up the store `default`. The other stores of this node
-    /// need no tasks of their own: they share one task for each kind of work.
+    /// Starts the tasks for the compaction and the back-ups of the store `default`. The other
+    /// stores of this node need no tasks of their own: they share one task for each kind of work.
     pub(crate) fn begin_upkeep(&mut self, config: &Config, member: NodeId) -> Vec<JoinHandle<()>> {
         let (group, mut tasks) = (&self.group, Vec::new());
         if let Some(retention) = config.auto_compaction {
@@ -51,7 +51,8 @@ impl Store {
     }
 }
 
-/// A store whose state is open. The store can begin to serve clients as soon as its group runs.
+/// A store whose state the node has opened. The store can begin to serve clients as soon as its
+/// group runs.
 pub(crate) struct OpenStore {
     pub(crate) state: Arc<dyn StateStore>,
     pub(crate) reader: Reader,

@@ -1,8 +1,8 @@
 //! `Maintenance/Snapshot`: sends the whole store as an etcd snapshot.
 //!
-//! The member reads only its own state, as it is at a single point in time. So a snapshot also
-//! works on a learner and without a leader. Without a leader, the snapshot can lack the newest
-//! writes.
+//! The member reads only its own state, and the snapshot shows this state at a single point in
+//! time. So a snapshot also works on a learner and without a leader. Without a leader, the snapshot
+//! can lack the newest writes.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use crate::backend::Backend;
 use crate::snapshot_file;
 use crate::turns::{Turn, Turns};
 
-/// Maximum number of the snapshot's bytes in one message, as in etcd.
+/// Maximum number of bytes of snapshot data in one message. etcd has the same limit.
 const PIECE_BYTES: usize = 32 << 10;
 /// Maximum number of messages queued for a slow client. When the queue is full, the thread that
 /// reads the store waits.
@@ -57,7 +57,8 @@ impl Snapshots {
         Self { turns: Turns::new(SNAPSHOTS_MAX), directory: Arc::new(directory) }
     }
 
-    /// Starts a snapshot. The parts of the answer are read while the client receives them.
+    /// Starts a snapshot. The member continues to read the store while the client receives the
+    /// first parts.
     pub(crate) fn send(&self, backend: &Arc<dyn Backend>) -> Parts {
         let (pieces, received) = channel(PIECES_WAITING_MAX);
         let (this, backend) = (self.clone(), Arc::clone(backend));

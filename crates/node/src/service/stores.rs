@@ -21,8 +21,8 @@ use crate::turns::Turns;
 
 /// Maximum length of a domain. A store's name, a dot and the domain must fit into a DNS name.
 const DOMAIN_BYTES_MAX: usize = 253 - 64;
-/// Maximum number of snapshots for new stores that this member receives at the same time. Further
-/// snapshots wait.
+/// Maximum number of snapshots that this member receives at the same time. Each snapshot provides
+/// the data of a new store. Further snapshots wait.
 const SNAPSHOTS_MAX: usize = 4;
 
 /// The names in the certificate of the client that sends a request.
@@ -109,9 +109,9 @@ impl StoresService {
         }
     }
 
-    /// Checks the DNS domain under which each store gets a host name. Refuses the domain if a
-    /// member's client URL has a host in it, such as `n1.DOMAIN`. Requests to that member would go
-    /// to a store `n1` instead of `default`.
+    /// Checks the DNS domain under which each store gets a host name. Refuses the domain if the
+    /// host in a member's client URL belongs to this domain. For example, requests to the member
+    /// `n1.DOMAIN` would go to a store `n1` instead of `default`.
     fn check_domain(&self, domain: &str) -> Result<(), Status> {
         let is_label = |label: &str| {
             let is_inside = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
@@ -136,7 +136,7 @@ impl StoresService {
     }
 }
 
-/// Returns the part of a host name that precedes the domain of the stores.
+/// Returns `NAME` if `host` has the form `NAME.DOMAIN`, where `DOMAIN` is the domain of the stores.
 pub(crate) fn store_below<'a>(domain: &str, host: &'a str) -> Option<&'a str> {
     let host = host.strip_suffix('.').unwrap_or(host);
     let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
@@ -155,13 +155,13 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// Trims invisible characters from the certificate names of the clients that are assigned to a
-/// store. An empty name stays in the list, and the catalog refuses it later.
+/// Trims invisible characters from `names`. These are the certificate names of the clients that a
+/// request assigns to a store. An empty name stays in the list, and the catalog refuses it later.
 ///
 /// # Errors
 /// Fails if the list contains a name of the calling client. A client that is assigned to a store
-/// cannot use the store `default`, so the caller could no longer administer the cluster or undo the
-/// change.
+/// cannot use the store `default`. So after the change, the caller would be unable to administer
+/// the cluster or to undo the change.
 fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<String>, Status> {
     let names: Vec<_> = names.iter().map(|name| clean(name).to_owned()).collect();
     let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);

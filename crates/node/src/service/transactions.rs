@@ -26,17 +26,17 @@ use crate::across::{Across, Failure, Metrics, PARTS_MAX, Part, Running};
 use crate::auth::Credentials;
 use crate::backend::Stores;
 
-/// Key of the error metadata whose value is the name of the failing store.
+/// Key in the metadata of an error. Its value is the name of the store that caused the error.
 const STORE: &str = "conclave-store";
 
 /// Returns an error if a client cannot use the store with this name.
 type StoreCheck = dyn Fn(&str) -> Result<(), Status> + Send + Sync;
 
-/// Information from the client's connection, needed to find and check the store of each part of a
-/// transaction.
+/// Information from the client's connection. For each part of a transaction, the service uses this
+/// information to find and check the part's store.
 #[derive(Clone)]
 pub(crate) struct PartStores {
-    /// The store for those parts of a transaction that name no store.
+    /// The store to use if a part names no store.
     pub(crate) chosen: String,
     /// Checks whether the client can use a store.
     pub(crate) check: Arc<StoreCheck>,
@@ -60,12 +60,12 @@ impl TransactionsService {
         Self { serving, stores, across }
     }
 
-    /// Finishes each transaction that its coordinator has abandoned, for example because of a
-    /// crash. Runs until this member stops.
+    /// Finishes abandoned transactions, for example after a crash of their coordinator. Runs until
+    /// this member stops.
     pub(crate) async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(replicas) = self.stores.replicas() else { return };
         tokio::select! {
-            // An error means that the server for clients (`Front`) was dropped. The recovery must
+            // An error means that `Front`, the client-facing server, was dropped. The recovery must
             // end in this case too.
             _ = stopping.wait_for(|stopping| *stopping) => {}
             () = self.across.recover(replicas) => {}
@@ -237,8 +237,8 @@ impl transactions_server::Transactions for TransactionsService {
                 Err(_) => all.silent_members.push(member.name),
             }
         }
-        // Hide the keys from everyone but `root`. They belong to other stores, so the permission to
-        // read `default` does not cover them.
+        // Hide the keys from everyone but `root`. The keys belong to other stores, so the
+        // permission to read `default` is not enough.
         if self.serving.permit(&Credentials::of(&request), Access::Root).is_err() {
             all.parts.iter_mut().for_each(|part| part.first_key.clear());
         }

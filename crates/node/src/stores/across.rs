@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// The groups that may have an unfinished transaction across stores. A transaction is unfinished
-/// while it is prepared, or while another store may not have applied its commit yet.
+/// while it is prepared. After its commit, it stays unfinished as long as another store may still
+/// have to apply the commit.
 #[derive(Debug, Default)]
 pub(crate) struct InTransactions {
     groups: Mutex<BTreeSet<GroupId>>,
@@ -119,8 +120,7 @@ impl NodeStores {
         };
         let mut nodes = serving(&store.replicas);
         if nodes.is_empty() {
-            // The replicas that will replace the old ones have no data yet. So the old replicas
-            // still serve the store.
+            // The new replicas have no data yet. So the old replicas still serve the store.
             nodes = serving(&store.leaving);
         }
         let first = self.place.node as usize % nodes.len().max(1);

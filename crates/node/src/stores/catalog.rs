@@ -1,10 +1,10 @@
 //! Runs this node's replica of the catalog.
 //!
-//! The *catalog* is a group that lists the stores other than `default`, and their replicas. The
-//! *founders* of the catalog are the nodes that were cluster members when the catalog was created.
-//! The store `default` holds the list of founders. All founders start their replicas with the same
-//! initial membership. Any other node starts an empty replica, which the catalog's leader then adds
-//! to the group.
+//! The *catalog* is a group that lists all stores except `default`. It also lists the replicas of
+//! each store. The *founders* of the catalog are the nodes that were cluster members when the
+//! catalog was created. The store `default` holds the list of founders. All founders start their
+//! replicas with the same initial membership. Any other node starts an empty replica, which the
+//! catalog's leader then adds to the group.
 //!
 //! Each node knows the id of its catalog replica in advance, because it derives the id from its
 //! replica id in `default`.
@@ -61,13 +61,14 @@ impl NodeStores {
     /// Waits until the cluster creates the catalog, and returns the catalog's founders.
     ///
     /// During the wait, sets `knows_domain` once this node is certain that no catalog exists.
-    /// Without a catalog, the stores have no DNS domain, so the node does not have to wait for the
-    /// domain.
+    /// Without a catalog, there is no DNS domain for the stores' host names, so the node has
+    /// nothing more to learn about the domain.
     async fn founders(&self) -> Vec<CatalogFounder> {
         let default = &self.default.store.group;
         let mut changes = self.node.members.changes();
         // Try to avoid a read barrier. The cluster creates the catalog only after every member has
-        // promised to support it. So if this member has not made this promise, there is no catalog.
+        // promised to support `Feature::Stores`. So if this member has not made this promise, there
+        // is no catalog.
         //
         // The exception is a new member that does not know the membership yet: the cluster may have
         // created the catalog before this member joined.

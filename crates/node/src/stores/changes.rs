@@ -78,15 +78,15 @@ impl CatalogObserver for Changes {
     }
 
     fn checkpointed(&self) {
-        // This checkpoint makes earlier removals of stores from the catalog durable. Until now, the
-        // node had to remember that it has destroyed the logs of these stores. Now it can drop
-        // these records.
+        // The catalog may have removed stores, and this checkpoint makes the removals durable.
+        // Until now, the node had to keep a record for each of these stores whose log it had
+        // destroyed. Now the node can drop these records.
         self.add_all();
     }
 }
 
-/// Reports three events of a store: it is sealed (marked as deleted in its own log), it is
-/// restored, or it joins a transaction across stores.
+/// Reports when a store is sealed, is restored, or joins a transaction across stores. A sealed
+/// store is marked as deleted in its own log.
 #[derive(Debug)]
 pub(super) struct SealObserver {
     pub(super) group: GroupId,

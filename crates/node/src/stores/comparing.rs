@@ -1,4 +1,5 @@
-//! Compares the replicas of the stores, except `default`, in the background.
+//! Compares the replicas of each store in the background. This module does not handle the store
+//! `default`.
 //!
 //! Each store's leader runs the comparison, with the same rules as for `default` ([`comparison`]).
 //! The only difference is that a node with wrong data does not stop. Instead:
@@ -36,8 +37,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The comparisons of replicas in which this node takes part.
 pub(super) struct Comparisons {
-    /// The comparisons that a store's leader is running with this node, each with the time of the
-    /// leader's last request.
+    /// The running comparisons in which this node answers a store's leader. Each entry includes the
+    /// time of the leader's last request.
     asked: Mutex<HashMap<GroupId, (Arc<Comparison>, Instant)>>,
     /// The time of each store's last comparison, and the end of the store's log at that time.
     last: Mutex<HashMap<GroupId, (Instant, Slot)>>,
@@ -127,8 +128,9 @@ impl NodeStores {
             wrong = comparison.compare_once(ballot) => wrong,
             _ = role.wait_for(|role| !role.serving || role.ballot != ballot) => None,
         };
-        // If the comparison has a result, `last_mark` returns a value, because the comparison has
-        // written a *mark*: a command that only marks a log position.
+        // A comparison of several replicas writes a *mark*: a command that only marks a log
+        // position. If the comparison has a result, record that the store was compared up to the
+        // last mark.
         let end = group.reader.last_mark().unwrap_or_default();
         let end = if wrong.is_some() { end } else { Slot(0) };
         self.upkeep.comparisons.compared(group.id(), end, Instant::now());
@@ -148,8 +150,8 @@ impl NodeStores {
         )
     }
 
-    /// Removes a replica with wrong data from the group. The leaders of the store and of the
-    /// catalog then replace it: see [`next_step`](conclave_catalog::next_step).
+    /// Removes a replica with wrong data from the group. The store's leader and the catalog's
+    /// leader then replace the replica: see [`next_step`](conclave_catalog::next_step).
     async fn remove_wrong_replica(&self, store: &Store, hosted: &Hosted, node: NodeId) {
         let membership = hosted.group.membership.borrow().clone();
         let replicas = membership.nodes.iter().filter(|(_, at)| **at == node);
@@ -187,7 +189,7 @@ impl NodeStores {
             Arc::clone(comparison)
         };
         if comparison.answer(question, respond) {
-            // A comparison keeps the files of the state open, so drop it as soon as possible.
+            // Drop the comparison as soon as possible, because it keeps the state's files open.
             comparisons.asked.lock().remove(&group);
         }
     }

@@ -1,6 +1,7 @@
 //! Decides when the data of a deleted store is removed. After that, the store cannot be restored.
 //!
-//! Two conditions must hold. The second one protects against a wrong wall clock:
+//! Two conditions must hold before the data is removed. The second one protects against a wrong
+//! wall clock:
 //!
 //! - The planned time of the removal has come.
 //! - The catalog's current leader has known about the deletion for the whole retention time.
@@ -20,8 +21,9 @@ pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// time.
 const POSTPONED: Duration = Duration::from_secs(600);
 
-/// The deletions that this leader knows, by group and planned time of removal. The time is part of
-/// the map's key because a store can be restored and deleted again.
+/// The deletions that the catalog's leader knows. The map's key is the store's group and the
+/// planned time of the removal. The key includes the time because a store can be restored and then
+/// deleted again.
 #[derive(Debug, Default)]
 pub(super) struct Deletions(BTreeMap<(u64, u64), Known>);
 

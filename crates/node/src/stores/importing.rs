@@ -3,10 +3,10 @@
 //! 1. This node adds the store to the catalog, with a single replica on this node. The new catalog
 //!    entry marks the store as deleted, so no client can use the store yet.
 //! 2. The node creates the replica's log, which begins after the last slot of the snapshot. Then
-//!    the node writes the snapshot to the replica's state, and starts the replica as after a
-//!    restart of the node.
-//! 3. The node makes the store active, in the same way as it restores a deleted store. The leaders
-//!    of the catalog and of the store add the other replicas.
+//!    the node writes the snapshot to the replica's state. It starts the replica in the same way as
+//!    after a restart.
+//! 3. The node makes the store active, in the same way as it restores a deleted store. The
+//!    catalog's leader and the store's leader add the other replicas.
 //!
 //! If the node fails before the last step, the catalog's leader later removes the entry, and the
 //! node then destroys the incomplete replica.

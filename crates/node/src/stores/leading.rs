@@ -1,5 +1,6 @@
 //! Does this node's work as the leader of stores. The node changes the membership of each group
-//! until it matches the catalog. It also seals deleted stores, so that they refuse requests.
+//! until the membership matches the catalog. The node also seals deleted stores, so that they
+//! refuse requests.
 //!
 //! Each step depends only on the current state of the group and of the catalog. So a new leader can
 //! complete a change that an earlier leader began.

@@ -1,4 +1,4 @@
-//! Does the work of the catalog's leader, which ensures the following:
+//! Does the work of the catalog's leader. This leader ensures the following:
 //!
 //! - The catalog's group has the same members as the group of the store `default`, with the same
 //!   voters and the same learners.
@@ -62,8 +62,8 @@ fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Stor
     stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
 }
 
-/// Returns an active store that still has a replica on `node`. Deleted stores are ignored, because
-/// a deleted store without a quorum could never remove its replica.
+/// Returns an active store that still has a replica on `node`. Deleted stores are ignored.
+/// Otherwise, a deleted store without a quorum would block the removal of `node` forever.
 fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
@@ -75,7 +75,7 @@ pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
     store.replicas.iter().chain(&store.leaving).all(is_gone)
 }
 
-/// Whether a store has lost too many replicas to ever elect a leader again.
+/// Whether a store has lost so many replicas that it can never elect a leader again.
 fn can_never_answer(store: &Store, nodes: &[Node]) -> bool {
     let is_gone = |replica: &&Replica| nodes.iter().all(|node| node.place() != replica.place());
     let (all, gone) = (store.voting().count(), store.voting().filter(is_gone).count());
@@ -111,10 +111,10 @@ impl NodeStores {
         }
     }
 
-    /// Waits until this node's replica of the store `default` is up to date (a read barrier). That
-    /// store holds the list of the cluster's members. After the call, this node knows every member
-    /// that an earlier leader of the catalog knew. Without the barrier, the catalog's leader could
-    /// have an old list, and could remove a new member from the catalog.
+    /// Waits for a read barrier in the store `default`, so that this node's replica of that store
+    /// is up to date. That store holds the list of the cluster's members. After the call, this node
+    /// knows every member that an earlier leader of the catalog knew. Without the barrier, the
+    /// catalog's leader could have an old list, and could remove a new member from the catalog.
     ///
     /// To compare the catalog with the list of members, read the catalog first, and then call this
     /// function. If you read the catalog after the call, it could contain a member that joined
@@ -197,9 +197,10 @@ impl NodeStores {
     }
 
     /// Whether all transactions of a deleted store are finished. A transaction is unfinished while
-    /// the store waits for its decision, or while another store needs the decision from this
-    /// store's log. Only the store itself knows whether it has such a transaction. If the store
-    /// does not answer, the result is false, and the store's data is kept.
+    /// this store waits for the decision to commit or abort. It is also unfinished while another
+    /// store needs the decision from this store's log. Only the store itself knows whether it has
+    /// such a transaction. If the store does not answer, the result is false, and the store's data
+    /// is kept.
     pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
         // A store that still waits for its snapshot has never taken part in a transaction.
         if store.awaits_snapshot || can_never_answer(store, nodes) {
@@ -253,8 +254,8 @@ impl NodeStores {
         began: &mut BTreeMap<u64, Instant>,
         now: Instant,
     ) {
-        // Skip nodes that an operator is draining (moving all replicas away). Only the operator can
-        // end that drain.
+        // A *drain* moves all replicas away from a node. Skip a node if an operator has started its
+        // drain, because only the operator can end such a drain.
         let is_departing = |node: &Node| node.leaving || node.draining && !node.drained;
         let nodes = catalog.reader.nodes().into_iter().filter(is_departing);
         let nodes: BTreeMap<u64, Node> = nodes.map(|node| (node.id, node)).collect();
@@ -284,9 +285,9 @@ impl Departures for NodeStores {
     /// The removal can be cancelled only before the second step.
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async move {
-            // Only the catalog can move replicas away from a member. So if a catalog exists but
-            // this node does not run it, the removal must fail. `current_catalog` times out with an
-            // error in this case.
+            // This node needs the catalog to move replicas away from the member. So the removal
+            // must fail if a catalog exists but this node runs no replica of it. `current_catalog`
+            // times out with an error in this case.
             let Some(catalog) = self.current_catalog().await? else { return Ok(()) };
             let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {
                 replicas.iter().any(|id| members.nodes.get(id) == Some(&NodeId(node)))

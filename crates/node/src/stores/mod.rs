@@ -7,16 +7,16 @@
 //! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
 //!   them when the catalog changes ([`tending`]).
 //! - The leader of each store's group changes the membership of the group ([`leading`]).
-//! - The server for clients uses the stores through the trait [`Stores`] ([`requests`]).
+//! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
 //! - Transactions across stores find the replicas of a store by its id ([`across`]).
 //! - Each node saves, compares and compacts its stores regularly ([`upkeep`]).
 //!
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
 //!    directory. Each replica id belongs to one directory forever.
-//! 2. The deletion of a store is acknowledged only after the store's own log contains a *seal*.
-//!    This entry makes all replicas refuse the commands of clients. So even a node with an old
-//!    catalog stops serving the store.
+//! 2. The deletion of a store is acknowledged only after the store's own log contains a *seal*. The
+//!    seal makes all replicas refuse the commands of clients. So even a node with an old catalog
+//!    stops serving the store.
 //! 3. A failure of one store affects no other store.
 //!
 //! [`Stores`]: crate::backend::Stores

@@ -10,7 +10,7 @@ use crate::utc::now_ms;
 
 /// What the console shows about a stream.
 pub(super) struct Details {
-    /// The client's connection. `None` for forwarded calls.
+    /// The client's connection. `None` if another member has forwarded the call.
     pub(super) connected: Option<Arc<Connected>>,
     /// The id and the creation time of each open watch, ordered by id. Most streams have one watch,
     /// so a map would waste memory. Removal from a deque is cheap, because clients usually cancel

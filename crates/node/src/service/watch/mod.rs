@@ -9,19 +9,19 @@
 //!                                                      └─────┘                 └──reads──> store
 //! ```
 //! A stream has no separate task: its connection polls it. The connection reads the stream's next
-//! request only if the stream's queue has room. So a client that does not read its responses uses
-//! no more memory than its queue.
+//! request only if the stream's queue has room. So if a client does not read its responses, the
+//! size of the queue limits the memory that its stream uses.
 //!
 //! Watches that are up to date have priority. For watches that lag behind, the thread reads the
-//! history. The thread spends at most half of its time on history, no matter how much history these
-//! watches need.
+//! history. The thread normally spends at most half of its time on history, no matter how much
+//! history these watches need.
 //!
 //! A stream ends with `Stopped` when the member stops, and with an internal error if the store
 //! cannot be read. The `front` module ends a stream if the client requires a leader and the leader
-//! is lost. In each case, and after a restart of the member, the client can continue at another
-//! member from the last revision that it saw. Streams stay open when a member installs a snapshot.
-//! The thread then reads the missed changes from the snapshot. If a compaction has removed the next
-//! change of a watch, the watch gets an error.
+//! is lost. In each case, the client can connect to another member and continue from the last
+//! revision that it saw. The same is true after a restart of the member. Streams stay open when a
+//! member installs a snapshot. The thread then reads the missed changes from the snapshot. If a
+//! compaction has removed the next change of a watch, the watch gets an error.
 
 mod codec;
 mod details;

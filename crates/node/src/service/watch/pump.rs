@@ -22,11 +22,11 @@ use crate::load::Connected;
 /// Number of groups into which streams are divided. Each group gets its progress notifications at a
 /// different time, to spread the load.
 const PROGRESS_PARTS: usize = 16;
-/// Minimum interval of progress notifications. The flag `--watch-progress-notify-interval` has a
-/// higher minimum (100 ms), so this minimum matters only for programs that embed a node.
+/// Minimum interval of progress notifications. This constant matters only for programs that embed a
+/// node, because the flag `--watch-progress-notify-interval` has a higher minimum of 100 ms.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Maximum pause after reading a page of history. The pause normally equals the duration of the
-/// read. The limit keeps it short on a slow disk.
+/// read. This limit keeps the pause short on a slow disk.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Pause after the store has returned an error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
@@ -93,7 +93,8 @@ impl Shared {
 }
 
 impl Watches {
-    /// Creates the [`Hub`], which manages the watches. It starts at the store's current revision.
+    /// Creates the [`Hub`], which manages the watches. The hub starts at the store's current
+    /// revision.
     pub(crate) fn new(config: &Config, reader: &Reader) -> Self {
         let options =
             Options { fragment_bytes_max: config.message_bytes_max(), ..Options::default() };
@@ -253,7 +254,7 @@ impl OpenStream {
             return Next::Failed;
         }
         // `take` makes room in the stream's queue, which may let the pump thread read more history.
-        // Signal the thread only if it had no history to read before this call.
+        // Signal the thread only if it has history to read now, but had none before `take`.
         let had_history = hub.has_history_to_read();
         let Some(frame) = hub.take(self.id) else {
             state.waker = Some(cx.waker().clone());
@@ -364,8 +365,9 @@ impl Pump {
                 Some(work @ Work::History(_)) => {
                     let begun = Instant::now();
                     self.read_page(work);
-                    // Pause the reading of history for as long as this page took, but at most
-                    // `REST_MAX`. So new changes normally get at least half of the thread's time.
+                    // Pause before the next page of history. The pause lasts as long as the read of
+                    // this page, but at most `REST_MAX`. So new changes normally get at least half
+                    // of the thread's time.
                     let ended = Instant::now();
                     self.history_at = ended + (ended - begun).min(REST_MAX);
                 }
@@ -374,7 +376,7 @@ impl Pump {
         false
     }
 
-    /// Reads one page of the history, and delivers it to the streams.
+    /// Reads one page of new or old changes, and delivers it to the streams.
     fn read_page(&self, work: Work) {
         let Shared { inner, reader, page_bytes, .. } = &*self.shared;
         let mut errand = Errand::fetch(work, reader, *page_bytes);

@@ -44,7 +44,7 @@ pub(crate) struct Responses {
     /// requests of this stream wait for the result.
     second_check: Option<SecondCheck>,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Number of responses since requests were last read.
+    /// Number of responses that the stream has sent since it last looked for requests.
     responses_since_read: u32,
     ended: bool,
 }
@@ -110,8 +110,8 @@ impl Responses {
         }
     }
 
-    /// Handles a request to create a watch. As in etcd, this member checks the permission for a
-    /// watch only at its creation. A later change of the permission does not end the watch.
+    /// Handles a request to create a watch. As in etcd, this member checks the permission only when
+    /// it creates the watch. A later change of the permission does not end the watch.
     fn create(&mut self, mut create: WatchCreateRequest) {
         if create.key.is_empty() {
             // As in etcd, an empty key stands for the smallest possible key, which is a single zero
@@ -129,7 +129,7 @@ impl Responses {
     }
 
     /// Sends the responses that are ready, and only then looks for requests. Requests are rare, so
-    /// looking first would usually be wasted work. The saving matters when ten thousand streams
+    /// looking first would usually be wasted work. This order matters when ten thousand streams
     /// have responses at once.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
         if self.responses_since_read < RESPONSES_MAX
