@@ -1,5 +1,5 @@
-//! Passes inputs to the host of a node's groups, executes the effects that the host returns, and
-//! continues the tasks that wait for a group.
+//! Passes inputs to a node's `Host`, and executes the effects that the `Host` returns. This module
+//! also resumes the tasks that wait for a group.
 
 use bytes::Bytes;
 use conclave_consensus::{ChangeError, GroupId, Proposal, ReadId, Time};

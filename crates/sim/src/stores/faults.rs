@@ -148,15 +148,16 @@ impl World {
     ///
     /// * It has at least three voters. A joint configuration also has at least three old voters.
     /// * All its members still have their disks.
-    /// * The catalog does not plan fewer than three replicas for it. Otherwise, a membership change
-    ///   that leaves fewer than three replicas could already be in the group's log.
+    /// * The catalog plans at least three replicas for it. Otherwise, a membership change that
+    ///   leaves fewer than three replicas could already be in the group's log.
     ///
-    /// At least three nodes must also accept replicas. Otherwise, the catalog soon reduces the
-    /// number of replicas, and may keep the replica on the lost disk as the only one.
+    /// In addition, at least three nodes must accept replicas. Otherwise, the catalog soon reduces
+    /// the number of replicas, and the only remaining replica could be on the lost disk.
     ///
     /// Until a membership change is complete, the previous membership must also meet the
-    /// conditions. The reason is that perhaps only the leader knows that the change was chosen. If
-    /// that leader loses its disk, the new voters cannot elect a leader without the old voters.
+    /// conditions. During this time, the leader may be the only replica that knows that the change
+    /// was chosen. If that leader loses its disk, the new voters cannot elect a leader without the
+    /// old voters.
     fn lose_disk(&mut self, machine: u64) {
         let has_disk =
             |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);

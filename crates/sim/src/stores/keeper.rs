@@ -1,6 +1,6 @@
-//! Remembers what the catalog's leader knows, and chooses its next change of the catalog. In each
-//! *round*, the leader compares the whole catalog with the cluster. This module mirrors the modules
-//! `moving` and `deletions` of `node::stores`.
+//! Holds the facts that the catalog's leader knows, and decides which change of the catalog this
+//! leader proposes next. In each *round*, the leader compares the whole catalog with the cluster.
+//! This module mirrors the modules `moving` and `deletions` of `node::stores`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +14,7 @@ use crate::clock::{SECOND, SimTime};
 
 /// Time between the deletion of a store and the removal of its data.
 pub(super) const RETENTION: SimTime = 2 * SECOND;
-/// How long a node can fail to answer before its replicas are rebuilt on other nodes.
+/// If a node does not answer for this long, its replicas are rebuilt on other nodes.
 const REPAIR_AFTER: Duration = Duration::from_secs(6);
 /// Maximum number of replicas that a node receives at the same time.
 const RECEIVING_MAX: usize = 8;
@@ -24,10 +24,10 @@ const RECEIVING_MAX: usize = 8;
 pub(super) struct Keeper {
     /// The time at which this leader first found each node in the catalog.
     found: BTreeMap<u64, SimTime>,
-    /// The time at which each node last answered this leader's question whether it is alive.
+    /// The time at which each node last told this leader that it is alive.
     answers: BTreeMap<u64, SimTime>,
-    /// When this node learned of each store deletion. The key is the store's group id and the
-    /// planned time for removing its data.
+    /// For each deleted store, the time at which this node learned of the deletion. The key is the
+    /// store's group id and the planned time for removing its data.
     deletions: BTreeMap<(u64, u64), SimTime>,
     /// The stores that the leader must still check in the current *round*. A round is one
     /// comparison of the whole catalog with the cluster.

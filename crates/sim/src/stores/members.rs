@@ -1,6 +1,6 @@
 //! Simulates the list of the cluster's members. In a real cluster, the group of the store `default`
-//! determines the members. Here, this module stores all versions of the list. Each node knows one
-//! version, which can be an old one.
+//! determines the members. In the simulator, this module keeps all versions of the list. Each node
+//! knows one version, which can be an old one.
 
 use std::collections::BTreeMap;
 

@@ -18,10 +18,10 @@
 //! 5. The data of a deleted store is kept until the store's retention time has passed.
 //! 6. After the faults, each store has all its replicas and serves requests, and nothing is left of
 //!    removed stores.
-//! 7. The history of all requests is strictly serializable, including both transactions over
-//!    several stores and requests to single stores: some order of the requests explains all
-//!    answers, and this order agrees with real time. After the faults, no transaction keeps its
-//!    locks. These checks need [`Run::teams`].
+//! 7. The history of all requests is strictly serializable: some order of the requests explains all
+//!    answers, and this order agrees with real time. The history includes transactions over several
+//!    stores and requests to single stores. After the faults, no transaction keeps its locks. These
+//!    checks need [`Run::teams`].
 //! 8. Each watch of a store gets every revision once and in order: see
 //!    [`WatchedRevisions`](crate::check::WatchedRevisions). This check also needs [`Run::teams`].
 //!
@@ -124,8 +124,8 @@ pub struct Counters {
     pub repeated: u64,
     /// Reads that had to wait for a transaction.
     pub blocked_reads: u64,
-    /// Number of transaction parts that lost their coordinator and got the outcome from the
-    /// *anchor* instead. The anchor is the store that decides whether the transaction commits.
+    /// Number of transaction parts that got their outcome from the *anchor* because their
+    /// coordinator was lost. The anchor is the store that decides whether the transaction commits.
     pub resolved: u64,
     /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
     /// of the deciding store (the *anchor*).
@@ -149,8 +149,8 @@ pub struct Outcome {
 }
 
 impl Run {
-    /// A run of this seed, with faults for 30 simulated seconds. The seed also selects the engine
-    /// of the catalog.
+    /// Returns the parameters of a run that uses `seed` and has faults for 30 simulated seconds.
+    /// The seed also selects the engine of the catalog.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         Self {

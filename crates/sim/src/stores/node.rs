@@ -73,7 +73,7 @@ pub(super) struct Life {
     pub(super) host: Host,
     pub(super) log: Wal,
     pub(super) logs: LogBatch,
-    /// The log operations that the running sync makes durable.
+    /// The log operations that become durable when the current sync finishes.
     pub(super) syncing: Option<LogBatch>,
     pub(super) groups: BTreeMap<GroupId, Running>,
     pub(super) apply_busy: bool,
@@ -110,13 +110,14 @@ pub(super) struct Running {
     pub(super) serving: bool,
     /// The ballot in which this replica leads, and the time at which it became the leader.
     pub(super) leads: Option<(Ballot, Time)>,
-    /// The catalog version in the last *seal* that this replica has applied. A seal is a log entry
-    /// that tells the store whether it is deleted.
+    /// The version in the last *seal* that this replica has applied. A seal is a log entry that
+    /// tells the store whether it is deleted. Each seal carries a version of the store's catalog
+    /// entry.
     pub(super) seal: u64,
     /// Whether this replica is released: the other replicas no longer need it. See
     /// `replica::shell::apply`.
     pub(super) is_released: bool,
-    /// Whether the replica has ended because its group has removed it.
+    /// Whether the replica has stopped because it was removed from its group.
     pub(super) has_ended: bool,
     pub(super) lease_news: Arc<LeaseNews>,
     /// Ends the expired leases while this replica leads.

@@ -1,5 +1,5 @@
-//! Serves the writes of clients, and creates, deletes and restores stores for operators. Mirrors
-//! `requests`, `sealing` and `nodes` of `node::stores`.
+//! Serves the writes of clients. Also serves the requests of operators to create, delete and
+//! restore stores. Mirrors `requests`, `sealing` and `nodes` of `node::stores`.
 
 use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::PutRequest};
@@ -41,8 +41,8 @@ const KEYS: u64 = 50;
 pub(super) struct Request {
     wish: Wish,
     until: SimTime,
-    /// The store's catalog entry after the operator deleted or restored the store. The node has yet
-    /// to tell the store about the change.
+    /// The store's catalog entry after the operator deleted or restored the store. The node must
+    /// still tell the store about the change.
     store: Option<Store>,
 }
 
@@ -176,8 +176,8 @@ impl Node {
             Wish::Create(name) => {
                 let replica_count = self.choose_replicas(context);
                 // By default, a new store needs `REPLICAS_DEFAULT` usable nodes. Two nodes are too
-                // few: if a store with two initial replicas loses one replica before it has
-                // started, the store can never start.
+                // few: a new store with two replicas can never start if one replica is lost before
+                // the start.
                 let places = catalog.place(name, replicas(replica_count)).unwrap_or_default();
                 let engine = match self.rng.bits() & 1 {
                     0 => conclave_catalog::Engine::Raft,

@@ -66,8 +66,8 @@ impl World {
         self.await_operators()
     }
 
-    /// Waits until all requests of operators have ended. Before that, the cluster can seem to be in
-    /// order although a request is about to move replicas.
+    /// Waits until all requests of operators have ended. While a request is in progress, the
+    /// cluster can seem fully repaired, although the request is about to move replicas.
     pub(super) fn await_operators(&mut self) -> Result<(), Violation> {
         self.run_until(self.context.now + 2 * operators::PATIENCE)
     }
@@ -108,8 +108,8 @@ impl World {
         if let Some(node) = self.nodes.iter().find(|node| !listed(&place(node))) {
             return Some(format!("the catalog does not list node {:x}", node.member.node));
         }
-        // All nodes are running now, so the catalog's leader will soon notice that a node which is
-        // marked as lost answers again. After that, replicas move back to this node.
+        // All nodes are running now. So if a node is still marked as lost, the catalog's leader
+        // will soon get an answer from it. After that, replicas move back to this node.
         if let Some(node) = catalog.nodes().iter().find(|node| node.lost) {
             return Some(format!("node {:x} still counts as lost", node.id));
         }

@@ -1,6 +1,6 @@
 //! Starts and destroys the replicas of a node, as the *steward* in `conclave_catalog` decides. This
-//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also stops the groups
-//! that a node no longer runs, as `replica::shell` does.
+//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also mirrors how
+//! `replica::shell` stops a group on a node.
 
 use std::sync::Arc;
 
@@ -141,7 +141,7 @@ impl Node {
         self.end_if_removed(context, group)
     }
 
-    /// Stops a replica after the group has removed this replica and no longer needs it. The
+    /// Stops a replica if it has been removed from its group, and the group no longer needs it. The
     /// replica's data stays until the catalog has recorded the removal.
     pub(super) fn end_if_removed(
         &mut self,

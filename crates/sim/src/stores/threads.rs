@@ -123,7 +123,7 @@ impl Node {
     }
 
     /// Does the queued work of a group. Stops when the queue is empty, or when the next item must
-    /// wait for the running checkpoint.
+    /// wait until the current checkpoint is complete.
     fn proceed(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
         while let Some((work, _)) =
             self.running(group).and_then(|running| running.applier.next_work())

@@ -25,8 +25,8 @@ use crate::{
 
 /// The names of the stores. A name is used again after its store was deleted.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-/// The numbers of replicas that operators choose for stores. The seed selects one of these lists.
-/// An operator that chooses 0 gets the default number.
+/// Lists of replica counts. The seed selects one list, and operators choose the replica count of
+/// each new store from this list. 0 means the default count.
 const REPLICA_COUNTS: [&[u32]; 4] = [&[3, 5, 7], &[0, 1, 3, 5], &[0], &[0]];
 /// Mean time between two writes.
 const WRITE_EVERY: SimTime = 15 * MS;
@@ -81,8 +81,8 @@ impl World {
         // select the list of replica counts, so that every combination of engine and list occurs.
         let list = if run.teams > 0 { REPLICA_COUNTS.len() - 1 } else { run.seed as usize / 2 };
         let replica_counts = REPLICA_COUNTS[list % REPLICA_COUNTS.len()];
-        // The cluster needs more nodes than the replica count of the largest store. Without a free
-        // node, the replicas of that store could never move.
+        // The number of nodes must exceed the largest replica count. Otherwise, a store with this
+        // count would have no free node to which a replica could move.
         let largest = replica_counts.iter().max().copied().unwrap_or_default();
         options.nodes = options.nodes.max(u64::from(largest) + 1);
         let members = Members::found(options.nodes);
@@ -253,8 +253,9 @@ impl World {
         let drained = nodes.iter().find(|node| node.draining);
         let kind = self.load.below(10);
         if self.context.has_transactions && !self.is_calm && kind > 1 {
-            // Transactions need all stores, so operators rarely delete a store, and soon restore
-            // it. The first deletion waits until all requests to create a store have ended.
+            // Transactions need all stores. So deletions are rare, and operators soon restore each
+            // deleted store. The first deletion waits until all requests to create a store have
+            // ended.
             let can_delete = self.clients.is_some() && self.context.now > 2 * PATIENCE;
             return match (oldest, existing) {
                 (Some(deleted), _) => Wish::Restore(deleted),

@@ -26,9 +26,9 @@ use crate::{
 };
 
 const CLUSTER: u64 = 0xc0c1_a5e5;
-/// A store usually writes a value twice: to the key's history and to the index. From this number of
-/// keys on, the store writes the value of a new key only once. In most runs, the store grows past
-/// this number of keys, so these runs test both cases.
+/// A store usually writes a value twice: to the key's history and to the index. Once the number of
+/// keys reaches this limit, the store writes the value of a new key only once. In most runs, the
+/// store grows past the limit, so these runs test both cases.
 const STORED_ONCE_FROM_KEYS: u64 = 8;
 
 /// The reason why a process cannot start.

@@ -92,7 +92,7 @@ impl Node {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
         if life.serve_at > context.now {
-            // No piece is due, because an earlier event has already sent it.
+            // An earlier event has already sent the piece for which this event was scheduled.
             return Ok(());
         }
         life.serve_at = SimTime::MAX;

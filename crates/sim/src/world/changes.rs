@@ -1,8 +1,8 @@
 //! Simulates an operator who changes the membership. The operator does three things:
 //!
 //! * It sends change requests to the leader.
-//! * It starts a replica as soon as any node's log has a configuration that names the replica, even
-//!   if this configuration is not committed.
+//! * It starts a replica as soon as the replica appears in a configuration in any node's log. The
+//!   configuration does not have to be committed.
 //! * It wipes the node of a removed replica, but only after a configuration without the replica is
 //!   chosen.
 //!
@@ -34,8 +34,9 @@ const VOTERS: std::ops::RangeInclusive<usize> = 3..=5;
 const LEARNERS_MAX: usize = 2;
 /// Maximum number of attempts to find an acceptable change.
 const THOUGHTS: u32 = 12;
-/// Maximum time for which a serving leader may stay in a joint configuration, in election timeouts.
-/// The limit allows one timeout for a failed leadership transfer. The rest is a safety margin.
+/// Maximum number of election timeouts for which a serving leader may stay in a joint
+/// configuration. A failed leadership transfer can take one of these timeouts. The rest is a safety
+/// margin.
 const JOINT_ELECTIONS: u32 = 4;
 /// Maximum time between the end of the faults and the moment when every member is healthy.
 const REPAIR_MAX: SimTime = 60 * SECOND;
@@ -94,7 +95,7 @@ impl Context {
         Ok(())
     }
 
-    /// Checks an entry when it is first known to be chosen.
+    /// Checks an entry as soon as the simulator learns that the entry is chosen.
     ///
     /// # Errors
     /// If no quorum of the last chosen configuration durably holds the entry.
@@ -116,7 +117,7 @@ impl Context {
     }
 
     /// Sometimes requests a membership change right after an election. The leader must refuse the
-    /// change until an entry of its term is committed.
+    /// change until it has committed an entry in its own term.
     pub(super) fn change_after_election(&mut self, node: u64) {
         if self.rng_of_changes(self.options.faults.change_ambush_ppm) {
             let at = self.now + self.rng.below(2 * MS);
@@ -124,16 +125,17 @@ impl Context {
         }
     }
 
-    /// Returns true with a probability of `ppm` parts per million. If `ppm` is 0, it draws no
-    /// random number, so it does not affect runs without membership changes.
+    /// Returns true with a probability of `ppm` parts per million. In runs without membership
+    /// changes, `ppm` is 0. The function then draws no random number, so it does not affect these
+    /// runs.
     fn rng_of_changes(&mut self, ppm: u64) -> bool {
         ppm > 0 && self.rng.chance(ppm)
     }
 }
 
 impl Node {
-    /// Starts the replicas that a configuration names. This node already uses the configuration,
-    /// but the configuration might not be committed yet.
+    /// Starts the replicas that are listed in a configuration. This node already uses the
+    /// configuration, but the configuration might not be committed yet.
     pub(super) fn start_replicas_of(&self, context: &mut Context, membership: &Membership) {
         for (replica, node) in &membership.nodes {
             let known = context.membership.adopted.contains(replica);
@@ -216,8 +218,8 @@ impl Node {
         self.engine = conclave_storage::MemoryEngine::new();
         self.make_room();
         // With this mutant (a deliberate bug), the checkers forget the entries on the wiped disk.
-        // Without the mutant, the checkers must remember them: the disk may be part of the quorum
-        // for a chosen entry that no node has applied yet.
+        // Without the mutant, the checkers must remember these entries. One of them may be chosen
+        // but not yet applied on any node, and the disk may be part of that entry's quorum.
         #[cfg(feature = "mutants")]
         if ReplicaIdReused.is_on() {
             context.checks.durable.forget(self.replica());

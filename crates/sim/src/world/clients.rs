@@ -21,8 +21,8 @@ const UNBLOCK_PPM: u64 = 300_000;
 /// Number of old keys that a client deletes at a time to free space in the store.
 const OLD_KEYS: Key = 100;
 
-/// The index of the request kind "read at an earlier revision". Lower indexes are the kinds in
-/// [`LoadOptions::weights`](crate::options::LoadOptions::weights).
+/// The index of the request kind "read at an earlier revision". Lower indexes stand for the request
+/// kinds in [`LoadOptions::weights`](crate::options::LoadOptions::weights).
 const PAST_READS: usize = 6;
 /// The index of the request kind "raise or end an alarm".
 const ALARMS: usize = 7;
@@ -224,14 +224,14 @@ impl Clients {
         }
     }
 
-    /// Raises or ends a random alarm. There are only four different alarms, so a later random
-    /// request soon ends any raised alarm.
+    /// Raises or ends a random alarm. There are only four different alarms. So a later request soon
+    /// picks the same alarm by chance, and ends it.
     fn change_alarm(&mut self, ends: bool) -> Request {
         let alarm = *self.rng.pick(&[Alarm::NoSpace, Alarm::Corrupt]);
         Request::ChangeAlarm { alarm, member: self.rng.between(1, 2), by_quota: false, ends }
     }
 
-    /// Handles the outcome of an operation if its client still waits.
+    /// Handles the outcome of an operation, but only if the client is still waiting for the answer.
     pub(crate) fn reply(
         &mut self,
         context: &mut Context,

@@ -24,12 +24,13 @@ counters! {
     refused,
     /// Number of operations whose outcome the client never learned.
     unknown,
-    /// Number of power cuts of running nodes. A power cut of all nodes at the same time adds one
-    /// for each running node.
+    /// Number of power cuts of running nodes. If all nodes lose power at the same time, each
+    /// running node counts as one power cut.
     crashes,
-    /// Number of power cuts inside a disk operation, including those while a node boots.
+    /// Number of power cuts during a disk operation. The disk operations of a booting node count
+    /// too.
     disk_crashes,
-    /// Number of power cuts of all nodes at the same time.
+    /// Number of times that all nodes lost power together.
     blackouts,
     /// Number of killed processes.
     kills,
@@ -83,12 +84,12 @@ counters! {
     retired,
     /// Number of chosen configurations.
     memberships,
-    /// Number of times that the leader of an idle group went to sleep, so that the group sends no
-    /// more heartbeats.
+    /// Number of times that the leader of an idle group went to sleep. A sleeping group sends no
+    /// heartbeats.
     naps,
     /// Number of times that a lock went from one owner to another.
     handovers,
-    /// Number of pauses of sessions that own a lock or wait for one.
+    /// Number of times that a session paused while it owned a lock or waited for one.
     stands,
     /// Number of session reads whose answer was too old for a linearizable read.
     session_reads_behind,
@@ -115,8 +116,8 @@ impl Counters {
         self.answered + self.refused + self.unknown
     }
 
-    /// Measures how busy a run was. Each row has the name of a kind of event, the number of these
-    /// events, and the minimum number that is expected in one simulated hour.
+    /// Measures how busy a run was. Each row describes one kind of event: its name, its count in
+    /// the run, and the minimum count that is expected per simulated hour.
     #[must_use]
     pub fn density(&self) -> [(&'static str, u64, u64); 6] {
         [

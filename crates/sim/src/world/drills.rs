@@ -48,8 +48,8 @@ pub(crate) enum Drill {
 /// attempt takes up to two election timeouts: the nodes need one timeout to detect the failure, and
 /// then time for an election.
 const ATTEMPTS: u32 = 4;
-/// The step by which a drill advances the time while it waits. A step is shorter than the delay of
-/// any packet.
+/// While a drill waits, it advances the simulated time in steps of this length. A step is shorter
+/// than the delay of any packet.
 const STEP: SimTime = 50_000;
 /// Number of times that the follower reboots in [`Drill::Reboots`].
 const REBOOTS: u32 = 6;
@@ -67,8 +67,8 @@ impl Drill {
 }
 
 impl World {
-    /// Runs a drill, which is one planned fault. Does nothing unless there is a leader and enough
-    /// other nodes are healthy. Afterwards all links and disks work again.
+    /// Runs a drill, which is one planned fault. The drill runs only if there is a leader and if
+    /// enough other nodes are healthy. Afterwards all links and disks work again.
     pub(crate) fn drill(&mut self, drill: Drill) -> Result<(), Violation> {
         let Some(leader) = self.leader() else { return Ok(()) };
         let voters: Vec<u64> =
@@ -244,8 +244,8 @@ impl World {
     /// Checks that every healthy node completes a write at the first attempt. A node is allowed to
     /// fail for one of these reasons:
     ///
-    /// * The node has still not applied an entry that another node had applied before the write
-    ///   began.
+    /// * The node is behind: it has still not applied all entries that other nodes had applied
+    ///   before the write began.
     /// * The node installed a snapshot after the write began. A snapshot does not show the outcome
     ///   of a write, so the node may be unable to answer.
     /// * Too few voters were up to date to form a majority.
