@@ -119,8 +119,8 @@ pub enum Action {
         /// The ids of the leases.
         leases: Vec<i64>,
     },
-    /// Writes the remaining time to live of leases to the log. This request comes from the leader,
-    /// not from a client.
+    /// Records in the log how much time is left until leases expire. This request comes from the
+    /// leader, not from a client.
     Remaining,
 }
 
@@ -203,8 +203,8 @@ impl Request {
         }
     }
 
-    /// The keys that a read of the current state covers, at any consistency level. `None` for a
-    /// read at a given revision, and for all other requests.
+    /// The range of keys that the request reads from the current state. The consistency level does
+    /// not matter. `None` for a read at a given revision, and for all other requests.
     pub(crate) fn newest_keys(&self) -> Option<Range<Key>> {
         match self {
             Self::Action(Action::Read { from, to }) | Self::ReadWith { from, to, .. } => {
@@ -332,8 +332,8 @@ impl Ending {
 pub struct Operation<A = Action> {
     /// The client.
     pub client: u32,
-    /// The node that received the request. 0 if the client has a session, because such a client can
-    /// send one request to several nodes.
+    /// The node that received the request. The value is 0 for a *session*, a client that has a
+    /// lease and takes locks. A session can send the same request to several nodes.
     pub node: u64,
     /// When the client sent the request.
     pub called: SimTime,

@@ -2,12 +2,12 @@
 //!
 //! # Vocabulary
 //!
-//! A *core* is the consensus engine of one replica. A *seed* decides everything: the [options] (the
-//! faults and their strength, the speed of threads, the load), the time of each fault, and the
-//! result of every other random choice. A *fault* breaks something: power, links, clocks, or the
-//! progress of a process. A *checker* ([`check`]) receives facts and reports whether an invariant
-//! is violated. A *history* contains the requests and answers of clients. A *mutant* is a
-//! deliberate bug, which shows that the checkers work.
+//! A *core* is the consensus engine of one replica. A *seed* decides everything: the [options], the
+//! time of each fault, and the result of every other random choice. The options set the faults and
+//! their strength, the speed of threads, and the load. A *fault* breaks something: power, links,
+//! clocks, or the progress of a process. A *checker* ([`check`]) receives facts and reports whether
+//! an invariant is violated. A *history* contains the requests and answers of clients. A *mutant*
+//! is a deliberate bug, which shows that the checkers work.
 //!
 //! # Phases of a run
 //!
@@ -17,8 +17,8 @@
 //!
 //! # Invariants of the simulator itself
 //!
-//! 1. The simulator reads no real clock, has no source of randomness except the seed, and never
-//!    iterates over a map that has no fixed order. There is one exception: the linearizability
+//! 1. The simulator reads no real clock, and the seed is its only source of randomness. It iterates
+//!    over a map only if the map has a fixed order. There is one exception: the linearizability
 //!    check has a time limit in real time. A run that exceeds this limit fails.
 //! 2. Links, disks, clients and faults have separate random streams. So if one of these parts draws
 //!    more numbers, the other parts still draw the same numbers.

@@ -46,7 +46,7 @@ Usage: conclave-sim --seeds A..B [--engine NAME] [--load NAME] [--locks N] [--ho
   --verbose       print the seed's options and every event
 Exit code 1 if a check failed.";
 
-/// With `--brief`, the program prints a line of totals each time this number of seeds has run.
+/// Number of seeds between two lines of totals in the output of `--brief`.
 const SEEDS_A_WORD: u64 = 2_000;
 
 struct Arguments {

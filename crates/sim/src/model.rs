@@ -45,8 +45,8 @@ pub struct Model {
     changes: Vec<Change>,
     /// Whether the group is allowed to use alarms.
     allows_alarms: bool,
-    /// The active alarms, each with its kind and its member. The value is true if the leader raised
-    /// the alarm because of the quota.
+    /// The active alarms, by kind and member. The `bool` is true if the leader raised the alarm
+    /// because of the quota.
     alarms: BTreeMap<(Alarm, u64), bool>,
 }
 

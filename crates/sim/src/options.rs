@@ -43,15 +43,15 @@ pub struct NetworkOptions {
 /// the whole cluster. An interval of 0 disables the fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultOptions {
-    /// Mean interval between power cuts of a node at a random moment.
+    /// Mean interval between power cuts that hit a node at a random moment.
     pub crash_every: SimTime,
-    /// Mean interval between power cuts of a node during one of its disk operations.
+    /// Mean interval between power cuts that hit a node during a disk operation.
     pub disk_crash_every: SimTime,
     /// Mean interval between power cuts of all nodes at the same time.
     pub blackout_every: SimTime,
     /// Maximum time that a crashed node stays down.
     pub down_max: SimTime,
-    /// Mean interval between partitions, in which links are cut.
+    /// Mean interval between network partitions.
     pub partition_every: SimTime,
     /// Maximum duration of a partition.
     pub partition_max: SimTime,
@@ -103,8 +103,8 @@ pub struct FaultOptions {
     pub retire_max: SimTime,
 }
 
-/// The speed of a node's threads, and the limits of its log, its snapshots and its core. Each
-/// latency is a random value in `0..2 * mean`.
+/// The speed of a node's threads, and the limits of its log, its snapshots and its core. If a field
+/// gives a mean time, the actual time is random, and at most twice the mean.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOptions {
     /// Mean time of a sync.
@@ -123,15 +123,14 @@ pub struct NodeOptions {
     pub checkpoint_entries: u64,
     /// The number of bytes after which a checkpoint is due.
     pub checkpoint_bytes: usize,
-    /// Maximum total size of the values that the key-value state machine keeps in memory although a
-    /// checkpoint already contains them.
+    /// Maximum size of the value cache in the key-value state machine. This cache keeps values in
+    /// memory although a checkpoint already contains them.
     pub value_cache_bytes: usize,
     /// The number of entries that stay in the log although a checkpoint already contains them. Slow
     /// followers can still fetch these entries.
     pub trailing: u64,
-    /// Maximum number of entries that the log keeps for a live follower although a checkpoint
-    /// already contains them. Without these entries, a follower that has just installed a snapshot
-    /// would need another snapshot.
+    /// Maximum number of entries below a checkpoint that the log keeps for a live follower. Without
+    /// these entries, a follower that has just installed a snapshot would need another snapshot.
     pub trailing_for_live: u64,
     /// The size of a log segment.
     pub segment_bytes: u64,
@@ -141,8 +140,8 @@ pub struct NodeOptions {
     pub serve_bytes_per_second: Option<u64>,
     /// Maximum number of append messages in flight to a follower.
     pub inflight_messages_max: usize,
-    /// Maximum number of entries that the core has passed to the state machine, and that still wait
-    /// to be applied.
+    /// Maximum number of entries that wait to be applied after the core has passed them to the
+    /// state machine.
     pub apply_window_entries: u64,
     /// Size of the applied entries that a core keeps in memory.
     pub cache_kept_bytes: usize,
@@ -207,7 +206,8 @@ pub struct SleepOptions {
     pub alive_for: Duration,
 }
 
-/// Clients with watches, and the buffers with which a member serves these clients.
+/// The options for clients that have watches, and for the buffers that a member uses for these
+/// watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchOptions {
     /// The number of clients. Each client has one stream.
@@ -238,12 +238,14 @@ pub struct SessionOptions {
     pub locks: u32,
     /// Maximum time to live of a lease, in seconds. The minimum is one.
     pub ttl_seconds_max: u64,
-    /// Probability, per million, that a session pauses after it has joined the queue of a lock or
-    /// has become the lock's owner. The pause usually outlasts the session's lease.
+    /// Probability, in parts per million, that a session pauses. It can pause after it has joined
+    /// the queue of a lock, or after it has become the lock's owner. The pause usually outlasts the
+    /// session's lease.
     pub stand_ppm: u64,
     /// Time that a session waits for an answer before it repeats its request.
     pub patience: SimTime,
-    /// The interval at which the leader writes the remaining time of long leases to the log.
+    /// The interval at which the leader records a lease's remaining time in the log. The leader
+    /// does this only if the lease's time to live is longer than this interval.
     pub checkpoint_every: Duration,
 }
 
@@ -585,7 +587,7 @@ impl FaultOptions {
             let mean = every(rng, low, high);
             perhaps(rng, mean)
         };
-        // A hectic run has many short faults. So the leader often changes before it has completed
+        // A hectic run has many short faults. So a leader is often replaced before it has completed
         // its work.
         let hectic = rng.chance(200_000);
         let ambush = *rng.pick(&[0, 0, 10_000, 50_000, 200_000]);

@@ -18,8 +18,8 @@ const WRITES: [&str; 7] =
 /// Number of heartbeats after which a candidate no longer waits for other nodes.
 const PATIENCE_BEATS: u128 = 3;
 
-/// Returns how often a core has searched for a leader, according to its `Debug` text. Returns 0 if
-/// the engine does not count searches.
+/// Reads from the `Debug` text of a core how many times the core has searched for a leader. Returns
+/// 0 if the engine does not count searches.
 pub(super) fn searches(text: &str) -> u64 {
     const SEEK: &str = "seek: Seek { round: ";
     text.find(SEEK).map_or(0, |at| number(&text[at + SEEK.len()..]).0)

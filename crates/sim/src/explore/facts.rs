@@ -152,8 +152,8 @@ impl Facts {
     ///
     /// * The last membership that was chosen before `slot`.
     /// * In Raft, a later membership, because a membership takes effect before it is chosen.
-    /// * In Raft, the successor of a joint membership, which has only the incoming voters. The
-    ///   successor counts even if no log contains it any more.
+    /// * In Raft, the successor of a joint membership. This successor has only the incoming voters.
+    ///   It counts even if no log contains it any more.
     fn may_have_counted(
         &self,
         engine: Engine,
@@ -353,8 +353,8 @@ mod tests {
             let leader = changed(joint.clone());
             facts.learn(engine, &leader, &[]).unwrap();
             // The first entry removes replica 2, and needs a majority of the old voters 1, 2 and 3.
-            // The second entry also needs a majority of the new voters 1 and 3. So replica 3 must
-            // hold the second entry.
+            // The second entry needs both this majority and a majority of the new voters 1 and 3.
+            // So replica 3 must hold the second entry.
             assert_eq!(check(engine, &facts, &[&leader, &behind, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &empty, &leader]), "none");
             assert_eq!(check(engine, &facts, &[&leader, &leader, &behind]), "durability");

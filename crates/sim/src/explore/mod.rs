@@ -35,7 +35,7 @@
 //!
 //! # Membership
 //!
-//! With [`Bounds::changes`], the explorer asks a leader for each of these changes:
+//! If [`Bounds::changes`] is above 0, the explorer asks a leader for each of these changes:
 //!
 //! * Remove a voter (even the leader itself) or a learner.
 //! * Promote a learner.
@@ -50,9 +50,10 @@
 //! Replicas never compare their clocks, so each replica has a separate clock. A clock advances in
 //! two ways: it moves to the core's next deadline, or an election timeout passes without any event.
 //!
-//! A state contains only the aspects of time that affect decisions: whether a promise not to vote
-//! is still valid, and whether a message arrived within the last election timeout. The heartbeat
-//! interval is very short: all heartbeats of an exploration fit into one election timeout.
+//! A state contains only the aspects of time that affect decisions. One aspect is whether a
+//! replica's promise to ignore candidates is still valid. Another is whether a message arrived
+//! within the last election timeout. The heartbeat interval is very short: all heartbeats of an
+//! exploration fit into one election timeout.
 //!
 //! # Caveats
 //!
@@ -107,9 +108,9 @@ pub struct Bounds {
     pub replicas: usize,
     /// Whether the last node starts without a replica, so that a membership change can add one.
     pub spare: bool,
-    /// Fixed steps that run before the exploration. They are a shortcut to states that take many
-    /// steps to reach, such as states whose logs have entries of earlier leaders. Without such
-    /// steps, the exploration starts with empty disks.
+    /// Fixed steps that run before the exploration. They are a shortcut to a state that the search
+    /// would reach only after many steps. An example is a state in which the logs contain entries
+    /// of earlier leaders. Without fixed steps, the exploration starts with empty disks.
     pub opening: &'static [Move],
     /// Maximum term. In Multi-Paxos, the limit applies to the round of a ballot, and each replica
     /// can lead at most once per round. A membership change also starts a new round, but such a
@@ -162,11 +163,12 @@ impl Bounds {
 /// A deliberate bug in the code around the cores, which the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Bug {
-    /// A write is reported as durable, and the dependent messages are sent, before the write has
-    /// reached the disk.
+    /// A write is reported as durable before it has reached the disk. The messages that must wait
+    /// for this write are also sent too early.
     AcknowledgesEarly,
     /// After a crash, the core boots with an outdated record of its term and vote. The explorer
-    /// picks the oldest record with which the core can boot from its current log.
+    /// combines each old record with the current log, and picks the oldest record that lets the
+    /// core boot.
     StaleRecord,
     /// After a crash, the core ignores the membership changes in the log.
     ForgetsChanges,
@@ -192,7 +194,7 @@ pub struct Report {
     pub depth: usize,
     /// Whether all states within the bounds were explored.
     pub complete: bool,
-    /// Number of distinct states of single replicas.
+    /// Number of distinct *replica states*. Such a state describes only one replica.
     pub replica_states: usize,
     /// Number of distinct messages.
     pub messages: usize,

@@ -16,7 +16,7 @@ use conclave_consensus::{
 use super::{Bug, canonical};
 use crate::{check::MirrorEntry, engine::Engine};
 
-/// The election timeout is much longer than all heartbeat intervals of an exploration together.
+/// The election timeout is much longer than the sum of all heartbeat intervals in an exploration.
 pub(super) const TIMING: Timing =
     Timing { heartbeat: Duration::from_millis(1), election: Duration::from_secs(3600) };
 /// The error text with which a core refuses an answer from a replica outside the membership. Such a
@@ -119,7 +119,8 @@ pub(super) struct View {
     pub(super) id: ReplicaId,
     /// The membership in force on the replica.
     pub(super) membership: Membership,
-    /// The memberships in the replica's log, with the indexes of their entries in `log`.
+    /// The memberships in the replica's log. Each pair has the index of an entry in `log`, and the
+    /// membership that this entry contains.
     pub(super) configs: Vec<(usize, Membership)>,
     pub(super) ballot: Ballot,
     pub(super) leads: bool,

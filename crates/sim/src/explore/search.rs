@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{check::Violation, engine::Engine};
 
-/// The numbers of proposals, crashes, repeated messages and membership changes that have led to a
-/// state. [`Bounds`] limits these numbers.
+/// Counts the proposals, crashes, repeated messages and membership changes on the path to a state.
+/// [`Bounds`] limits each count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Spent {
     proposals: u8,
@@ -61,7 +61,8 @@ struct Search {
     found: Option<(u32, Step, Violation)>,
 }
 
-/// Explores all states of this engine's cores within the bounds. Stops at the first violation.
+/// Explores all states that a group can reach within `bounds`. The group's cores use `engine`.
+/// Stops at the first violation.
 ///
 /// # Panics
 /// If the number of replicas is out of range, or if there are more than 2^32 states.

@@ -43,8 +43,8 @@ pub(super) fn fingerprint(of: &(impl Hash + ?Sized)) -> u128 {
     xxh3_128(&bytes.0)
 }
 
-/// Collects the bytes that a value passes to its hasher. One call of the hash function for all
-/// bytes is much faster than one call for each field.
+/// Collects the bytes that a value passes to its hasher. It is much faster to hash all bytes at
+/// once than to hash each field separately.
 struct HashedBytes(Vec<u8>);
 
 impl Hasher for HashedBytes {
