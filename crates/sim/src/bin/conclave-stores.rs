@@ -51,8 +51,8 @@ struct Arguments {
     engine: Option<Engine>,
     /// Maximum simulated time, summed over all seeds.
     limit: SimTime,
-    /// The run stops after this many cross-store transactions have committed, summed over all
-    /// seeds.
+    /// The run stops when the total number of committed cross-store transactions reaches this
+    /// value. The total includes all seeds.
     committed: u64,
     threads: NonZeroUsize,
     once: bool,

@@ -15,7 +15,7 @@ pub struct Limits {
     pub feature_level: u32,
     /// The active alarms.
     pub alarms: Vec<Alarm>,
-    /// Whether this store has ever raised an alarm because it exceeded its quota.
+    /// Whether the quota check has ever raised an alarm in this store.
     pub quota_in_force: bool,
 }
 

@@ -24,7 +24,8 @@ impl BoundedRead {
     /// Checks an answer that shows the state at `revision`.
     ///
     /// # Errors
-    /// If the state misses a write that was older than the maximum age when the read began.
+    /// If the state lacks a write that was already older than the maximum age at the start of the
+    /// read.
     pub fn answered(&self, node: u64, revision: i64) -> Result<(), Violation> {
         let Self { age, floor } = *self;
         if revision >= floor {

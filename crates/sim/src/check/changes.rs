@@ -6,8 +6,8 @@
 //!   configuration.
 //!
 //! [`check_durability`](super::check_durability) and [`check_replay`](super::check_replay) check
-//! the same rules for commands. This checker identifies members by their nodes, because a request
-//! does not contain the id of a new replica.
+//! the same rules for commands. This checker identifies each replica by its node, because a request
+//! to add a replica does not contain the new replica's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 

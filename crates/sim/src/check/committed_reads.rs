@@ -9,8 +9,8 @@ use crate::{
 };
 
 /// Checks the answer to a read. `model` must be at the answer's revision. If the read was refused,
-/// `model` must be one revision later. A refusal is correct only if the requested revision is
-/// compacted.
+/// `model` must instead be at the answer's revision plus one. A refusal is correct only if a
+/// compaction has removed the requested revision.
 pub(super) fn check_committed_read(
     index: usize,
     operation: &Operation<impl AnyRequest>,

@@ -13,7 +13,8 @@ use crate::clock::SimTime;
 pub struct DeletedStores {
     /// For each deleted store, the time at which a client first learned of the deletion.
     since: BTreeMap<GroupId, SimTime>,
-    /// For each store, the latest version of its catalog entry in which the store was not deleted.
+    /// For each store, the latest version of its catalog entry that does not mark the store as
+    /// deleted.
     active: BTreeMap<GroupId, u64>,
 }
 

@@ -10,7 +10,8 @@ use crate::history::{AnyRequest, Ending, History};
 
 const NAME: &str = "durability";
 
-/// Checks a history against all entries that an up-to-date node has applied, in order.
+/// Checks a history against `applied`, which lists all entries that an up-to-date node has applied.
+/// The entries must be in log order.
 ///
 /// # Errors
 /// If an acknowledged proposal is missing, if a refused proposal is present, or if any proposal was

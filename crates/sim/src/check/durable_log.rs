@@ -93,8 +93,8 @@ impl DurableLog {
         }
     }
 
-    /// Checks the log of a replica that booted. The replica's state contains all slots before
-    /// `first`. `entries` are the log entries from `first` on.
+    /// Checks a replica's log after a boot. The replica's state contains all slots before `first`.
+    /// `entries` are the log entries from `first` on.
     ///
     /// # Errors
     /// If the log does not consist of the durable entries, followed by a prefix of the pending
@@ -170,13 +170,13 @@ impl DurableLog {
     /// chosen. `membership` is the last configuration at or below the entry's slot, and `since` is
     /// the slot of `membership`.
     ///
-    /// Usually, the entry needs a quorum of `membership`. This rule holds even if the leader
-    /// already uses the next configuration to count acknowledgements, because each quorum of the
-    /// next configuration is also a quorum of `membership`.
+    /// Usually, the entry needs a quorum of `membership`. The leader may already use the next
+    /// configuration to count acknowledgements. But if `membership` is not joint, each quorum of
+    /// the next configuration is also a quorum of `membership`.
     ///
-    /// The exception is a joint `membership`, because the next configuration has only the incoming
-    /// voters. If a core has written the next configuration to a slot after the entry, a quorum of
-    /// the incoming voters is enough.
+    /// There is an exception if `membership` is joint, because the next configuration then has only
+    /// the incoming voters. If a core has written the next configuration to a slot after the entry,
+    /// a quorum of the incoming voters is enough.
     ///
     /// This exception never applies to the entry at `since`: a leader writes the next configuration
     /// only after that entry is chosen.

@@ -5,8 +5,8 @@
 //! In a joint configuration, every decision needs a majority of the old voters and a majority of
 //! the new voters, and the group accepts no further change. The check runs only after the faults
 //! have ended. Without faults, a leader continues the change as soon as the joint configuration is
-//! chosen. If the leader is transferring its leadership, it first waits until the transfer has
-//! failed.
+//! chosen. A leader that is transferring its leadership waits, and continues the change only if the
+//! transfer fails.
 
 use conclave_consensus::{Membership, NodeId};
 

@@ -7,12 +7,12 @@ use super::Violation;
 
 /// Checks a replica that becomes leader. The replica may lead in two cases:
 ///
-/// * The replica has a vote in at least one of `configs`. These are the configurations in its log,
-///   starting with the last configuration that the replica knows to be committed. A vote in an
-///   older configuration is enough, because the replica might have the only complete log (Ongaro's
-///   thesis, section 4.2.2).
-/// * `promoted` is true: a configuration in the log of another replica gives the replica a vote.
-///   The replica might still be a learner in its own log.
+/// * The replica has a vote in at least one of `configs`. `configs` lists the configurations in the
+///   replica's log. The list starts with the last configuration that is committed, as far as the
+///   replica knows. The replica needs no vote in the newest configuration, because it might be the
+///   only replica with a complete log (Ongaro's thesis, section 4.2.2).
+/// * The replica is still a learner in its own log, but `promoted` is true. This flag means that a
+///   configuration in another log has given this replica a vote.
 ///
 /// # Errors
 /// If the replica is not allowed to lead.

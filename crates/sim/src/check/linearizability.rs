@@ -70,8 +70,9 @@ pub fn check_linearizability(
     patience: Duration,
 ) -> Result<(), Violation> {
     let mut keys: BTreeMap<Key, Vec<Part>> = BTreeMap::new();
-    // Skip refused operations, but only if the answers in the history contain revisions. Without
-    // revisions, a refusal looks the same as a swap that failed because the key was missing.
+    // Skip refused operations, but only if the answers in the history contain revisions. A refusal
+    // is recognized by its revision 0. Without revisions, a swap that failed because of a missing
+    // key would also look like a refusal.
     let mut answers = history.operations().iter().filter_map(Operation::answer);
     let has_revisions = answers.any(|answer| answer.revision > 0);
     for (index, operation) in history.operations().iter().enumerate() {

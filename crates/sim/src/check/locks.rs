@@ -5,9 +5,9 @@
 //!   token is the creation revision of its key in the lock's queue.
 //!
 //! The second rule matters if an owner pauses until its lease has expired, and then continues as if
-//! it still held the lock. Some writes deliberately do not check the token. Over many runs, some of
-//! these unchecked writes must violate the second rule. This shows that the simulation really
-//! creates such pauses.
+//! it still held the lock. Some writes deliberately do not check the token. The tests expect that,
+//! over many runs, some of these writes violate the second rule. These violations show that the
+//! simulation really creates such pauses.
 
 use std::{collections::BTreeMap, ops::Range};
 

@@ -4,9 +4,10 @@
 //! An engine that accepts entries in any order has a weaker guarantee: in each ballot, a slot has
 //! only one value (*Paxos Made Simple*, section 2.2, P2c).
 //!
-//! The check works by induction. Two entries with the same slot and term must have the same
-//! content, and their predecessors must have the same term. The checker keeps a *mirror* (a copy)
-//! of each log, built from the log operations that the cores request.
+//! The checker requires that two entries with the same slot and term have the same content, and
+//! that their predecessors have the same term. The log matching property follows by induction. The
+//! checker keeps a *mirror* (a copy) of each log, built from the log operations that the cores
+//! request.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +27,8 @@ pub struct MirrorEntry {
 
 impl MirrorEntry {
     /// Whether `self` and `other` are the same entry. The ballots are compared only if both entries
-    /// have one. Some engines deliver entries without a ballot, because their replicas can store
-    /// the same entry with different ballots.
+    /// have one. In some engines, replicas can store the same entry with different ballots. These
+    /// engines omit the ballot when they deliver an entry.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         let shows_none = self.ballot == Ballot::default() || other.ballot == Ballot::default();
@@ -55,7 +56,7 @@ pub(super) struct Mirror {
     entries: BTreeMap<Slot, MirrorEntry>,
 }
 
-/// The checker's copies (*mirrors*) of all logs, and every entry that was ever written.
+/// Keeps a copy of each log, called a *mirror*. Also records every entry that was ever written.
 #[derive(Debug, Default)]
 pub struct LogMatching {
     mirrors: BTreeMap<NodeId, Mirror>,

@@ -12,7 +12,7 @@
 //!   it must be the last entry of the ballot (Lampson 1996; *Omni-Paxos*, section 6).
 //! * If the engine writes the group's first configuration to the log, every log begins with this
 //!   configuration.
-//! * A snapshot and a checkpoint contain the membership that is in force at their last slot.
+//! * Each snapshot or checkpoint contains the membership that is in force at its last slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +43,9 @@ impl MembershipRules {
         Self { chosen, founding_in_log: in_log, ..Self::default() }
     }
 
-    /// Records a node that booted. The node's state contains all slots up to `slot` and the
-    /// configuration `membership`. `entries` are the entries of the node's log after `slot`.
+    /// Records that a node has booted. The node's state contains all slots up to `slot`, and
+    /// `membership` is the configuration in this state. `entries` are the entries of the node's log
+    /// after `slot`.
     pub fn booted(&mut self, node: u64, slot: Slot, membership: &Membership, entries: &[Entry]) {
         self.logs.insert(node, BTreeMap::from([(slot, (Ballot::default(), membership.clone()))]));
         entries.iter().for_each(|entry| self.put(node, entry));
@@ -130,16 +131,16 @@ impl MembershipRules {
         Ok(())
     }
 
-    /// Records that a snapshot replaced the start of a node's log. The log keeps an entry after the
-    /// snapshot only if `holds` returns true for its slot.
+    /// Records that a snapshot replaced the start of a node's log. An entry that follows the
+    /// snapshot stays in the log only if `holds` returns true for the entry's slot.
     pub fn reset(&mut self, node: u64, meta: &SnapshotMeta, holds: impl Fn(Slot) -> bool) {
         let log = self.logs.entry(node).or_default();
         log.retain(|slot, _| *slot > meta.slot && holds(*slot));
         log.insert(meta.slot, (meta.ballot, meta.config.clone()));
     }
 
-    /// Checks that a log starts with the group's first configuration. A replica that joins and
-    /// replays the log has no other source for the first set of voters.
+    /// Checks that a log starts with the group's first configuration. When a new replica replays
+    /// the log, it can learn the first set of voters only from this entry.
     fn check_first(&self, node: u64, entry: &Entry) -> Result<(), Violation> {
         let found =
             (entry.kind == Kind::Config).then(|| Membership::decode(&entry.payload).ok()).flatten();
@@ -218,9 +219,9 @@ impl MembershipRules {
         }
     }
 
-    /// Checks the membership in the state of a node that booted, installed a snapshot, or made a
-    /// checkpoint durable. The state contains all slots up to `slot`. At slot 0 the membership can
-    /// be empty, because an added replica starts without a membership.
+    /// Checks the membership in a node's state. Call this after the node has booted, installed a
+    /// snapshot, or made a checkpoint durable. The state contains all slots up to `slot`. At slot 0
+    /// the membership can be empty, because an added replica starts without a membership.
     ///
     /// # Errors
     /// If a different membership was in force at that slot.
@@ -267,8 +268,8 @@ mod tests {
         Entry { slot, ballot, kind, id: ProposalId::NONE, payload: membership.encode() }
     }
 
-    /// Runs the checker on a log to which node 1, the leader of term 2, appends `next`. `disks` is
-    /// the number of disks that hold an entry of term 2.
+    /// Runs the checker while node 1 appends `next` to its log. Node 1 is the leader of term 2.
+    /// `disks` is the number of disks that hold an entry of term 2.
     fn appends(next: &Membership, disks: u64) -> Result<(), Violation> {
         let mut durable = DurableLog::default();
         for replica in (1..=disks).map(ReplicaId) {

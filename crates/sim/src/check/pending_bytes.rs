@@ -4,8 +4,9 @@
 
 use super::Violation;
 
-/// Limit for the unsaved data in memory while a checkpoint runs. The limit is a multiple of the
-/// amount of unsaved data that triggers a checkpoint. A node at the limit must not apply entries.
+/// Limit for the unsaved data in memory while a checkpoint runs. To get the limit in bytes,
+/// multiply this factor by the number of unsaved bytes that triggers a checkpoint. A node at the
+/// limit must not apply entries.
 const LIMIT: usize = 4;
 
 /// Checks a node that applies entries while a checkpoint is running. `pending` is the number of

@@ -9,13 +9,14 @@ use std::{collections::VecDeque, time::Duration};
 use super::Violation;
 use crate::clock::SimTime;
 
-/// Records the highest revision that clients have seen, and when it increased.
+/// Records the highest revision that clients have seen, and the times at which this maximum
+/// increased.
 #[derive(Debug, Default)]
 pub struct ReadFreshness {
     /// Maximum drift of a slow clock, in parts per million.
     drift_ppm: u64,
-    /// Each increase of the highest revision, as `(time, new revision)`. The list drops increases
-    /// that are older than [`AGE_MAX`], except the most recent of them.
+    /// Each increase of the highest revision, as `(time, new revision)`. If several increases are
+    /// older than [`AGE_MAX`], the list keeps only the most recent of them.
     told: VecDeque<(SimTime, i64)>,
 }
 
@@ -47,15 +48,16 @@ impl ReadFreshness {
         self.told.back().map_or(0, |(_, revision)| *revision)
     }
 
-    /// The lowest allowed revision in the answer to a read that accepts a state up to `age` old.
-    /// The node measures the age with its own clock.
+    /// The lowest allowed revision in the answer to a read with the maximum age `age`. The node
+    /// measures the age with its own clock.
     #[must_use]
     pub fn floor_within(&self, age: Duration, now: SimTime) -> i64 {
         let since = self.before(now, age);
         self.told.iter().rev().find(|(at, _)| *at < since).map_or(0, |(_, revision)| *revision)
     }
 
-    /// Returns the latest time that is at least `age` ago on every node's clock, even the slowest.
+    /// Subtracts `age` from `now`, as measured by the slowest clock that a node can have. So at
+    /// least `age` has passed on every clock since the returned time.
     fn before(&self, now: SimTime, age: Duration) -> SimTime {
         let slow = u128::from(1_000_000_u64.saturating_sub(self.drift_ppm).max(1));
         now.saturating_sub((age.as_nanos() * 1_000_000 / slow) as SimTime)

@@ -6,7 +6,7 @@
 //! machine is correct, and that changes are linearizable. The check includes changes of several
 //! keys, and changes that are refused because of an alarm.
 //! [`check_linearizability`](super::check_linearizability) is a second check, which looks at each
-//! key separately. It includes reads, and does not use the log.
+//! key separately. The second check includes reads, and does not use the log.
 
 use std::collections::BTreeMap;
 
@@ -44,9 +44,9 @@ pub fn check_replay(
     let revision_of =
         |index: usize| history.operations()[index].answer().map_or(0, |answer| answer.revision);
     // Returns the model revision at which a read is checked. Usually, this is the revision in the
-    // answer. A read that was refused because of a compaction is checked one revision later. The
-    // reason is that a compaction does not change the revision: only at the next revision is it
-    // certain that the model has replayed the compaction.
+    // answer. A read that was refused because of a compaction is checked one revision later. A
+    // compaction does not change the revision, so the model might not have replayed the compaction
+    // until it reaches the next revision.
     let due = |index: usize| {
         let is_refused = history.operations()[index].answer().is_some_and(|answer| !answer.done);
         revision_of(index) + i64::from(is_refused)

@@ -27,7 +27,7 @@ struct Life {
 #[derive(Debug, Default)]
 pub struct ReplicaLives {
     replicas: BTreeMap<(GroupId, ReplicaId), Life>,
-    /// The replicas that their groups have removed.
+    /// The replicas that were removed from their groups.
     removed: BTreeSet<(GroupId, ReplicaId)>,
 }
 

@@ -13,7 +13,7 @@ pub struct RevisionMonotony {
 }
 
 impl RevisionMonotony {
-    /// Checks the revision of a node that booted. The node's state can be older than before the
+    /// Checks a node's revision after a boot. The node's state can be older than before the
     /// restart, but must not be newer than the highest revision that any node has reached.
     ///
     /// # Errors
@@ -27,7 +27,7 @@ impl RevisionMonotony {
         Err(Violation::new("revision monotony", what))
     }
 
-    /// Checks the revision of a node that applied entries or installed a snapshot.
+    /// Checks a node's revision after the node has applied entries or installed a snapshot.
     ///
     /// # Errors
     /// If the revision decreased.

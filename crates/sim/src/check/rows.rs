@@ -1,9 +1,9 @@
 //! Checks that the operations on a *row* are strictly serializable: each appears to happen at one
 //! moment between its request and its answer.
 //!
-//! A row is a small set of keys from different stores. Each key is a *cell*. Writes, reads,
-//! transactions and the end of a lease can all use cells, but no operation uses cells of two rows.
-//! So each row can be checked separately. A row with one cell is an ordinary register.
+//! A row is a small set of keys from different stores. Each key is a *cell*. The operations on
+//! cells are writes, reads, transactions and the end of a lease. No operation uses cells of two
+//! rows. So each row can be checked separately. A row with one cell is an ordinary register.
 //!
 //! This check does not use logs, slots, revisions or locks.
 

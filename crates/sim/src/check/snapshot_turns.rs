@@ -8,8 +8,8 @@ use conclave_consensus::{NodeId, Time};
 
 use super::Violation;
 
-/// Records the turns of the nodes that fetch snapshots from one node. In each turn, a node gets one
-/// piece of its snapshot.
+/// Records the order in which one sender serves the nodes that fetch snapshots. In each *turn*, one
+/// of these nodes gets one piece of its snapshot.
 #[derive(Debug, Default)]
 pub struct SnapshotTurns {
     bytes_per_second: Option<u64>,
