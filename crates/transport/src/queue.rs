@@ -31,8 +31,9 @@ impl QueueBounds {
 pub(crate) struct Queue {
     bounds: QueueBounds,
     slots: VecDeque<Packet>,
-    /// The number of packets that have already left the queue. `beats` stores positions that count
-    /// from the first packet ever queued. So a heartbeat's index in `slots` is `position - front`.
+    /// The number of packets that have already left the queue. `beats` stores the position of each
+    /// queued heartbeat. Position 0 is the first packet that ever entered the queue. So a
+    /// heartbeat's index in `slots` is `position - front`.
     front: u64,
     beats: BTreeMap<Beat, u64>,
     bytes: usize,

@@ -122,8 +122,8 @@ pub struct Failure {
 pub struct PeerStats {
     /// The node id of the peer.
     pub node: NodeId,
-    /// The peer's addresses, as a comma-separated list of `host:port`. Empty for the transport in
-    /// memory.
+    /// The peer's addresses, as a comma-separated list of `host:port`. Empty for the in-memory
+    /// transport.
     pub address: String,
     /// The consensus lane.
     pub consensus: LaneStats,
@@ -146,10 +146,11 @@ pub struct TransportStats {
     pub inbound_foreign: u64,
     /// Number of connections that arrived when
     /// [`TcpOptions::inbound_max`](crate::TcpOptions::inbound_max) connections were already open.
-    /// Each of these new connections was either closed, or replaced an older connection that was
+    /// In each case, the transport closed either the new connection or an older connection that was
     /// still in its handshake.
     pub inbound_turned_away: u64,
-    /// Number of skipped frames whose kind this version does not know.
+    /// Number of frames that were skipped because this version of Conclave does not know their
+    /// kind.
     pub unknown_frames: u64,
     /// Number of packets that were dropped because their receiver is not a known peer.
     pub dropped_unknown_peer: u64,

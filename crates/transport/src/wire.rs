@@ -1,13 +1,15 @@
 //! The protobuf messages in frames and in the handshake. Later versions can add fields to the
 //! messages, but the meaning of an existing field number never changes.
 //!
-//! The head of a consensus message (kind 1) is not a protobuf message and has [another
+//! The *head* of a frame is normally one of these messages. The exception is a frame of kind 1,
+//! which contains a consensus message. Its head does not use protobuf and has [another
 //! format](conclave_consensus::Message::encode_frame).
 //!
 //! Payloads are not part of these messages. The payloads follow the head, and the head contains
 //! their lengths. So neither the sender nor the receiver copies long payloads.
 //!
-//! Ids that are hashes use `fixed64`, because large numbers take up to ten bytes as varints.
+//! Ids that are hashes use `fixed64`, which takes eight bytes. A hash is usually a large number, so
+//! it would take up to ten bytes as a varint.
 
 /// The head of a frame of kind 2, which is a node's heartbeat.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -134,7 +136,7 @@ pub(crate) struct Hello {
 /// The reply of the node that was dialed.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Answer {
-    /// Zero if the connection is accepted. If the connection is refused, the code of the
+    /// Zero if the connection is accepted. Otherwise this field holds the code of the
     /// [`Refusal`](crate::Refusal).
     #[prost(uint32, tag = "1")]
     pub code: u32,

@@ -2,8 +2,8 @@
 //! moment: the decision is recorded, but no participant knows it.
 //!
 //! The "disks" are vectors, the "network" is a queue, and the "clock" is a number. The rest of this
-//! program does what every program with this crate must do: it passes inputs to the state machines,
-//! takes their effects, and carries out the effects in order.
+//! program passes inputs to the state machines, takes their effects, and carries out the effects in
+//! order. Every program that uses this crate must do the same.
 //!
 //! `cargo run -p conclave-twopc --example transfer`
 

@@ -28,13 +28,13 @@ const READ_BYTES: usize = 64 << 10;
 /// Minimum free space in the read buffer before each read. If there is less free space, the buffer
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
-/// Limit for one growth step of the read buffer while a long frame arrives. If the buffer already
-/// holds more bytes than this limit, one step may double the buffer instead. So a peer must send
+/// While a long frame arrives, the read buffer grows in steps of at most this many bytes. Once the
+/// buffer holds more bytes than this limit, each step may double the buffer. So a peer must send
 /// much data before this node allocates much memory.
 const GROW_BYTES: usize = 1 << 20;
 
-/// At the connection limit, an older connection is told to close. The new connection waits at most
-/// this long for the freed permit.
+/// Maximum time that a new connection waits for a permit. If no permit is free, the listener tells
+/// an older connection to close, which frees a permit.
 const CLOSE_LIMIT: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example if the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -63,7 +63,8 @@ pub(super) async fn listen(
             }
             Err(error) => {
                 // Report the error and retry after a pause. If the process is out of file
-                // descriptors, another connection may free one during the pause.
+                // descriptors, another connection may close during the pause and free its
+                // descriptor.
                 if let Some(left_out) = shared.notices.admit("accept") {
                     warn!(%error, left_out, "cannot accept peer connections");
                 }

@@ -65,7 +65,7 @@ pub struct TcpOptions {
     /// Port 0 selects a free port.
     pub listen: Vec<String>,
     /// Maximum length of a frame that this node sends or accepts, in bytes. The header does not
-    /// count. Default 32 MiB. This length must exceed the length of the longest entry.
+    /// count. Default 32 MiB. The limit must be greater than the length of the longest log entry.
     pub frame_bytes_max: usize,
     /// Limits of the queue for each peer on the consensus lane.
     pub consensus_queue: QueueBounds,
@@ -77,7 +77,8 @@ pub struct TcpOptions {
     pub inbound_max: usize,
     /// The addresses at which other nodes reach this node, each `host:port`. This node sends these
     /// addresses to every node that it dials. The dialed node uses them if it knows no other
-    /// address that works. At most 512 bytes in total; the rest is omitted. Default: none.
+    /// address that works. If the addresses have more than 512 bytes in total, this node sends only
+    /// the first addresses that fit. Default: none.
     pub advertised: Vec<String>,
     /// Maximum time to open a stream. This includes the name resolution and any encryption
     /// handshake, such as TLS. Default 1 s.
@@ -149,8 +150,8 @@ impl TcpOptions {
 }
 
 /// Sends an enquiry to the node at `address` (`host:port`). The reply contains the identity of the
-/// node. It also contains the answer to the enquiry's question, or general information about the
-/// cluster if the enquiry has no question.
+/// node. If the enquiry has a question, the reply also contains the answer. Otherwise it contains
+/// general information about the cluster.
 ///
 /// # Errors
 /// If no Conclave node answers within `patience`, or if the node refuses.
@@ -396,8 +397,8 @@ impl TcpTransport {
     /// until it finds the node. It resolves host names again for each dial. A call with this node's
     /// own id or without addresses has no effect.
     ///
-    /// A node that was never added can also connect to this node. While that node stays connected,
-    /// the transport sends packets to the addresses that it advertises.
+    /// A node that was never added can also connect to this node. While the other node stays
+    /// connected, the transport uses the other node's advertised addresses to send packets to it.
     pub fn set_peer(&self, node: NodeId, addresses: &[impl AsRef<str>]) {
         let Some(alive) = self.alive.lock().clone() else { return };
         if node == self.shared.options.node || addresses.is_empty() {
@@ -427,11 +428,12 @@ impl TcpTransport {
 
     /// Opens a stream of bytes to a peer. The application can use any protocol on this stream. The
     /// peer's [`Doorkeeper`](Doorkeeper::serve_tunnel) serves the stream. Both nodes first check
-    /// each other's identity, as they do for packets. The stream uses the runtime of the caller.
+    /// each other's identity, as on a connection for packets. The stream uses the runtime of the
+    /// caller.
     ///
     /// # Errors
-    /// If the node is unknown, or if no connection is possible. If the peer does not support
-    /// tunnels, the stream opens, but ends immediately.
+    /// If the node is unknown, or if no connection is possible. A peer that does not support
+    /// tunnels causes no error: the stream opens, but ends immediately.
     pub async fn tunnel(&self, node: NodeId) -> io::Result<Box<dyn Stream>> {
         let peer = self.shared.peer(node).ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, "the address of the node is not known")

@@ -231,8 +231,9 @@ fn lengths_are_bounded_before_anything_is_allocated() {
     assert_eq!(decoded(&reserved), Err(FrameError::Header));
 }
 
-/// An element (a proposal or an id) can be as short as two bytes in a head, but takes dozens of
-/// bytes in memory. So the decoder checks the number of elements before it allocates memory.
+/// An *element* is a proposal or an id. In the head of a frame, it can be as short as two bytes,
+/// but it takes dozens of bytes in memory. So the decoder checks the number of elements before it
+/// allocates memory.
 #[test]
 fn elements_are_bounded_before_anything_is_allocated() {
     const FRAME_BYTES_MAX: usize = 32 << 20;
@@ -346,8 +347,8 @@ fn the_format_never_changes() {
     );
 }
 
-/// A message with two runs of entries, and with the head [`Head::Numbers`]. A run has consecutive
-/// slots in one ballot. In the first run, the proposal ids skip two numbers.
+/// A message with two runs of entries, and with the head [`Head::Numbers`]. The entries of a *run*
+/// have consecutive slots and the same ballot. In the first run, the proposal ids skip two numbers.
 fn in_runs() -> Packet {
     let Packet::Consensus { group, mut message } = append(1..5, &Bytes::from_static(b"put")) else {
         panic!()

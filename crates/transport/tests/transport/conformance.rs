@@ -1,5 +1,5 @@
 //! The conformance tests of every [`Transport`]. `tcp.rs` runs them on the TCP transport, and
-//! `memory.rs` runs them on the transport in memory.
+//! `memory.rs` runs them on the in-memory transport.
 
 use std::sync::Arc;
 

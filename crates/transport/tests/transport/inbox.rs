@@ -94,7 +94,7 @@ pub(crate) fn append(slots: std::ops::Range<u64>, payload: &Bytes) -> Packet {
     Packet::Consensus { group: GroupId(1), message }
 }
 
-/// Packets of every kind, for both lanes (streams of packets) between two nodes.
+/// Packets of every kind, for both lanes.
 pub(crate) fn every_kind() -> Vec<Packet> {
     let group = GroupId(5);
     let entry = |slot, kind, payload: &'static [u8]| Entry {

@@ -401,8 +401,8 @@ fn both_nodes_report_the_reason_for_a_refusal() {
     }
 }
 
-/// A doorkeeper that raises its minimum protocol version to the minimum version of each node that
-/// connects.
+/// A doorkeeper with a minimum protocol version. If a node with a higher minimum connects, the
+/// doorkeeper adopts that minimum.
 #[derive(Debug)]
 struct VersionMin(AtomicU32);
 

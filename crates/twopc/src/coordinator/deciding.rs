@@ -1,5 +1,5 @@
-//! Handles the phase of a transaction that starts with the last vote, and ends when the decision
-//! log has decided.
+//! Handles the second phase of a transaction. This phase starts with the last vote, and ends when
+//! the decision log has decided.
 
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ impl Coordinator {
                 path: path.clone(),
                 votes: running.votes().chain(own).collect(),
             },
-            // The log's answer contains its own vote, so the log took part in this transaction. In
-            // this case, the log has computed the outcome from the votes. So report the votes as
-            // the cause of the abort.
+            // `own` is the log's own vote. The log has a vote only if it took part in the
+            // transaction, and then it has computed the outcome from the votes. So report the votes
+            // as the cause of the abort.
             (Outcome::Abort, Some(own)) => {
                 Answer::Aborted(Cause::Votes(running.votes().chain([own]).collect()))
             }
@@ -53,8 +53,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Called if the log refused to decide, or did not answer. Reports an abort only if an earlier
-    /// request certainly has not recorded a commit, and cannot record one later.
+    /// Called if the log refused to decide, or did not answer. An earlier request may have recorded
+    /// a commit, or may still record one. This method reports an abort only if both cases are
+    /// impossible.
     pub(super) fn undecided(
         &mut self,
         now: Duration,
@@ -83,8 +84,9 @@ impl Coordinator {
         if !*uncertain {
             self.abort(now, txn, Cause::Log(why));
         } else if ended {
-            // The log may have recorded a commit. Another coordinator may then have completed the
-            // commit and removed it from the log. So the outcome stays unknown.
+            // The log has no decision now, but an earlier request may have recorded a commit. After
+            // the epoch ended, another coordinator may have completed this commit and removed it
+            // from the log. So the outcome stays unknown.
             self.answer(txn, Answer::Unknown);
             self.remove(txn);
         } else if *outcome != Some(Outcome::Abort) {

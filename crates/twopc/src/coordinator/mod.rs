@@ -124,9 +124,9 @@ pub enum Input {
         why: Option<LogRefusal>,
     },
     /// The caller cancels the transaction. The coordinator aborts the transaction if an abort is
-    /// still possible. If the coordinator waits for the decision of a log that takes part in the
-    /// transaction, it asks this log to record an abort, because the log might still be waiting for
-    /// locks.
+    /// still possible. If the decision log takes part in the transaction, the log might wait for
+    /// locks before it decides. So a coordinator that waits for such a decision asks the log to
+    /// record an abort.
     Cancel(TxnId),
     /// Commits that the log reports as [unfinished](crate::DecisionLog::unfinished). The
     /// coordinator sends their outcome to the participants. Once `in_flight_max` transactions are
@@ -302,9 +302,9 @@ pub struct CoordinatorStatus {
     pub in_flight: usize,
     /// Number of transactions in progress that have no decision yet.
     pub undecided: usize,
-    /// Number of commits that the coordinator stopped delivering, because a participant did not
-    /// answer in [`attempts_max`](CoordinatorConfig::attempts_max) attempts. [`Input::Adopt`]
-    /// resumes their delivery.
+    /// Number of commits that the coordinator stopped delivering. The coordinator stops if a
+    /// participant has not answered after [`attempts_max`](CoordinatorConfig::attempts_max)
+    /// attempts. [`Input::Adopt`] resumes their delivery.
     pub left: u64,
 }
 
@@ -380,7 +380,7 @@ pub struct Coordinator {
     epoch: Option<Epoch>,
     /// The highest epoch so far.
     last_epoch: Epoch,
-    /// The time at which the coordinator asks the log for an epoch again.
+    /// The time at which the coordinator repeats its request for an epoch.
     epoch_due: Option<Duration>,
     sequence: u64,
     running: BTreeMap<TxnId, Running>,
@@ -561,8 +561,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The lowest transaction of `epoch` for which the coordinator may still ask the log for a
-    /// decision.
+    /// The lowest transaction id in `epoch` that may still need a decision from the log.
     fn floor(&self, epoch: Epoch) -> TxnId {
         let undecided = self.undecided.range(TxnId { epoch, sequence: 0 }..).next();
         let next = TxnId { epoch, sequence: self.sequence + 1 };

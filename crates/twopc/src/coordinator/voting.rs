@@ -98,8 +98,8 @@ impl Coordinator {
         let member = &mut running.members[place];
         member.state = MemberState::Free;
         let by = member.id;
-        // In a one-phase commit, `Late` or `EpochLate` does not prove an abort. The participant may
-        // have committed the transaction and then forgotten it.
+        // In a one-phase commit, the refusals `Late` and `EpochLate` do not prove an abort. The
+        // participant may have committed the transaction and then forgotten it.
         let forgot =
             matches!(why, Refusal::Late | Refusal::EpochLate) && running.phase == Phase::Alone;
         if why == Refusal::EpochLate {
@@ -138,9 +138,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Aborts a transaction that the log cannot have committed: the coordinator has not asked the
-    /// log yet, or the log has refused. The abort needs no record, because a transaction that the
-    /// log does not know counts as aborted.
+    /// Aborts a transaction that is certainly not committed: the coordinator has not asked the log
+    /// yet, or the log has refused. The abort needs no record, because the log treats an unknown
+    /// transaction as aborted.
     pub(super) fn abort(&mut self, now: Duration, txn: TxnId, cause: Cause) {
         self.answer(txn, Answer::Aborted(cause));
         self.finish(now, txn, Outcome::Abort, false);
