@@ -45,8 +45,8 @@ fn slots_of(store: &dyn StateStore) -> Vec<u64> {
 
 const KILLED_DIRECTORY: &str = "CONCLAVE_TEST_KILLED_STATE_DIRECTORY";
 
-/// Not a test: [`a_killed_process_leaves_one_complete_checkpoint`] starts and kills this
-/// process.
+/// This function is not a real test. [`a_killed_process_leaves_one_complete_checkpoint`] runs it in
+/// a child process, and then kills that process.
 #[test]
 #[ignore = "run by another test, in a process of its own"]
 fn ingest_until_killed() {

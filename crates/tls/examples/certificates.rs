@@ -4,7 +4,7 @@
 //! cargo run -p conclave-tls --example certificates -- DIR [--host HOST]... [USER]...
 //! ```
 //!
-//! Afterwards `DIR` contains `ca.pem` and `ca.key`, `server.pem` and `server.key`, and a
+//! Afterwards, `DIR` contains `ca.pem`, `ca.key`, `server.pem` and `server.key`. It also contains a
 //! certificate and a key for each user. The common name of a user's certificate is the name of the
 //! user. If `DIR` already contains an authority, the program uses this authority.
 

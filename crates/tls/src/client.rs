@@ -22,8 +22,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Reads the files that `settings` names. `protocols` are the application protocols that the
-    /// server can choose from.
+    /// Reads the files whose paths are in `settings`. `protocols` are the application protocols
+    /// that the server can choose from.
     ///
     /// # Errors
     /// Fails if the files cannot be used.

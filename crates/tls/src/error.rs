@@ -1,4 +1,5 @@
-//! Why certificates, keys and settings cannot be used. Each error message is one line.
+//! The errors for certificates, keys and settings that cannot be used. Each error message is one
+//! line.
 
 use std::io;
 use std::path::PathBuf;
@@ -37,8 +38,8 @@ pub enum TlsError {
         /// The file of the certificate.
         certificate: PathBuf,
     },
-    /// There are no trusted certificate authorities: the settings name no file, and the operating
-    /// system has no list.
+    /// There are no trusted certificate authorities. The settings specify no file of authorities,
+    /// and the operating system has no list of them.
     #[error("this machine has no list of trusted certificate authorities{0}: give one as a file")]
     NoSystemRoots(String),
     /// The name of a cipher suite is unknown.
@@ -58,7 +59,7 @@ pub enum TlsError {
         /// The newest allowed version.
         max: String,
     },
-    /// The settings name cipher suites, but allow only TLS 1.3. Cipher suites can be chosen only
+    /// The settings select cipher suites, but allow only TLS 1.3. Cipher suites can be chosen only
     /// for TLS 1.2.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     SuitesOfTls13,

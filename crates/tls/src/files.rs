@@ -1,5 +1,5 @@
-//! Reads the files that the settings name: certificates, private keys and certificate revocation
-//! lists.
+//! Reads the files whose paths are in the settings: certificates, private keys and certificate
+//! revocation lists.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -106,7 +106,8 @@ impl Contents {
         })
     }
 
-    /// The certificates in the file of trusted authorities. `None` if the settings name no file.
+    /// The certificates in the file of trusted authorities. `None` if the settings specify no such
+    /// file.
     ///
     /// # Errors
     /// Fails if the file holds no certificate.

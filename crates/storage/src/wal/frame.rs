@@ -14,10 +14,10 @@
 //!
 //! `lsn` (log sequence number) numbers the frames from 1 without gaps.
 //!
-//! `durable_upto` is the highest `lsn` that was known to be synced when this frame was written. It
-//! lets a reader tell damage from a *torn tail*, which is an incomplete write after a power cut. A
-//! bad frame counts as damage if the `durable_upto` of a later frame shows that the bad frame was
-//! synced.
+//! `durable_upto` is the highest `lsn` that was known to be synced when this frame was written.
+//! With this number, a reader can distinguish between damage and a *torn tail*. A torn tail is an
+//! incomplete write after a power cut. A bad frame counts as damage if the `durable_upto` of a
+//! later frame shows that the bad frame was synced.
 
 use conclave_consensus::GroupId;
 

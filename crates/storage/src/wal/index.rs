@@ -216,8 +216,8 @@ impl GroupLog {
     }
 
     /// Makes the log begin right after the snapshot's last slot. The entries after that slot stay
-    /// only if `kept` is true. The reset's record on disk includes `kept`, so that a replay has the
-    /// same result.
+    /// only if `kept` is true. The log stores `kept` in the record of this reset, so that the
+    /// replay at boot has the same result.
     pub(super) fn reset(&mut self, meta: SnapshotMeta, kept: bool, usage: &mut Usage) {
         let first = meta.slot.next();
         if kept {

@@ -23,11 +23,12 @@
 //! 2. A segment is used only after the previous segment is completely synced. So a torn tail is
 //!    always in one segment.
 //! 3. Each segment except the first starts with the state records of all groups. So older segments
-//!    are needed only for their entries. A destroyed group is left out of these records once it is
-//!    [forgotten](crate::LogStore::forget). A later replica of the same group begins with an empty
-//!    state, which replaces the older records of that group. A power cut can remove some state
-//!    records from the start of the active segment. In that case, the log writes all state records
-//!    again before it records a higher floor.
+//!    are needed only for their entries. Once a destroyed group is
+//!    [forgotten](crate::LogStore::forget), new segments have no state record for this group. A
+//!    later replica of the same group begins with an empty state, which replaces the older records
+//!    of that group. A power cut can remove some state records from the start of the active
+//!    segment. In that case, the log writes all state records again before it records a higher
+//!    floor.
 //! 4. Segments are removed in order, and only after a *synced* frame has recorded a higher floor.
 //!    So a missing segment number always means damage.
 //! 5. Suppose that the boot expects frame *p* (by LSN), but finds no valid frame. If the header of
@@ -67,9 +68,9 @@
 //! live. The copied entries take at most a quarter of the new segment.
 //!
 //! Groups keep old entries for followers that lag behind. But the full segments should take at most
-//! a quarter of the usable space, which is the size of the log plus the free space of the disk.
-//! Above this limit, the log [asks](crate::LogStore::wanted_cut) its groups to remove their old
-//! entries.
+//! a quarter of the usable space. The usable space is the size of the log plus the free space of
+//! the disk. If the full segments take more, the log [asks](crate::LogStore::wanted_cut) its groups
+//! to remove their old entries.
 
 mod append;
 mod frame;
@@ -211,8 +212,8 @@ struct State {
     /// Whether the active segment lacks the state records of some groups, because a power cut has
     /// removed them. If true, the log still needs the previous segment.
     lacks_groups: bool,
-    /// The oldest segment that is still needed, as last written to the log. `floor_lsn` is the
-    /// sequence number of the frame that contains this value.
+    /// The last floor that the log has recorded. The floor is the oldest segment that is still
+    /// needed. `floor_lsn` is the LSN of the frame with this record.
     floor: u32,
     floor_lsn: u64,
     /// Prepared segments after the active segment, durable and empty.

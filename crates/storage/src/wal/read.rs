@@ -2,8 +2,8 @@
 //! reads the bytes without the lock.
 //!
 //! Adjacent records are read together. A reader holds a reference to each segment that it reads.
-//! While a segment is being read, the log may remove its file but never reuses it. So the bytes
-//! cannot change during a read.
+//! During a read, the log may remove the segment's file, but it never reuses this file. So the
+//! bytes cannot change during a read.
 
 use std::{collections::VecDeque, sync::Arc};
 

@@ -43,7 +43,7 @@ pub(super) enum Record<'a> {
         kept: bool,
     },
     /// The state of a group's log without its entries. This record replaces the group's earlier
-    /// records, but the entries from slot `first` on stay.
+    /// records, but the log keeps the entries at or after the slot `first`.
     State {
         meta: &'a [u8],
         first: Slot,
@@ -119,7 +119,7 @@ pub(super) fn encode_meta(out: &mut Vec<u8>, meta: &[u8]) {
     put_bytes(out, meta);
 }
 
-/// Encodes an entry with the ballot `ballot` instead of the entry's own ballot.
+/// Encodes an entry. The record contains `ballot` instead of the entry's own ballot.
 pub(super) fn encode_put(out: &mut Vec<u8>, ballot: Ballot, entry: &Entry) {
     out.push(PUT);
     out.push(entry.kind.code());

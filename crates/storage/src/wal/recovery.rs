@@ -29,7 +29,7 @@ struct End {
     lsn: u64,
 }
 
-/// A byte range in a segment with leftovers of frames that were never synced.
+/// A byte range of a segment. The range contains the remains of frames that were never synced.
 #[derive(Clone, Copy, Debug)]
 struct Remains {
     segment: usize,
@@ -80,8 +80,8 @@ pub(super) fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<(u64, Sta
     replay.finish(segments).map(|state| (log_id, state))
 }
 
-/// Returns the numbers of the segments and the names of the files that can be removed. The numbers
-/// must have no gaps.
+/// Returns the numbers of all segments. The numbers must have no gaps. Also returns the names of
+/// the files that can be removed.
 fn survey(disk: &dyn Disk) -> Result<(Vec<u32>, Vec<String>), LogError> {
     let (mut numbers, mut scrap) = (Vec::new(), Vec::new());
     for name in disk.list().map_err(|error| LogError::from_io("list", error))? {
@@ -140,8 +140,9 @@ struct Replay {
     remains: Vec<Remains>,
     /// The highest `durable_upto` in the frame headers that were read so far.
     durable_upto: u64,
-    /// The frames that are not known to be synced, in order: LSN, segment and offset. A frame
-    /// leaves this queue when a later frame reports it as synced.
+    /// The frames that are not known to be synced, oldest first. Each tuple has the LSN, the
+    /// segment and the offset of a frame. A frame leaves this queue when a later frame reports it
+    /// as synced.
     unproven: VecDeque<(u64, usize, usize)>,
 }
 
@@ -258,8 +259,8 @@ impl Replay {
             let damage =
                 (damage || Mutant::TornTailIsDamage.is_on()) && !Mutant::DamageIsTornTail.is_on();
             if damage {
-                // Choose the position that the error reports. Report the position `end` in two
-                // cases:
+                // A later frame, at `offset`, proves the damage. The error reports `end` as the
+                // damaged position in two cases:
                 //
                 // - The later frame is in the same segment as `end`.
                 // - The next segment starts with a valid frame.

@@ -111,8 +111,8 @@ impl Shared {
     }
 
     /// Writes the state records of all groups again. This is needed if a power cut has removed some
-    /// of them from the active segment. If the segment has too little room, this method leaves the
-    /// records to the next rotation.
+    /// of them from the active segment. If the segment has too little room, this method does
+    /// nothing, and the next rotation writes the records.
     pub(super) fn complete_states(
         &self,
         state: &mut State,
@@ -203,8 +203,9 @@ impl Shared {
     }
 
     /// The slot below which `group` should delete its entries, to free disk space. `None` if the
-    /// full segments are within their limit (`FULL_SEGMENTS_SHARE`). After all groups have deleted
-    /// these entries, the log can release enough old segments to meet the limit.
+    /// full segments are within the limit that `FULL_SEGMENTS_SHARE` sets. After each group has
+    /// deleted the entries below its slot, the log can release enough old segments to meet the
+    /// limit.
     pub(super) fn wanted_cut(&self, group: GroupId) -> Option<Slot> {
         // Measure only the log's own disk. The state store may be on another disk, and a shorter
         // log frees no space there.

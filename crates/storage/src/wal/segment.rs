@@ -16,7 +16,7 @@ pub(super) const HEADER_BYTES: usize = 64;
 /// Minimum size of a segment. A segment must have room for the header, the state records of all
 /// groups and a few entries.
 pub(super) const SEGMENT_BYTES_MIN: u64 = 2048;
-/// Maximum size of a segment, because offsets have 32 bits.
+/// Maximum size of a segment. The size is limited because an offset in a segment has only 32 bits.
 pub(super) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 const MAGIC: [u8; 8] = *b"CNCLVWAL";
@@ -81,7 +81,7 @@ fn encode_header(stamp: Stamp, size_bytes: u64) -> [u8; HEADER_BYTES] {
     out
 }
 
-/// If a sync fails, the error names the failed operation with this text.
+/// The value of `operation` in the error for a failed sync.
 const SYNC: &str = "sync of a new segment";
 
 /// Whether the error reports a failed sync. After a failed sync, the state of the disk is unknown,

@@ -1,6 +1,6 @@
-//! Tests that change synced bytes. The log must report the segment and the offset of the damage.
-//! The exception is the last synced batch: damage there looks like an incomplete write, so the log
-//! removes it.
+//! These tests change bytes that are already synced. The log must report the segment and the offset
+//! of the damage. The exception is the last synced batch. Damage in this batch looks like an
+//! incomplete write, so the log removes the damaged data.
 
 use std::collections::BTreeMap;
 

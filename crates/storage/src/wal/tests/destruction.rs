@@ -1,6 +1,6 @@
 //! Cuts the power at each step of this sequence: a group's log is destroyed, then forgotten, then
-//! started again by a new replica. The old log must never come back, because the old replica has
-//! forgotten its promises. The new log must survive.
+//! started again by a new replica. The destruction erases the promises of the old replica, so the
+//! old log must never come back. The new log must survive.
 
 use bytes::Bytes;
 use conclave_consensus::{Entry, GroupId, LogOp, LogState, Slot};
@@ -19,7 +19,8 @@ const GOES: GroupId = GroupId(2);
 /// segment has 2 KiB.
 const ROUNDS: u64 = 40;
 
-/// The last step in the life of the group [`GOES`] that the test knows to be durable.
+/// A step in the life of the group [`GOES`]. The test records the last step that it knows to be
+/// durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Step {
     #[default]
@@ -46,7 +47,7 @@ fn life(number: u64) -> Vec<LogOp> {
     vec![promise, put(1, number, 40), put(2, number, 40)]
 }
 
-/// The content of a log with only these operations.
+/// The content of a new log after it has run `ops`.
 fn content_of(ops: Vec<LogOp>) -> Option<(LogState, Vec<Entry>)> {
     let model = MemoryLog::new();
     model.append(&[(GOES, ops)]).unwrap();
@@ -117,8 +118,8 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
                 log.append(&[(GOES, life(3))]).unwrap();
                 log.sync().unwrap();
             }
-            // If the test writes no more rounds, the old segments still exist. After 20 more
-            // rounds, new segments have replaced them.
+            // Check two cases. Without further rounds, the old segments still exist. After 20
+            // further rounds, new segments have replaced the old ones.
             for rounds in [0, 20] {
                 let last = log.state(STAYS).last.0;
                 for slot in last + 1..=last + rounds {

@@ -16,10 +16,11 @@ const SECTOR_BYTES: usize = 512;
 pub(super) enum Outcome {
     Lost,
     Kept,
-    /// Some changes of file names survive, and so do some sectors of the writes. The seed decides
-    /// which.
+    /// Each change of a file name and each sector of a write can survive or be lost. The seed
+    /// selects the ones that survive.
     Torn(u64),
-    /// Some changes of file names survive, and so do some whole writes. The seed decides which.
+    /// Each change of a file name and each whole write can survive or be lost. The seed selects the
+    /// ones that survive.
     Reordered(u64),
 }
 
@@ -67,7 +68,7 @@ struct Model {
     /// The free space on the disk of the state engine. `None` if the log and the state engine use
     /// the same disk.
     state_free_bytes: Option<u64>,
-    /// Whether even writes into existing files fail.
+    /// Whether the disk refuses writes, including writes into existing files.
     refuses_writes: bool,
     /// Injects a failure into the next sync of a file whose name ends with this suffix.
     fail_next_sync: Option<&'static str>,

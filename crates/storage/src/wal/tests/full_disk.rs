@@ -201,7 +201,8 @@ fn entries_can_be_read_before_the_full_disk_accepts_them() {
     assert_eq!(read(), before);
 }
 
-/// After any failed sync, the kernel may have dropped the data, even if the reason was a full disk.
+/// After a failed sync, the kernel may have dropped the data. This is true even if the sync failed
+/// because the disk was full.
 #[test]
 fn a_sync_that_fails_for_lack_of_space_closes_the_log() {
     let disk = FaultDisk::default();

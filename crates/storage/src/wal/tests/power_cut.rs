@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{LogError, LogStore, Wal, WalOptions};
 
-/// Runs the workload until the power cut, which can happen while the log is opened.
+/// Opens the log and runs the workload until the power cut. The power cut can also interrupt the
+/// call of `open`.
 fn run_until_cut(workload: &Workload, cut_at: u64) -> (FaultDisk, usize, usize) {
     let disk = FaultDisk::default();
     disk.cut_at(cut_at);

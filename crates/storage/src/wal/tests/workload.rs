@@ -120,7 +120,8 @@ impl Workload {
         (synced, begun)
     }
 
-    /// Finds how many elements of the workload the log has: at least `synced`, at most `begun`.
+    /// Returns how many elements of the workload are in the log. Tries only the numbers in
+    /// `synced..=begun`.
     pub(super) fn position(&self, log: &Wal, synced: usize, begun: usize) -> Option<usize> {
         let contents = log_contents(log);
         (synced..=begun).rev().find(|count| self.history[*count] == contents)
