@@ -1,5 +1,5 @@
-//! Runs every decoder on its seeds, which are valid inputs, on truncated seeds, and on mutated
-//! seeds. `cargo xtask fuzz` tests the decoders further.
+//! Runs every decoder on its seeds, on truncated seeds, and on mutated seeds. A seed is a valid
+//! input. `cargo xtask fuzz` tests the decoders further.
 
 use conclave_sim::rng::Rng;
 use conclave_tests::decoders::{TARGETS, Target, target};

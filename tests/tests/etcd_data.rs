@@ -56,7 +56,7 @@ fn conclave(arguments: &[&str]) -> Result<Output> {
     Ok(Command::new(program()?).args(arguments).stdin(Stdio::null()).output()?)
 }
 
-/// Restores data to the data directory of a [`Solo`] below `directory`.
+/// Restores data for a [`Solo`]. The restored data directory is a subdirectory of `directory`.
 fn restore(directory: &Path, from: &Path, ports: Ports) -> Result<String> {
     restore_member(directory, from, NAME, ports, &format!("{NAME}={}", peer_url(ports)), &[])
 }

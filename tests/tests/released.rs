@@ -32,7 +32,7 @@ use xtask::engine::Engine;
 
 /// The peer address in the data directory. No process listens on this address.
 const PEER: &str = "http://127.0.0.1:23999";
-/// The file with the results of a client's reads, next to the data directories.
+/// The file that contains what a client read. This file is next to the data directories.
 const READS: &str = "reads.txt";
 /// The oldest revision that clients can still read.
 const COMPACTED: i64 = 60;
@@ -195,7 +195,7 @@ async fn open(engine: Engine) -> Result<()> {
     let mut solo = start(directory.path(), engine)?;
     let found = read(&solo).await?;
     ensure!(found == expected, "expected:\n{expected}\nfound:\n{found}");
-    // After a restart, the old data and the new writes of this version must exist.
+    // Write new keys with this version. Both the old data and the new keys must survive a restart.
     let mut kv = solo.client()?;
     for step in 0..100 {
         let key = format!("new-{step:02}");

@@ -1,5 +1,5 @@
-//! `cargo xtask bench-raft` and `bench-paxos`: compare consensus libraries in one process. A
-//! separate package depends on these libraries, so that other builds do not compile them.
+//! `cargo xtask bench-raft` and `bench-paxos`: compare consensus libraries in one process. The
+//! benchmark is a separate package, so that other builds do not compile these libraries.
 
 use anyhow::Result;
 use xtask::{command, engine::Engine, workspace};

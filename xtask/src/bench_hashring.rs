@@ -1,5 +1,5 @@
-//! `cargo xtask bench-hashring`: compares hashing crates in one process. A separate package depends
-//! on these crates, so that other builds do not compile them.
+//! `cargo xtask bench-hashring`: compares hashing crates in one process. The benchmark is a
+//! separate package, so that other builds do not compile these crates.
 
 use anyhow::Result;
 use xtask::{command, workspace};

@@ -39,8 +39,9 @@ const FLAGS: [&str; 11] = [
     // Containers often have very little shared memory.
     "--disable-dev-shm-usage",
 ];
-/// A shell script that moves stdin to descriptor 3 and stdout to descriptor 4, where Chromium
-/// expects them. Rust's standard library can redirect only descriptors 0 to 2.
+/// A shell script that moves stdin to descriptor 3 and stdout to descriptor 4. Chromium expects its
+/// two pipes on these descriptors, but Rust's standard library can redirect only descriptors 0
+/// to 2.
 const REDIRECT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 /// Maximum time until a page fulfils a condition, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -215,7 +216,7 @@ fn mistake(event: &Value) -> Option<String> {
         }
         "Log.entryAdded" if details["entry"]["level"] == "error" => {
             let entry = &details["entry"];
-            // Leave out failed calls of the API, because the page handles them. All other errors
+            // Ignore failed API calls, because the page handles these failures. All other errors
             // count, such as a missing file.
             let is_call = entry["url"].as_str().is_some_and(|url| url.contains("/v3/"));
             (!is_call).then(|| format!("{} {}", entry["text"], entry["url"]))
@@ -321,7 +322,7 @@ impl Page {
     /// element's text.
     ///
     /// # Errors
-    /// If there is no such element in time.
+    /// If no such element appears before the timeout.
     pub fn click(&self, selector: &str, text: &str) -> Result<()> {
         let found = format!("pick({}, {})", json!(selector), json!(text));
         self.until(&format!("{found} && !{found}.disabled && {found}.ariaDisabled !== 'true'"))?;
@@ -331,7 +332,7 @@ impl Page {
     /// Replaces the text of an input field, as if the user typed it.
     ///
     /// # Errors
-    /// If there is no such input in time.
+    /// If no such input field appears before the timeout.
     pub fn fill(&self, selector: &str, text: &str) -> Result<()> {
         let found = format!("pick({})", json!(selector));
         self.until(&found)?;

@@ -18,9 +18,9 @@ use crate::clients;
 use crate::stages::{self, Ended, Stage};
 use crate::test::Tests;
 
-/// The simulator seeds for `cargo xtask ci`. Each row has an engine and two ranges. The first range
-/// runs twice, to check that runs are deterministic. The second range runs once. Use
-/// `cargo xtask sim` for other seeds.
+/// The simulator seeds for `cargo xtask ci`. Each row has an engine and two ranges of seeds. Each
+/// seed of the first range runs twice, to check that runs are deterministic. Each seed of the
+/// second range runs once. Use `cargo xtask sim` for other seeds.
 const SEEDS: [(Engine, &str, &str); 2] =
     [(Engine::Raft, "0..25", "25..100"), (Engine::Paxos, "100..125", "125..200")];
 
@@ -126,7 +126,7 @@ fn simulators() -> Vec<Stage> {
         .collect()
 }
 
-/// A command that starts `program` from the output of the stage `build`.
+/// A command that starts `program`. The stage `build` has already built this program.
 fn built(program: &str) -> Command {
     let mut command = Command::new(workspace::target().join("debug").join(program));
     command.current_dir(workspace::root());

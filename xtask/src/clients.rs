@@ -50,8 +50,8 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
     command::run_within(test.env("STORE_HOST", format!("{store}.{domain}")), LIMIT)
 }
 
-/// The command that runs the tests of `tests/etcd-client`. Building these tests needs `protoc`,
-/// which one of their dependencies provides.
+/// The command that runs the tests of `tests/etcd-client`. The build of these tests needs `protoc`.
+/// A dependency of the tests provides this program.
 pub(crate) fn etcd_client_tests() -> Result<Command> {
     let manifest = workspace::root().join("tests").join("etcd-client").join("Cargo.toml");
     let manifest = manifest.to_string_lossy();

@@ -16,12 +16,13 @@ use xtask::{command, workspace};
 use crate::clients::{CLIENTS, Client};
 use crate::stages::{self, Stage};
 
-/// Time limit for each client. All fault scenarios of one engine together have the same limit.
+/// Time limit for each client. This limit also applies to the total time of all fault scenarios on
+/// one engine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10 * 60);
 const READY_LIMIT: Duration = Duration::from_secs(30);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,
-/// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs these tests
-/// without this scenario.
+/// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs the same tests
+/// directly, so it does not need this scenario.
 const CLIENT: &str = "conclave-client";
 /// The cargo arguments that build the node. `cargo xtask ci` uses the same arguments, so that both
 /// commands share one build. `--test cluster` makes cargo enable the node's test-only features.
@@ -53,8 +54,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         client.name.contains(wanted) && (client.in_gate || args.list || !wanted.is_empty())
     };
     let clients: Vec<&Client> = CLIENTS.iter().filter(is_wanted).collect();
-    // To list the fault scenarios, cargo must compile them. So do not list them if the argument is
-    // the full name of a client.
+    // If the argument is the full name of a client, do not look for fault scenarios. This saves
+    // time, because cargo must compile the scenarios to list them.
     let is_client = clients.iter().any(|client| client.name == wanted);
     let faults = if is_client { Vec::new() } else { fault_scenarios(wanted)? };
     if args.list {

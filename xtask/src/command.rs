@@ -82,8 +82,8 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
 }
 
 /// Runs another `cargo xtask` command, which has its own time limits. If this process is
-/// interrupted, it asks the command to end, and waits until the command has stopped its own child
-/// processes.
+/// interrupted, this function asks the command to end. The function then waits until the command
+/// has stopped its own child processes.
 ///
 /// # Errors
 /// If the command cannot be started or fails.
@@ -116,7 +116,7 @@ fn end_group(child: &mut Child, limit: Duration) -> Result<ExitStatus> {
     Ok(child.wait()?)
 }
 
-/// Asks a process to end (SIGTERM). It is no error if the process has already ended.
+/// Asks a process to end (SIGTERM). Does nothing if the process has already ended.
 pub fn terminate(child: &Child) {
     if let Some(pid) = pid_of(child) {
         let _ = rustix::process::kill_process(pid, Signal::TERM);

@@ -204,8 +204,8 @@ async fn a_committed_branch_is_distinguished_from_an_unprepared_one(
     let branch = left.begin().await?;
     branch.batch_execute(&insert(7)).await?;
     let receipt = left.prepare(txn(4), branch.part(), Patience::None).await?.receipt;
-    // The second call imitates a new coordinator, which does not know that the branch (the
-    // transaction's part in one database) is already committed.
+    // A branch is the part of a transaction in one database. The second call of `finish` imitates a
+    // new coordinator, which does not know that the branch is already committed.
     for _ in 0..2 {
         left.finish(txn(4), commit.clone(), receipt.clone()).await?;
     }

@@ -29,7 +29,8 @@ use crate::transfers::{Teller, connect};
 
 const EXAMPLE: &str = "stores_and_postgres";
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The total balance. The database and each of the two stores have 50 accounts with 1,000 each.
+/// The total balance. The database has 50 accounts, and each of the two stores also has 50. Each
+/// account starts with 1,000.
 const SUM: i64 = 150_000;
 
 async fn create(client: &Client, name: &str) -> Result<Client> {
@@ -41,8 +42,8 @@ async fn create(client: &Client, name: &str) -> Result<Client> {
     Ok(client.in_store(name)?)
 }
 
-/// The transaction has no participants. It has only conditions and changes for two stores. The
-/// decision log itself checks these conditions and makes these changes when it decides.
+/// The transaction has no participants. It has only conditions and changes for two stores. When the
+/// decision log decides the outcome, the log itself checks the conditions and makes the changes.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_decision_log_changes_stores_only_if_all_conditions_hold() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -143,8 +144,8 @@ impl Bank {
     }
 }
 
-/// Reads the numbers that are stored under this prefix. The result contains each key without the
-/// prefix, and its number.
+/// Reads the numbers that are stored under this prefix. Returns a map from keys to numbers. The
+/// keys in the map do not include the prefix.
 async fn numbers(store: &Client, prefix: &'static str) -> Result<BTreeMap<String, i64>> {
     let found = store.read(Get::new(Keys::prefix(prefix))).await?;
     let numbers = found.kvs.iter().map(|kv| {

@@ -291,7 +291,7 @@ async fn books(url: &str) -> Result<Books> {
     })
 }
 
-/// Repeatedly reads the prepared transactions and their age.
+/// Polls a database for the number of transfers and for the age of the oldest prepared transaction.
 struct Watch {
     transfers: Arc<AtomicU64>,
     over: Arc<AtomicBool>,

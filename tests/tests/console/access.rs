@@ -116,7 +116,7 @@ fn the_console_works_behind_tls() -> Result<()> {
     fs::write(files.path().join("ca.pem"), authority.certificate())?;
     fs::write(files.path().join("server.pem"), server.certificate)?;
     fs::write(files.path().join("server.key"), server.key)?;
-    // Set no trusted CA, so that the server does not ask the browser for a client certificate.
+    // Clear the trusted CA. Otherwise, the server would ask the browser for a client certificate.
     let flags = ["--trusted-ca-file=".to_owned()];
     let start = || Nodes::start_with(1, &flags, Some(files.path())).map(Arc::new);
     let Some(site) = Site::of(start)? else { return Ok(()) };

@@ -25,7 +25,7 @@ fn create_single(site: &Site, name: &str) -> Result<usize> {
 }
 
 /// Opens the dialog that adds a node, and fills it in. The node never starts. Returns the node's
-/// address, which is a free port.
+/// peer URL, which has an unused port.
 fn describe_node(site: &Site) -> Result<String> {
     let url = format!("http://127.0.0.1:{}", Ports::free(1)?[0].peer);
     site.page.click("button", "Add a node")?;
@@ -69,7 +69,7 @@ fn a_node_is_added_after_a_preview_and_only_once() -> Result<()> {
     }
     site.open("cluster")?;
     let url = describe_node(&site)?;
-    // Twelve replicas on four nodes.
+    // Four nodes would share twelve replicas, so the preview shows three replicas for the new node.
     site.page.until(
         r"pick('dialog tr', 'the new node')?.innerText.replace(/\s+/g, ' ').trim() ===
           'the new node 0 3 0'",
@@ -130,8 +130,8 @@ fn the_picture_shows_replicas_that_arrive_and_leave() -> Result<()> {
 #[test]
 fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     let Some(site) = Site::own(3)? else { return Ok(()) };
-    // Once the store `everywhere` exists, every node can get replicas. So each of the next stores
-    // is placed on a different node.
+    // The store `everywhere` can be created only when all three nodes can get replicas. So after
+    // this call, each of the next three stores is placed on a different node.
     site.node.call("stores/create", &json!({"name": "everywhere", "replica_count": 3}))?;
     let mut stores = Vec::new();
     for name in ["a", "b", "c"] {

@@ -55,7 +55,7 @@ fn bytes_that_are_no_text_are_readable() -> Result<()> {
     site.check()
 }
 
-/// Writes keys that consist of a prefix and a number, in one transaction.
+/// Writes numbered keys in one transaction. Each key consists of `prefix` and a number.
 fn put_numbered(site: &Site, prefix: &str, numbers: Range<u32>) -> Result<()> {
     let put = |number| json!({"request_put": {"key": base64(format!("{prefix}{number:06}"))}});
     site.node.call("kv/txn", &json!({"success": numbers.map(put).collect::<Vec<_>>()})).map(drop)
@@ -121,7 +121,7 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     site.open("keys?prefix=many/")?;
     site.page.until("text('.count') === '100,000 keys'")?;
     let pages = || site.page.run("return window.pages");
-    // The first page of a thousand rows is enough for these steps.
+    // The console loads keys in pages of 1,000. These scroll steps need only the first page.
     check_scrolling(&site, 100)?;
     ensure!(pages()? == 1);
     site.page.run("pick('.row a').focus()")?;
@@ -195,7 +195,7 @@ fn values_have_a_suitable_format() -> Result<()> {
     site.check()
 }
 
-/// A field of a protobuf message that holds bytes.
+/// Encodes `bytes` as a field of a protobuf message.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let length = u8::try_from(bytes.len()).expect("a short field");
     assert!(length < 128, "a length of one byte");

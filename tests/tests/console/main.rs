@@ -1,5 +1,6 @@
-//! Uses the console, the page that each node serves, in a real browser. The tests of one run share
-//! one browser and one cluster. Tests that stop nodes or create users have their own cluster.
+//! Tests the console in a real browser. The console is the web page that each node serves. The
+//! tests of one run share one browser and one cluster. Tests that stop nodes or create users have
+//! their own cluster.
 //!
 //! If Chromium is not installed, the tests are skipped.
 

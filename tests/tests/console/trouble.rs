@@ -40,8 +40,9 @@ fn a_write_whose_answer_is_lost_happens_once() -> Result<()> {
     )?;
     site.page.click("button", "Review the change")?;
     site.page.click("dialog button", "Write")?;
-    // The retry succeeds because it has the same request id. Without the id, the retry would see
-    // that the key has changed, and report a conflict.
+    // The page retries the write. The retry succeeds because it has the same request id as the
+    // first attempt. Without the id, the retry would see that the key has changed, and report a
+    // conflict.
     site.page.until("!pick('dialog') && text('pre.value') === 'new'")?;
     let stored = site.node.call("kv/range", &json!({"key": base64("lost/answer")}))?;
     ensure!(stored["kvs"][0]["version"] == "2", "{stored}");

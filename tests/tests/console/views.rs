@@ -16,7 +16,7 @@ fn now_shows_each_member_and_its_load() -> Result<()> {
     site.page.until("document.querySelectorAll('tbody tr').length === 3")?;
     site.page.until("document.querySelector('tbody').innerText.split('★ Leader').length === 2")?;
     site.page.until("pick('.headline p', '3 members answer.')")?;
-    // The charts have data, and say in words what they show.
+    // The charts have data, and also describe this data in text.
     site.page.until("document.querySelector('.chart path').getAttribute('d')?.includes('L')")?;
     site.page.until("pick('.plot', 'Requests per second, now: reads ')")?;
     site.page.run("pick('.plot').focus()")?;

@@ -209,7 +209,7 @@ fn the_schema_describes_all_settings_and_no_others() -> Result<()> {
     paths(&file("values.yaml")?, false, "", &mut existing);
     // Helm itself adds the object `global`, and the chart does not use it.
     assert!(described.remove(".global"));
-    // Kubernetes defines the fields of some objects, so the schema does not list them.
+    // The schema does not list the fields of some objects, because Kubernetes defines these fields.
     existing.retain(|path| !described.iter().any(|open| path.starts_with(&format!("{open}."))));
     let missing: Vec<_> = existing.difference(&described).collect();
     assert!(missing.is_empty(), "not in the schema: {missing:?}");

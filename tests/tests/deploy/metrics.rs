@@ -1,5 +1,5 @@
-//! Checks that members serve all metrics that the alert rules and dashboards of Conclave and of
-//! etcd use.
+//! Checks that members serve every metric that an alert rule or a dashboard uses. The check covers
+//! the rules and dashboards of both Conclave and etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Renders the Helm chart like `helm template`, so that the chart is tested on machines without
 //! Helm. If Helm is installed, a test compares the output of this code with Helm's output.
 //!
-//! This code supports only the Helm functions that the chart uses. A misspelled value is an error
-//! here, but not in Helm.
+//! This code supports only the Helm functions that the chart uses. If a template misspells the name
+//! of a value, this code reports an error, but Helm does not.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -46,7 +46,7 @@ fn to_json(node: &Yaml<'_>) -> Result<Json> {
     })
 }
 
-/// Reads a file of the chart that contains a single document.
+/// Reads one of the chart's files. The file must contain a single YAML document.
 pub(crate) fn file(name: &str) -> Result<Json> {
     parse(&fs::read_to_string(folder().join(name))?)?.pop().context("an empty file")
 }
@@ -186,7 +186,7 @@ fn map(entries: impl Iterator<Item = (String, Value)>) -> Value {
     Value::Map(Arc::new(entries))
 }
 
-/// Writes a value in YAML's block style, without a line end.
+/// Writes a value in YAML's block style, without a trailing newline.
 fn to_yaml(value: &Value) -> String {
     let nested = |value: &Value| to_yaml(value).replace('\n', "\n  ");
     let lines: Vec<String> = match value {

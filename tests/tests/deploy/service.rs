@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 
 use super::{configuration, read};
 
-/// The variables in all lines that consist of `prefix` and `name=value`.
+/// Returns the name and the value from each line that has the form `<prefix>name=value`.
 fn variables(text: &str, prefix: &str) -> Vec<(String, String)> {
     let lines = text.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once('='));
     let variables = lines.filter(|(name, _)| !name.starts_with('#'));

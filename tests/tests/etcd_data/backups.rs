@@ -52,8 +52,8 @@ fn client(solo: &Solo) -> Result<Client> {
     Ok(Client::connect([format!("http://127.0.0.1:{}", solo.ports().client)])?)
 }
 
-/// A node sorts up to 32 MiB of a back-up in memory. This test has more data, so the node needs a
-/// temporary file.
+/// To write a back-up, a node must sort all changes. It can sort up to 32 MiB in memory. This test
+/// has more data, so the node needs a temporary file.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_larger_than_the_memory_for_it_is_restored() -> Result<()> {
     const KEYS: u8 = 33;

@@ -37,7 +37,7 @@ async fn wait_for(client: &Client, key: &'static str) -> Result<()> {
     Ok(())
 }
 
-/// All keys, with their values and leases, and the times to live of the leases.
+/// Lists each key with its value and lease, and then each lease with its granted time to live.
 async fn everything(client: &Client) -> Result<Vec<String>> {
     let found = client.read(Get::new(Keys::all())).await?;
     let keys = found.kvs.into_iter().map(|kv| format!("{:?}", (kv.key, kv.value, kv.lease)));

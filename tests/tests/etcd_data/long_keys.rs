@@ -18,7 +18,8 @@ use super::{NAME, login, peer_url, restore_member, sample};
 
 /// Copies a database of etcd, and adds a key at revision 12. The copy has no checksum.
 fn copy_with(key: &str, from: &Path, to: &Path) -> Result<()> {
-    // etcd stores a change under its revision and its index within the revision.
+    // In etcd's database, the key of a change has two parts: the revision, and the index of the
+    // change within this revision.
     let change = [&12_i64.to_be_bytes()[..], b"_", &0_i64.to_be_bytes()].concat();
     let pair = KeyValue {
         key: key.to_owned().into(),

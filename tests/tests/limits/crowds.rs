@@ -1,4 +1,4 @@
-//! Opens more idle connections than a node's limit of open files allows.
+//! Opens so many idle connections that their number exceeds the node's limit of open files.
 
 use std::{
     fs,
@@ -73,7 +73,7 @@ async fn crowd(port: u16, says: &[Says]) -> Vec<TcpStream> {
     members.buffer_unordered(256).filter_map(std::future::ready).collect().await
 }
 
-/// The number in the name of the log's newest segment.
+/// The number of the newest log segment, taken from its file name.
 fn newest_segment(solo: &Solo) -> Result<u32> {
     let names = fs::read_dir(solo.data_dir().join("log"))?.flatten().map(|entry| entry.file_name());
     let numbers =

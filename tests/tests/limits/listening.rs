@@ -13,8 +13,8 @@ fn has_ipv6() -> bool {
     TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok()
 }
 
-/// If a flag is given twice, the last value applies. So these flags replace the loopback addresses
-/// of the test's node.
+/// The flags that make a node listen on `host`. They replace the loopback addresses of the test
+/// node, because the last value applies if a flag is given twice.
 fn listening_at(host: &str, client: u16, peer: u16) -> [String; 2] {
     [
         format!("--listen-client-urls=http://{host}:{client}"),

@@ -45,8 +45,8 @@ async fn next_frame(connection: &mut TcpStream) -> Result<u8> {
     Ok(head[3])
 }
 
-/// The headers of a call, encoded in HPACK: `:method POST`, `:scheme http`, then `:path`,
-/// `:authority` and two more fields as literals.
+/// The headers of a call, encoded in HPACK. The first two bytes stand for `:method POST` and
+/// `:scheme http`. Then `:path`, `:authority` and two more fields follow as literals.
 fn head(path: &str) -> Vec<u8> {
     let literal = |name: &[u8], value: &str| {
         [name, &[u8::try_from(value.len()).expect("a short value")], value.as_bytes()].concat()

@@ -1,6 +1,6 @@
-//! Uses the types of the first released version as a program could have used them. Such a program
-//! can match all variants of an enum, and can create a struct with all its fields. So the released
-//! enums and structs must stay as they are: this file no longer compiles if one of them changes.
+//! Imitates a program that uses the types of the first released version. Such a program can match
+//! all variants of an enum, and can create a struct with all its fields. So the released enums and
+//! structs must stay as they are: this file no longer compiles if one of them changes.
 //!
 //! There are two exceptions: structs with options, such as `Config` and `HostConfig`, and the
 //! simulator's `Counters`. These structs can get new fields, because a program names only the
