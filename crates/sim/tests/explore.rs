@@ -11,9 +11,9 @@ fn hold(engine: Engine, bounds: Bounds) -> Report {
     println!("{engine:?}: {report}");
     assert!(report.violation.is_none(), "{engine:?}: {report}");
     assert!(report.complete, "{engine:?}: {report}");
-    // Count the leaders only if there is no `opening` (fixed steps before the exploration). A run
-    // with an `opening` has fewer leaders: in these tests it starts with a single replica, and the
-    // other replicas cannot lead until they are added.
+    // An `opening` is a list of fixed steps before the exploration. In these tests, a run with an
+    // `opening` starts with a single replica, and the other replicas cannot lead until they are
+    // added. Such a run has fewer leaders, so skip this check for it.
     if bounds.opening.is_empty() {
         assert_eq!(
             report.leaders,

@@ -7,8 +7,8 @@
 use conclave_sim::commit::{Bounds, Run, cases, explore, run_twice};
 
 /// This test explores only those `cases` that have a single transaction. It injects a crash or a
-/// duplicated message at every possible moment. In the smaller cases, it also combines a crash with
-/// a duplicated message or with a timeout.
+/// duplicated message at every possible moment. If a case has fewer than three participants, the
+/// test also combines a crash with a duplicated message or with a timeout.
 #[test]
 fn transactions_are_atomic_in_every_schedule_within_small_bounds() {
     let none =

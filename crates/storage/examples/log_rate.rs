@@ -1,6 +1,6 @@
-//! Compares the write-ahead log with plain writes plus `fdatasync`, in durable batches per second.
-//! In both cases, the same thread writes the same number of bytes into preallocated files of the
-//! same file system.
+//! Compares the write-ahead log with plain writes that are followed by `fdatasync`. The result is
+//! the number of durable batches per second. In both cases, the same thread writes the same number
+//! of bytes into preallocated files of the same file system.
 //!
 //! `cargo run --release -p conclave-storage --example log_rate -- [directory] [seconds per
 //! measurement]`

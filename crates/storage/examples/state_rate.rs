@@ -35,8 +35,8 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Ingests a million distinct keys in a few *runs* (sorted lists of changes), reads the keys, and
-/// opens the store again.
+/// Ingests a million distinct keys in a few runs, reads the keys, and opens the store again. A
+/// *run* is a sorted list of changes.
 fn load(directory: &Path, run: u64, runs: u64) -> Outcome<()> {
     println!("\n{runs} runs of {run} new keys");
     {

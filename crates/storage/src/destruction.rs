@@ -3,9 +3,9 @@
 //! A destroyed log has lost the promises of its replica, such as votes. So the replica must never
 //! start again.
 //!
-//! The mark is an ordinary `LogOp::CutBelow` with the highest possible slot, so every released
-//! version of Conclave can read the mark. The log keeps the mark until a caller [forgets] the
-//! group.
+//! The mark is a `LogOp::CutBelow` with the highest possible slot. This is an ordinary operation,
+//! so every released version of Conclave can read the mark. The log keeps the mark until a caller
+//! [forgets] the group.
 //!
 //! [forgets]: crate::LogStore::forget
 

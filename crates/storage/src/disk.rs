@@ -1,9 +1,9 @@
 //! The file operations that the log needs. With the trait [`Disk`], the same log runs on a real
 //! disk and on a simulated disk.
 //!
-//! A disk is one flat directory. Changes are durable only after a sync: [`DiskFile::sync`] for the
-//! bytes of a file, and [`Disk::sync_names`] for *names* (creation, rename, removal). After a power
-//! cut, any subset of the unsynced changes can remain.
+//! A disk is one flat directory. The bytes of a file are durable only after [`DiskFile::sync`].
+//! Creations, renames and removals of files are durable only after [`Disk::sync_names`]. After a
+//! power cut, any subset of the unsynced changes can remain.
 
 use std::{fmt, io, sync::Arc};
 
@@ -55,9 +55,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
         None
     }
 
-    /// The space of the file system that contains this disk's own files. The result of
-    /// [`space`](Self::space) can differ. A [`RealDisk`](crate::RealDisk) can also watch the file
-    /// system of another directory, and `space` then reports the fuller file system.
+    /// The space of the file system that contains this disk's own files. In contrast,
+    /// [`space`](Self::space) can describe another file system: if a [`RealDisk`](crate::RealDisk)
+    /// also watches a second directory, `space` reports the fuller of the two file systems.
     fn own_space(&self) -> Option<DiskSpace> {
         self.space()
     }

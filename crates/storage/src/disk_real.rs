@@ -24,8 +24,9 @@ const ZEROS_BYTES: usize = 64 << 10;
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 const LOCK_NAME: &str = "LOCK";
 
-/// Locks a directory for this process as long as the value exists. When the process ends for any
-/// reason, the operating system releases the lock, although the lock file remains.
+/// A lock that this process holds on a directory. Dropping this value releases the lock. When the
+/// process ends for any reason, the operating system releases the lock, although the lock file
+/// remains.
 #[derive(Debug)]
 pub struct DirectoryLock {
     _file: File,
@@ -144,8 +145,9 @@ impl Disk for RealDisk {
             OpenOptions::new().read(true).write(true).create_new(true).open(&path)
         })?;
         allocate(&file, size_bytes)?;
-        // Write the zeros although the blocks are already allocated. Without the zeros, the first
-        // write to each allocated range would still change metadata.
+        // Write the zeros although the blocks are already allocated. The file system changes its
+        // metadata when an allocated range is written for the first time. After the zeros, later
+        // writes do not have this cost.
         let zeros = vec![0; ZEROS_BYTES];
         let (mut offset, mut unsynced_bytes) = (0, 0);
         while offset < size_bytes {

@@ -1,9 +1,9 @@
 //! Measures the free space of a file system, and defines a *reserve*: space that ordinary writes
 //! must leave free.
 //!
-//! The reserve exists because even deleting data needs free space. The log first stores the
-//! deletion, and a merge writes its result before it deletes the old tables. So a node refuses
-//! client writes while the free space is below the reserve.
+//! The reserve exists because even deleting data needs free space. First, the log must store the
+//! deletion. Later, a merge in the state engine must write its result before it deletes the old
+//! tables. So a node refuses client writes while the free space is below the reserve.
 
 use std::{io, path::Path};
 

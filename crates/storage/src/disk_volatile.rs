@@ -2,12 +2,13 @@
 //! cut.
 //!
 //! On a real disk, the writes of a killed process remain in the page cache. So a test that kills a
-//! process cannot find a missing sync. `VolatileDisk` keeps writes in the memory of the process
-//! until [`DiskFile::sync`]. Likewise, it holds back creations, renames and removals until
-//! [`Disk::sync_names`].
+//! process cannot detect that the code forgot to sync. `VolatileDisk` keeps writes in the memory of
+//! the process until [`DiskFile::sync`]. Likewise, it holds back creations, renames and removals
+//! until [`Disk::sync_names`].
 //!
 //! A new file is created in a hidden subdirectory. `sync_names` then moves it to its real name.
-//! This disk never syncs the operating system's cache, because tests kill only the process.
+//! This disk never syncs the operating system's cache. Tests kill only the process, so the data in
+//! this cache survives.
 
 use std::{
     collections::BTreeMap,

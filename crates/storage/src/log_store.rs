@@ -15,8 +15,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// All groups that have written to the log, ordered by id.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// The state of a group's log after the last append. If nothing was appended since the log was
-    /// opened, this is the state that was found on opening.
+    /// The state of a group's log after the last append. Before the first append, the result is the
+    /// state that the log had when it was opened.
     fn state(&self, group: GroupId) -> LogState;
 
     /// Appends operations in order. Each element of the batch has the operations of one group, and
@@ -41,8 +41,8 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// [`LogError::Full`] if the disk has no space for bytes that [`try_append`](Self::try_append)
-    /// accepted. Nothing was synced, and the caller must repeat the call later. After any other
-    /// error, the log refuses all calls permanently.
+    /// accepted. In this case nothing was synced, and the caller must call `sync` again later.
+    /// After any other error, the log refuses all calls permanently.
     fn sync(&self) -> Result<(), LogError>;
 
     /// Reads consecutive entries, starting at `range.from`: at most `bytes_max` bytes, but at least
@@ -64,15 +64,15 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     fn size_bytes(&self) -> u64;
 
     /// If the group's old entries take too much disk space, returns the slot below which the group
-    /// should cut its log. Even then, the group must not cut an entry that no durable checkpoint
-    /// covers. `None`, the default, means that the disk has room for all entries.
+    /// should cut its log. But the group may remove only entries that a durable checkpoint covers.
+    /// `None`, the default, means that the disk has room for all entries.
     fn wanted_cut(&self, _group: GroupId) -> Option<Slot> {
         None
     }
 
     /// Forgets a [destroyed](crate::destruction) log, so that no trace of the group remains.
     /// Returns false if the group has a log that is not destroyed. If the node restarts soon after
-    /// this call, the log can contain the group again. In that case, repeat the call. The default
+    /// this call, the destroyed log can reappear. In that case, repeat the call. The default
     /// implementation deletes nothing.
     fn forget(&self, group: GroupId) -> bool {
         !self.groups().contains(&group) || is_destroyed(&self.state(group))

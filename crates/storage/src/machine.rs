@@ -51,10 +51,9 @@ pub trait StateMachine: Send + fmt::Debug {
         LateReplies::default()
     }
 
-    /// The last applied slot. Initially, this is the last slot of the state with which the state
-    /// machine was opened. The host compares this slot with its own record of the last applied slot
-    /// before it applies entries. `None`, the default, means that the state machine does not know
-    /// the slot.
+    /// The last applied slot. A newly opened state machine returns the last slot of its initial
+    /// state. When the host starts the group, it compares the result with its own record of the
+    /// last applied slot. `None`, the default, means that the state machine does not know the slot.
     fn last_applied(&self) -> Option<Slot> {
         None
     }
@@ -63,9 +62,9 @@ pub trait StateMachine: Send + fmt::Debug {
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;
 
-    /// Minimum number of [pending bytes](Self::pending_bytes) for which the host should take a
-    /// checkpoint. The host uses the higher of this number and its own threshold. So a state
-    /// machine with much data can ask for fewer and larger checkpoints. The default is 0.
+    /// The host should take a checkpoint when the [pending bytes](Self::pending_bytes) reach this
+    /// number. The host uses the higher of this number and its own threshold. So a state machine
+    /// with much data can ask for fewer and larger checkpoints. The default is 0.
     fn checkpoint_bytes_min(&self) -> usize {
         0
     }
@@ -94,10 +93,10 @@ pub trait StateMachine: Send + fmt::Debug {
     /// call this method regularly while it has no entries to apply. The default does nothing.
     fn unload(&mut self) {}
 
-    /// Returns a job that loads the data for the next command into memory. The host runs the job on
-    /// another thread before it applies the command, so that other groups do not have to wait while
-    /// the data loads. `None`, the default, means that the data is already in memory or loads
-    /// instantly.
+    /// Returns a job that loads the data for the next command into memory. The host applies the
+    /// command only after the job is complete. The job runs on another thread, so that other groups
+    /// do not have to wait while the data loads. `None`, the default, means that the data is
+    /// already in memory or loads instantly.
     fn load(&self) -> Option<Box<dyn Job>> {
         None
     }

@@ -1,5 +1,5 @@
-//! A log in memory that behaves like the write-ahead log. Tests use it in place of the write-ahead
-//! log, and also compare the write-ahead log with it.
+//! A log in memory that behaves like the write-ahead log. Tests use it as a replacement for the
+//! write-ahead log, and also as a reference model.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
 //! Transfers a checkpoint to another replica in pieces. The first piece has a header. The last
 //! piece has a trailer, which proves that nothing is missing.
 //!
-//! Every state machine uses this format. Only two things depend on the state machine: its own
-//! *record* (the metadata that it stores with a checkpoint), and the layout of the key-value pairs.
-//! `kv.proto` in `conclave-api` documents the encoding.
+//! Every state machine uses this format. Only two things depend on the state machine: the layout of
+//! the key-value pairs, and the *record*. The record is the metadata that the state machine stores
+//! with a checkpoint. `kv.proto` in `conclave-api` documents the encoding.
 
 use std::{fmt, iter::Peekable, sync::Arc};
 
@@ -14,9 +14,9 @@ use prost::Message;
 
 use crate::{Checkpoint, Scan, SnapshotSink, SnapshotSource, StateBuilder, StateError, StateView};
 
-/// Maximum slot and maximum ballot round in a snapshot. The receiving replica counts its later
-/// slots and rounds upwards from these two numbers. `PieceSink` refuses larger numbers, so that
-/// slots and rounds never overflow.
+/// Maximum slot and maximum ballot round in a snapshot. The receiving replica starts from the
+/// snapshot's slot and round, and keeps increasing both. `PieceSink` refuses numbers above this
+/// limit, so that slots and rounds never overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 /// Maximum number of bytes that a key-value pair needs in a piece, in addition to its key and
 /// value.
@@ -208,8 +208,8 @@ impl fmt::Debug for PieceSink {
 }
 
 impl PieceSink {
-    /// Creates a sink that builds a state with the generation number `generation` from the pieces.
-    /// The sink calls `check` before it builds anything.
+    /// Creates a sink that builds a state from the pieces. The new state gets the number
+    /// `generation`. The sink calls `check` before it builds anything.
     #[must_use]
     pub fn new(builder: Box<dyn StateBuilder>, generation: u64, check: HeaderCheck) -> Self {
         Self {

@@ -35,8 +35,8 @@ struct Extent {
     /// The number of seeds for [`Fate::Scattered`]. Each seed decides at random which version of
     /// each sector survives a power cut.
     scattered: u64,
-    /// For one disk state in every `boot_stride`, the sweep also cuts the power during the next
-    /// boot.
+    /// The sweep also cuts the power during the boot that follows a power cut. It does this once
+    /// every `boot_stride` disk states.
     boot_stride: u64,
 }
 
@@ -99,9 +99,9 @@ fn check(
     let (log, _) = reopen(workload, disk, exactly(held), what);
     let mut rest = elements[held..].iter();
     if let Some(next) = rest.next() {
-        // Append only one element, so that an old frame can remain on the disk after the new frame.
-        // The last boot discarded the old frame. The old frame must not become valid again, even if
-        // it has exactly the sequence number that the log expects next.
+        // The disk can still contain a frame that the last boot discarded. Append only one element,
+        // so that this old frame can remain after the new frame. The old frame must not become
+        // valid again, even if it has exactly the sequence number that the log expects next.
         log.append(std::slice::from_ref(next)).unwrap();
         log.sync().unwrap();
         drop(log);

@@ -40,9 +40,9 @@ pub(crate) struct Reached {
 
 impl Workload {
     /// Creates a workload of `rounds` rounds, each with two batches. The batches write entries and
-    /// `Meta` records. They also cut old entries from the groups' logs, truncate the ends of these
-    /// logs, and reset them. The workload makes the log abandon some segments, reuse some, and copy
-    /// entries out of others.
+    /// `Meta` records. They also contain the operations `CutBelow`, `TruncateFrom` and `Reset`. The
+    /// workload forces the log to start new segments, to reuse old segments, and to copy entries
+    /// out of old segments.
     pub(crate) fn new(segment_bytes: u64, rounds: u64) -> Self {
         let large = (segment_bytes / 4) as usize;
         let mut batches = vec![(
@@ -102,8 +102,8 @@ impl Workload {
         self.batches.iter().flat_map(|(batch, _)| batch.clone()).collect()
     }
 
-    /// The number of elements before the last batch. The presence of the last batch on the disk
-    /// proves that these elements were synced, so the log must report any damage in them.
+    /// The number of elements before the last batch. If the last batch is on the disk, the log
+    /// knows that these earlier elements were synced. So the log must report any damage in them.
     pub(crate) fn proven(&self) -> usize {
         self.len() - self.batches.last().map_or(0, |(batch, _)| batch.len())
     }

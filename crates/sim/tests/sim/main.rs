@@ -92,8 +92,8 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
     assert!(total.resolved > 20 && total.repeated > 50 && total.crashes > 10, "{total:?}");
 }
 
-/// In this seed, all nodes drain until the operator ends one drain. The final checks must wait for
-/// the replica moves that follow.
+/// With this seed, all nodes are draining. Just before the final checks, the operator ends the
+/// drain of one node, so replicas start to move. The final checks must wait for these moves.
 #[test]
 fn the_final_checks_wait_for_the_last_request_of_an_operator() {
     let run = stores::Run { teams: 8, ..stores::Run::of(1_000_048) };
@@ -101,7 +101,8 @@ fn the_final_checks_wait_for_the_last_request_of_an_operator() {
 }
 
 /// In this seed, the operator drains four of five nodes, so a store shrinks to one replica. The
-/// simulator must not destroy the disk of this replica shortly before the store shrinks.
+/// store cannot survive if this replica loses its disk shortly before the store shrinks. So the
+/// simulator must not inject this fault.
 #[test]
 fn a_store_that_shrinks_to_one_replica_keeps_its_disk() {
     let run = stores::Run { teams: 8, ..stores::Run::of(1_000_822) };
@@ -248,8 +249,8 @@ fn runs_contain_enough_operations_and_faults() {
     );
 }
 
-/// Shows that the checkers can tell the consistency levels apart. The checker of each level would
-/// reject some reads of the next weaker level.
+/// Shows that the checkers can tell the consistency levels apart. At each level below linearizable,
+/// some reads must be too old for the next stronger level.
 #[test]
 fn each_consistency_level_promises_more_than_the_next_one() {
     for engine in Engine::ALL {

@@ -10,16 +10,16 @@ use conclave_consensus::{
 
 use crate::{HOST_GROUP, LogError, LogStore, destruction, is_destroyed};
 
-/// Opens the same log again, as a new process would. Before each call, the suite drops the log that
-/// it opened earlier.
+/// Opens the same log again, as a new process would. The suite drops the previously opened log
+/// before it calls this function.
 pub type LogBoot<'a> = Box<dyn FnMut() -> Arc<dyn LogStore> + 'a>;
 
 /// The content of a log: the state and all readable entries of each group.
 pub type LogContents = BTreeMap<GroupId, (LogState, Vec<Entry>)>;
 
 /// Tests a log against the contract of [`LogStore`]. Each call of `fresh` must return a function
-/// that opens a new, empty log. The log's size limit for one element of a batch must be at least 16
-/// KiB.
+/// that opens a new, empty log. If the log limits the size of a batch element, the limit must be at
+/// least 16 KiB.
 ///
 /// # Panics
 /// At the first violation.
@@ -347,8 +347,8 @@ fn a_destroyed_log_stays_destroyed_until_it_is_forgotten(mut boot: LogBoot<'_>) 
     assert!(is_destroyed(&log.state(GROUP)) && log.state(GROUP).meta.is_empty());
     assert!(matches!(log.read(GROUP, range(1, 9), 100), Ok(LogSlice::Compacted)));
 
-    // Fill a segment, because in a log on disk, forgetting a group becomes permanent only when the
-    // next segment begins.
+    // In a log on disk, the effect of `forget` becomes permanent only when the next segment begins.
+    // So fill a segment.
     for life in 0..2 {
         assert!(log.forget(GROUP), "forgetting twice is no error");
         for slot in 4..=20 {

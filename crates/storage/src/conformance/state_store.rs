@@ -15,8 +15,9 @@ type Change = (Bytes, Option<Bytes>);
 
 /// Tests an engine against the contract of [`StateEngine`] and [`StateStore`].
 ///
-/// `boot` must open the engine like a new process, with the durable data of the previous process.
-/// Before each call of `boot`, the suite drops everything that it has opened.
+/// Each call of `boot` must simulate a restart: it opens the engine again, with the data that was
+/// durable before the call. Before each call of `boot`, the suite drops everything that it has
+/// opened.
 ///
 /// # Panics
 /// At the first violation.
@@ -151,8 +152,8 @@ fn a_scan_and_a_view_see_no_later_ingestion(boot: &mut dyn FnMut() -> Arc<dyn St
     let (before, view) = (model.clone(), store.view());
     let mut scan = store.scan(Bound::Unbounded, Bound::Unbounded, false);
     let first: Vec<Pair> = scan.by_ref().take(10).map(|pair| pair.expect("scan")).collect();
-    // Ingest many *runs* (sorted lists of changes), so that any engine must merge them while the
-    // view still reads their data.
+    // A *run* is a sorted list of changes. Ingest many runs, to force the engine to merge runs that
+    // the view still reads.
     for round in 2..40_u64 {
         let run = (0..500_u32).filter(|n| u64::from(*n) % 3 != round % 3).map(|n| {
             if u64::from(n) % 7 == round % 7 {
@@ -269,8 +270,8 @@ fn an_unfinished_generation_is_deleted(boot: &mut dyn FnMut() -> Arc<dyn StateEn
         );
         drop(builder);
         assert!(matches!(store.switch(1), Err(StateError::NoGeneration(1))));
-        // If the same generation is built twice, the second build replaces the first. A generation
-        // is one complete state of the store.
+        // A generation is one complete state of the store. If the same generation is built twice,
+        // the second build replaces the first.
         let (mut second, mut third) = (Model::new(), Model::new());
         build(&store, &mut second, 1, 20, &[b"m"]);
         build(&store, &mut third, 1, 30, &[b"n"]);
@@ -313,8 +314,8 @@ fn opening_keeps_only_the_named_generation(boot: &mut dyn FnMut() -> Arc<dyn Sta
         build(&store, &mut new, 1, 20, &[b"m"]);
     }
     {
-        // The crash came before the `LogOp::Reset` was durable, so the log still names the old
-        // generation of the state.
+        // A node records the new generation in its log with a `LogOp::Reset`. Simulate a crash
+        // before this `Reset` is durable. The log then still names the old generation.
         let store = open(&boot(), 11, 0);
         assert_same(&store, &old);
         assert!(
@@ -324,8 +325,8 @@ fn opening_keeps_only_the_named_generation(boot: &mut dyn FnMut() -> Arc<dyn Sta
         build(&store, &mut newer, 1, 30, &[b"n"]);
     }
     {
-        // The crash came after the `Reset` was durable, but before the store switched to the new
-        // generation of the state. So the log names the new generation.
+        // Simulate a crash after the `Reset` is durable, but before the store switches to the new
+        // generation. The log then names the new generation.
         let store = open(&boot(), 11, 1);
         assert_eq!(store.checkpoint(), Some(checkpoint(30, 1)));
         assert_same(&store, &newer);

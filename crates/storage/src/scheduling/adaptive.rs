@@ -11,9 +11,9 @@
 //! several pieces together. The drawback is that the thread also waits for other programs, which
 //! can run for milliseconds.
 //!
-//! So a thread uses the batch policy as long as its waits are short. After long waits, it returns
-//! to the normal policy for some time. This time grows with each failed attempt to use the batch
-//! policy.
+//! So a thread uses the batch policy as long as its waits are short. If the waits are long, the
+//! batch policy has *failed*, and the thread returns to the normal policy for some time. This time
+//! grows with each failure.
 
 use std::{
     cell::RefCell,
@@ -32,9 +32,9 @@ const WAIT_NANOS_MAX: u64 = 500_000;
 /// Maximum number of wake-ups that a thread spends with the normal policy before it tries the batch
 /// policy again.
 const NORMAL_MAX: u32 = 1 << 16;
-/// Factor by which `Policy::normal_for`, the time with the normal policy, grows or shrinks. It
-/// grows after each failed attempt to use the batch policy, and shrinks after each successful
-/// attempt.
+/// Factor by which `Policy::normal_for` changes. That field says how long a thread keeps the normal
+/// policy. The field grows after each failed attempt to use the batch policy, and shrinks after
+/// each successful attempt.
 const STEP: u32 = 8;
 
 /// Sets the normal scheduling policy for the calling thread. A new thread inherits the policy of

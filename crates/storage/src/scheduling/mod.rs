@@ -17,14 +17,15 @@ use std::{
 /// The nice value of a background thread. On a shared CPU core, a background thread gets half as
 /// much time as a normal thread. On an idle core, it gets all the time.
 ///
-/// An unprivileged thread cannot raise its priority again. So even this reduced share of a CPU core
-/// must be enough for all checkpoints and merges at full load.
+/// After an unprivileged thread has lowered its priority, it cannot raise the priority again. So
+/// even this reduced share of a CPU core must be enough for all checkpoints and merges at full
+/// load.
 const NICE: i32 = 3;
 /// Maximum time that a background thread works before it yields.
 const TURN_MAX: Duration = Duration::from_micros(500);
 /// Maximum pause of a background thread between two turns of work.
 const REST_MAX: Duration = Duration::from_millis(20);
-/// [`yield_and_rest`] reads the clock only once in this many calls.
+/// Number of calls of [`yield_and_rest`] per reading of the clock.
 const CALLS_A_LOOK: u32 = 16;
 
 /// Lowers the priority of the calling thread permanently. Has an effect only on Linux.

@@ -1,6 +1,7 @@
-//! Builds a *generation* (a complete state of a group) from a snapshot. To limit its memory use,
-//! the builder adds the received key-value pairs to a new LSM tree in several sorted runs. It adds
-//! the checkpoint record last. Until this record is added, the generation counts as unfinished.
+//! Builds a generation from a snapshot. A *generation* is a complete state of a group. To limit its
+//! memory use, the builder adds the received key-value pairs to a new LSM tree in several sorted
+//! runs. It adds the checkpoint record last. Until this record is added, the generation counts as
+//! unfinished.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +11,8 @@ use parking_lot::Mutex;
 use super::{generation::Generation, store::Finished};
 use crate::{Checkpoint, Pair, StateBuilder, StateError, state_memory::Order};
 
-/// Total size of the collected pairs, in bytes, at which the builder ingests them as a run.
+/// When the collected pairs reach this size in bytes, the builder adds them to the tree as one
+/// sorted run.
 const RUN_BYTES: usize = 32 * 1024 * 1024;
 
 /// Builds a *generation*, which is a complete state of a group.
