@@ -148,8 +148,8 @@ impl Node {
         Ok(())
     }
 
-    /// Handles a failed proposal. The client gets its answer here, because no entry with this
-    /// proposal will be applied.
+    /// Handles a failed proposal. If a client waits for the proposal, its operation ends here,
+    /// either as refused or with an unknown outcome.
     fn failed(&mut self, context: &mut Context, id: ProposalId, why: ProposeError) {
         let Some(life) = &mut self.life else { return };
         let is_open = matches!(why, ProposeError::Unknown | ProposeError::Stopped);

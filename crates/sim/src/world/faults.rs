@@ -114,8 +114,8 @@ impl World {
         }
     }
 
-    /// Cuts the power of a node, or of all nodes, during an important write to the disk, such as a
-    /// new ballot, a truncation of the log, or the installation of a snapshot.
+    /// Cuts the power of a node, or of all nodes, during an important write to the disk. For
+    /// example, the write stores a new ballot, truncates the log, or installs a snapshot.
     pub(super) fn ambush(&mut self, node: u64, life: u64, all: bool) {
         if self.context.healed || !self.node(node).is_in_life(life) {
             return;
@@ -130,9 +130,9 @@ impl World {
         }
     }
 
-    /// If leaders use leases, sometimes cuts all links to the leader before a leadership transfer.
-    /// The old leader then never hears of its successor. Even so, it must stop answering reads when
-    /// its lease ends.
+    /// Sometimes cuts all incoming links of the leader before a leadership transfer, but only if
+    /// leaders use leases. The old leader then does not learn that there is a new leader. Even so,
+    /// it must stop answering reads when its lease ends.
     fn cut_off_leader_under_lease(&mut self, target: u64) {
         if self.context.options.lease_drift_ppm.is_none() || self.faults.bits() & 1 == 0 {
             return;
@@ -149,9 +149,9 @@ impl World {
         let segment_bytes = self.context.options.node.segment_bytes;
         let suspect = self.faults.between(1, self.context.options.suspects());
         // Damage only the disks of running nodes. The log cannot detect damage in its last frame,
-        // so the simulator damages only older frames. But if a node stopped during its boot, the
-        // boot may have rewritten an old frame. That old frame is now the last one, so its damage
-        // would go undetected.
+        // so the simulator damages only older frames. But a node that is down may have stopped
+        // during its boot, after it rewrote an old frame. That frame is then the last one, so the
+        // log would not detect damage in it.
         let at_rest = matches!(fault, Fault::Rot | Fault::Lie | Fault::DiskLoss);
         if at_rest && !self.node(suspect).is_up() {
             return;

@@ -192,7 +192,7 @@ pub(crate) fn decode(request: &Request, reply: Bytes) -> Result<Answer, String> 
             }
             answer(response.header, response.succeeded, found)
         }
-        // The answer to a change of alarms has no header.
+        // A request that raises or ends an alarm gets an answer without a header.
         Reply::Registry => answer(None, true, Vec::new()),
         Reply::LeaseGrant(response) => answer(response.header, true, Vec::new()),
         Reply::LeaseRevoke(response) => answer(response.header, true, Vec::new()),

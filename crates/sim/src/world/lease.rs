@@ -1,6 +1,6 @@
 //! Wraps a node's consensus engine (its *core*), so that a leader answers reads under its leader
-//! lease. The wrapper also counts how often the leader of an idle group goes to sleep, which means
-//! that it stops sending heartbeats.
+//! lease. The wrapper also counts how often the leader of an idle group goes to sleep. A sleeping
+//! leader sends no heartbeats.
 
 use std::sync::{
     Arc,

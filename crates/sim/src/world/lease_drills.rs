@@ -4,8 +4,8 @@
 //!
 //! The clocks have the maximum drift: the leader's clock is slow, and all other clocks are fast. So
 //! the lease ends as late as possible, and the next leader is elected as early as possible
-//! (Ongaro's thesis, section 6.4.1). This module does not check the answers, because the usual
-//! checkers, which are active in every run, detect a stale read.
+//! (Ongaro's thesis, section 6.4.1). This module does not check the answers. The usual checkers are
+//! active in every run, and they detect stale reads.
 
 use super::World;
 use crate::{check::Violation, clock::SECOND, history::Ending};
@@ -55,7 +55,7 @@ impl World {
     }
 
     /// Cuts the leader off from one node, and waits until that node wants to start an election.
-    /// Then cuts the leader off from the other nodes and restarts them.
+    /// Then cuts the leader off from the remaining nodes, and restarts these nodes.
     fn cut_off_and_restart_others(&mut self, leader: u64, others: &[u64]) -> Result<(), Violation> {
         let Some((apart, rest)) = others.split_first() else { return Ok(()) };
         self.cut_off(leader, &[*apart]);

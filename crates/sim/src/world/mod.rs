@@ -108,9 +108,9 @@ impl Context {
         self.queue.push(at, Event::At { node, life: 0, event: NodeEvent::Tick });
     }
 
-    /// Sometimes cuts the power of a node or of all nodes around the moment when an important write
-    /// becomes durable. Examples are a new ballot and a truncation of the log. Call this when the
-    /// node starts the write.
+    /// Sometimes schedules a power cut of one node or of all nodes. The cut happens at about the
+    /// time when an important write becomes durable. For example, the write stores a new ballot or
+    /// truncates the log. Call this when the node starts the write.
     pub(crate) fn ambush_write(&mut self, node: u64, life: u64) {
         if self.rng.chance(self.options.faults.ambush_ppm) {
             let at = self.now + self.rng.below(3 * self.options.node.sync);
@@ -120,8 +120,9 @@ impl Context {
     }
 
     /// Sometimes disturbs a snapshot transfer. This function either schedules a power cut of the
-    /// sender, or cuts the link for 1 to 7 seconds, so that the receiver times out while it waits
-    /// for a piece of the snapshot. Call this when the sender sends any piece except the last.
+    /// sender, or cuts the link for 1 to 7 seconds. The goal is that the receiver times out while
+    /// it waits for a piece of the snapshot. Call this when the sender sends any piece except the
+    /// last.
     pub(crate) fn disturb_transfer(&mut self, from: u64, life: u64, to: u64) {
         if self.healed || !self.rng.chance(self.options.faults.ambush_ppm) {
             return;
@@ -159,8 +160,8 @@ pub(crate) struct World {
 /// Maximum number of events per second of simulated time. An ordinary second has about a thousand
 /// events.
 const EVENTS_A_SECOND_MAX: u64 = 50_000;
-/// Maximum number of additional events per second for each session. A session sends its next
-/// request as soon as it has an answer.
+/// Each session raises the limit `EVENTS_A_SECOND_MAX` by this number of events. A session sends
+/// its next request as soon as it has an answer.
 const EVENTS_A_SESSION_MAX: u64 = 1_000;
 
 impl World {

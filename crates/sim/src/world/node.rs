@@ -79,8 +79,8 @@ pub(crate) struct Node {
     /// log to 1. The simulator adds `former_lives` to that counter, so that each boot has a unique
     /// epoch.
     pub(super) former_lives: u64,
-    /// Number of times that the node, as the leader of an idle group, went to sleep and stopped
-    /// sending heartbeats.
+    /// Number of times that the node went to sleep as the leader of an idle group. A sleeping
+    /// leader sends no heartbeats.
     pub(super) naps: Arc<AtomicU64>,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct Life {
     pub(super) tick_at: SimTime,
     /// Operations that wait for the log thread.
     pub(super) logs: LogBatch,
-    /// The log operations that the running sync makes durable.
+    /// The log operations that become durable when the current sync finishes.
     pub(super) syncing: Option<LogBatch>,
     /// Whether the log's disk has enough room.
     pub(super) log_room: Room,
@@ -127,9 +127,9 @@ pub(super) struct Life {
     /// The time at which the node next checks whether it must send a piece of a snapshot.
     pub(super) serve_at: SimTime,
     pub(super) served: SnapshotTurns,
-    /// The number of resumed snapshot fetches that were already added to the run's counters.
+    /// The number of resumed snapshot fetches that the run's counters already include.
     pub(super) resumed: u64,
-    /// The number of restarted snapshot fetches that were already added to the run's counters.
+    /// The number of restarted snapshot fetches that the run's counters already include.
     pub(super) begun_anew: u64,
     /// Clients that wait until their proposal is applied.
     pub(super) waits: BTreeMap<ProposalId, Op>,
@@ -233,8 +233,8 @@ impl Node {
         match event {
             NodeEvent::Tick => {
                 self.tick(context)?;
-                // As on a real node, start due checkpoints here. An idle group applies no entries,
-                // so nothing else starts its checkpoints.
+                // If a checkpoint is due, start it here, as a real node does. An idle group applies
+                // no entries, so nothing else starts its checkpoints.
                 self.start_checkpoint(context)
             }
             NodeEvent::Deliver { from, packets } => {

@@ -35,7 +35,7 @@ pub(crate) enum NodeEvent {
     CatchUp,
     /// The node sends another piece of a snapshot if one is due.
     ServePieces,
-    /// The running checkpoint is completely written.
+    /// The node finishes writing the current checkpoint.
     CheckpointDone,
     /// A client's request arrives.
     Request { op: Op },
@@ -57,8 +57,8 @@ pub(crate) enum Event {
     Restart { node: u64, life: u64 },
     /// A pause of a node ends. The node stays paused if a later pause has not ended yet.
     Resume { node: u64 },
-    /// Cuts the power of `node`, or of all nodes if `all` is true. The event has no effect if
-    /// process number `life` of `node` has ended.
+    /// Cuts the power of `node`, or of all nodes if `all` is true. `life` is the number of a
+    /// process on `node`. The event has no effect if this process has ended.
     Ambush { node: u64, life: u64, all: bool },
     /// A full disk has space again.
     Room { node: u64 },
@@ -87,8 +87,8 @@ pub(crate) enum Event {
 
 #[derive(Debug)]
 pub(crate) struct Queue<E = Event> {
-    /// For each event: its time, its sequence number, and its index in `events`. The events are
-    /// stored outside the heap, because they are large and slow to move.
+    /// For each event: its time, its sequence number, and its index in `events`. The events
+    /// themselves are not in this `BinaryHeap`, because they are large and slow to move.
     heap: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
     events: Vec<Option<E>>,
     /// The unused indexes of `events`.

@@ -21,7 +21,7 @@ use crate::{
 
 /// Interval at which the leader looks at the size of the store.
 const TICK: SimTime = 100 * MS;
-/// Pause in the leader's quota enforcement after one of its commands has failed.
+/// After a command for the quota has failed, the leader does not enforce the quota for this long.
 const PAUSE: SimTime = 5 * SECOND;
 
 /// Maximum time until all alarms have ended, after an operator has emptied the store. The node

@@ -1,6 +1,6 @@
 //! Simulates how a node serves reads. Each read asks for a consistency level. For a linearizable
-//! read, the node requests a *read barrier*: the leader names a slot, and the node must apply the
-//! log up to that slot.
+//! read, the node requests a *read barrier*: the leader answers with a slot, and the node must
+//! apply the log up to that slot.
 
 use conclave_consensus::{ReadId, Slot, Time};
 use conclave_replica::HostInput;

@@ -4,8 +4,8 @@
 //! [`Keeper`], [`Lessor`] and [`Waiter`] of `conclave_kv` make the decisions, as on a real node.
 //! This module replaces the tasks and timers of a real node.
 //!
-//! In a *read barrier*, the leader names a slot. The member's state is recent enough once it has
-//! applied that slot.
+//! When a member requests a *read barrier*, the leader answers with a slot. The member's state is
+//! recent enough once it has applied that slot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +48,8 @@ pub(crate) enum ServingEvent {
     /// The member does its pending work for sessions: it handles changes of the store and the
     /// results of read barriers.
     Go,
-    /// The time limit expires for an action of the lease `Keeper`. `duty` is the number of the
-    /// action.
+    /// An action that the lease `Keeper` has requested reaches its time limit. `duty` is the number
+    /// of the action.
     Overdue { duty: u64 },
     /// The member checks again whether a waiting client is first in its queue.
     Again { op: Op },
@@ -158,8 +158,8 @@ pub(super) struct Serving {
     confirmed: Vec<(Slot, Time, Question)>,
     freshness: Freshness,
     refused: Vec<Question>,
-    /// The outcomes of the lease [`Keeper`]'s proposals, each with the number of the action that
-    /// made the proposal.
+    /// The outcomes of the proposals that the lease [`Keeper`] has requested. Each outcome is
+    /// stored with the number of the keeper's action.
     proposed: Vec<(u64, Proposed)>,
     duty_of: BTreeMap<Op, u64>,
     waiters: BTreeMap<Op, Waiting>,
@@ -412,8 +412,8 @@ impl Node {
         Ok(())
     }
 
-    /// Wakes each client that waits for a key which has changed. Then checks whether this client is
-    /// now first in its queue.
+    /// Wakes the clients that wait for a changed key. For each of these clients, checks whether it
+    /// is now first in its queue.
     fn look_at_queues(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };

@@ -8,9 +8,9 @@
 //! 3. When it owns the lock, it writes once or twice.
 //! 4. It unlocks, or lets its lease expire.
 //!
-//! Each write goes at random to one of two *registers*, which are keys of the store. The *guarded*
-//! register accepts a write only if the writer's fencing token is valid. The *unguarded* register
-//! accepts every write, to show what happens without fencing.
+//! For each write, the session randomly chooses one of two *registers*. A register is a key of the
+//! store. The *guarded* register accepts a write only if the writer's fencing token is valid. The
+//! *unguarded* register accepts every write, to show what happens without fencing.
 //!
 //! Every request has an id. The session resends the request to random members until it gets an
 //! answer.
@@ -113,10 +113,10 @@ pub(crate) struct Sessions {
     all: Vec<Session>,
     leases: i64,
     values: Value,
-    /// The writer's fencing token for each value that was written to a guarded register.
+    /// For each value that was written to a guarded register, the fencing token of the writer.
     fenced: BTreeMap<Value, i64>,
-    /// The writer's fencing token for each value that was written to an unguarded register. An
-    /// unguarded register ignores fencing tokens.
+    /// For each value that was written to an unguarded register, the fencing token of the writer.
+    /// An unguarded register ignores fencing tokens.
     control: BTreeMap<Value, i64>,
     owned: Vec<Owned>,
     /// The session that last owned each lock.
@@ -305,7 +305,7 @@ impl Sessions {
         self.go(context, session, MS / 10);
     }
 
-    /// Makes a session assume that its lease has ended, and start again with a new lease.
+    /// Restarts a session. The session assumes that its lease has ended, and requests a new lease.
     fn lose(&mut self, context: &mut Context, session: u32) {
         let of = &mut self.all[session as usize];
         (of.lease, of.state) = (0, State::Idle);
@@ -330,8 +330,8 @@ impl Sessions {
         self.pause_sometimes(context, session, options);
     }
 
-    /// Sometimes pauses a session that owns a lock or waits for one, usually for longer than its
-    /// lease lasts.
+    /// Sometimes pauses a session that owns a lock or waits for one. The pause is usually longer
+    /// than the time to live of the session's lease.
     fn pause_sometimes(&mut self, context: &mut Context, session: u32, options: &SessionOptions) {
         if self.rng.chance(options.stand_ppm) {
             let of = &mut self.all[session as usize];
@@ -353,8 +353,8 @@ impl Sessions {
                 of.ttl_seconds = self.rng.between(1, options.ttl_seconds_max) as i64;
                 Action::Grant { lease: of.lease, ttl_seconds: of.ttl_seconds }
             }
-            // A session that has waited too long joins the queue again through another member,
-            // because the current member may be cut off.
+            // If a session has waited too long, its current member may be cut off. So the session
+            // joins the queue again through a random member.
             State::Idle | State::Waits { .. } => {
                 of.state = State::Idle;
                 Action::Guarded { key: own, created: 0, then: Then::Hold { value, lease } }
@@ -485,10 +485,10 @@ impl World {
         let ttl = options.ttl_seconds_max * SECOND;
         let ttl = ttl + ttl * self.context.checks.leases.drift_ppm / 1_000_000;
         loop {
-            // The time limit starts when a lease's time to live was last reset. That happens on a
-            // renewal, on a leader change, and when a lagging leader learns about the lease. The
-            // limit is the time to live, plus one election timeout, plus time to propose the end of
-            // the lease.
+            // The time limit starts when a lease's time to live was last reset. A reset happens
+            // when the lease is renewed, when the leader changes, and when a lagging leader learns
+            // about the lease. The limit is the time to live, plus one election timeout, plus time
+            // to propose the end of the lease.
             let begun = stopped.max(self.context.took_over).max(self.context.caught_up);
             let until = begun + ttl + self.elections(1) + SECOND / 2;
             if self.context.now >= until {

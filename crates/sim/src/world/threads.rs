@@ -31,8 +31,8 @@ impl Node {
         context.queue.push(at, Event::At { node: self.id, life: life.number, event });
     }
 
-    /// Appends queued operations to the log until the disk is full. Starts a sync if one of these
-    /// operations must be durable before the node can continue.
+    /// Appends the queued operations to the log, but stops early if the disk is full. Starts a sync
+    /// if an appended operation must be durable before the node can continue.
     pub(super) fn start_log(&mut self, context: &mut Context) -> Result<(), Violation> {
         let replica = self.replica();
         let Some(life) = &mut self.life else { return Ok(()) };

@@ -39,8 +39,9 @@ pub(crate) enum WatcherEvent {
     Wake,
     /// The client has no connection, so it opens one.
     Connect,
-    /// The client receives a frame (a message of a watch) and the member's compacted revision.
-    /// `None` means that the connection is broken.
+    /// The client receives a *frame*, which is one message of a watch. The frame comes with the
+    /// revision up to which the member has compacted its history. `None` means that the connection
+    /// is broken.
     Heard { connection: u64, frame: Option<(Frame, i64)> },
 }
 
@@ -268,8 +269,8 @@ impl Watchers {
         }
     }
 
-    /// Connects a client to a member, and creates all watches of the client again on this member.
-    /// Each watch continues at its next revision. Then sends the requests in `more`.
+    /// Connects a client to a member. The client first recreates all its watches on this member,
+    /// and then sends the requests in `more`. Each watch continues at its next revision.
     fn connect(&mut self, context: &mut Context, watcher: u32, node: u64, more: Vec<WatchRequest>) {
         self.connections += 1;
         let of = &mut self.all[watcher as usize];

@@ -57,8 +57,8 @@ struct Connection {
     stream: StreamId,
     /// Whether the stream may have frames to send.
     is_woken: bool,
-    /// Whether the client has yet to read the most recent frame. Until the client reads this frame,
-    /// it gets no other frame.
+    /// Whether the most recent frame is still unread. Until the client reads this frame, it gets no
+    /// other frame.
     is_full: bool,
 }
 
@@ -106,8 +106,7 @@ impl Watching {
         }
     }
 
-    /// Returns the next frame for each connection, unless the client has not read the previous
-    /// frame yet.
+    /// Returns the next frame for each connection whose client has already read the previous frame.
     fn frames(&mut self) -> Vec<(u32, u64, Frame)> {
         let mut ready = Vec::new();
         self.hub.ready(&mut ready);

@@ -4,10 +4,10 @@
 //! later release. The later release adds unknown fields to the engine's messages. The node that
 //! receives such a message must skip these fields.
 //!
-//! Sometimes the decoder also gets a copy of the bytes with one flipped bit, as from a broken link.
-//! The decoder must reject the copy, or wait for more bytes (at most the maximum frame size). It
-//! must never return a packet that was not sent. The damaged copy does not replace the original
-//! packets.
+//! To simulate a broken link, the decoder sometimes also gets a copy of the bytes with one flipped
+//! bit. The decoder must reject the copy, or wait for more bytes. It must never wait for more than
+//! the maximum frame size, and must never return a packet that was not sent. The damaged copy does
+//! not replace the original packets.
 
 use std::collections::BTreeSet;
 
@@ -115,8 +115,8 @@ fn garble(noise: &mut Rng, bytes: &[u8], sent: &[Packet]) -> Result<(), Violatio
 }
 
 /// Adds an unknown field to the *head* of a message, as a later release might. The head is the
-/// engine's part of the message. A head that is a fixed list of numbers cannot have extra fields,
-/// and stays unchanged.
+/// engine's part of the message. Some heads are fixed lists of numbers. Such a head cannot have
+/// extra fields, so it stays unchanged.
 fn add_unknown_field(packet: &mut Packet) {
     if let Packet::Consensus { message, .. } = packet
         && let Head::Bytes(head) = &mut message.head

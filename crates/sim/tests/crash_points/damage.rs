@@ -58,7 +58,7 @@ fn written() -> (Workload, Files) {
 /// Counts the results of opening a damaged log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Told {
-    /// Number of logs that refused to open and named the place of the damage.
+    /// Number of logs that failed to open, with an error that names the place of the damage.
     refused: u32,
     /// Number of logs that removed the damaged part, because it looked like an incomplete last
     /// write.
@@ -129,9 +129,9 @@ fn every_shortened_file_is_reported() {
     }
 }
 
-/// If the end of a segment is zeroed, the next segment proves that data is missing. The last
-/// segment has no next segment. So if its end is zeroed, the log may return an earlier state, but
-/// never wrong data.
+/// If the end of a segment is zeroed, the next segment proves that data is missing. There is no
+/// such proof for the last segment. So if the end of the last segment is zeroed, the log may return
+/// an earlier state, but never wrong data.
 #[test]
 fn every_zeroed_end_is_reported_or_gives_an_earlier_state() {
     let (workload, files) = written();
