@@ -92,8 +92,8 @@ impl Load {
         self.recorder.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until a write that began after this call is acknowledged. Returns the time since the
-    /// call.
+    /// Waits until a new write is acknowledged. Writes that began before this call do not count.
+    /// Returns the time since the call.
     ///
     /// # Errors
     /// Fails if no such write is acknowledged within `limit`.

@@ -23,7 +23,7 @@ use crate::{
 /// Maximum time until a node is ready or has ended, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(10);
-/// Number of requests that [`Written`] sends at the same time when it writes or reads many keys.
+/// Number of concurrent requests while [`Written`] writes or reads many keys.
 const IN_PROGRESS: usize = 16;
 /// The name of the node.
 const NAME: &str = "n1";
@@ -46,7 +46,8 @@ pub struct Solo {
 }
 
 impl Solo {
-    /// Starts a node with its data and its log file under `dir`, and waits until it is ready.
+    /// Starts a node and waits until it is ready. The node keeps its data and its log file under
+    /// `dir`.
     ///
     /// # Errors
     /// Fails if the node does not become ready.
@@ -89,8 +90,8 @@ impl Solo {
     }
 
     /// Starts a node that joins a running cluster, and waits until it is ready. The caller must
-    /// first add the node to the cluster with this peer port. `members` contains all members,
-    /// including this node.
+    /// first add the node as a member, using the peer port in `ports`. `members` contains all
+    /// members, including this node.
     ///
     /// # Errors
     /// Fails if the node does not become ready.
@@ -194,7 +195,8 @@ impl Solo {
         fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// Flags with which another process starts as the same member, but listens on other ports.
+    /// Flags for a second process that uses this node's name and data directory, but listens on
+    /// other ports.
     #[must_use]
     pub fn same_member(&self) -> Vec<String> {
         let peer = format!("http://127.0.0.1:{}", self.ports.peer);
@@ -467,7 +469,8 @@ fn put(number: u64, value_bytes: usize) -> PutRequest {
 /// Random bytes of an xorshift generator.
 fn noise(seed: u64, count: usize) -> Vec<u8> {
     let mut state = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    // Without optimisation, a chain of iterators would need seconds for large values.
+    // Use a plain loop, because in an unoptimised build a chain of iterators would take seconds for
+    // a large value.
     let mut bytes = Vec::with_capacity(count + 8);
     while bytes.len() < count {
         state ^= state << 13;

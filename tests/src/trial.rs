@@ -38,12 +38,12 @@ pub struct Setup {
     pub proxied: bool,
     /// The name of a known bug to switch on.
     pub mutant: Option<&'static str>,
-    /// The consensus engine, if the trial works with only one engine. `None` means that [`engine`]
-    /// selects the engine.
+    /// The consensus engine, for a trial that needs a specific one. If `None`, the function
+    /// [`engine`] selects it.
     pub engine: Option<Engine>,
     /// Additional flags.
     pub flags: Vec<String>,
-    /// The program of the nodes. `None` means [`program`].
+    /// The program that the nodes run. `None` means [`program`].
     pub program: Option<PathBuf>,
     /// The number of nodes. `None` means three.
     pub nodes: Option<usize>,
@@ -75,8 +75,8 @@ pub struct Trial {
     ports: Vec<Ports>,
 }
 
-/// The program of the nodes: the value of the variable `CONCLAVE_BIN`, or else the debug build of
-/// the workspace.
+/// The path of the program that the nodes run: the value of the variable `CONCLAVE_BIN`, or else
+/// the debug build of the workspace.
 ///
 /// # Errors
 /// Fails if the program does not exist.
@@ -118,8 +118,8 @@ impl Trial {
         //
         // - The setup names another program. That program may be an old version without
         //   `--corrupt-check-time`.
-        // - A deliberate bug is on. The comparison could stop a member before this test's own
-        //   checks find the wrong data.
+        // - The setup switches on a mutant. The comparison could stop a member before this test's
+        //   own checks find the wrong data.
         if setup.program.is_none() && setup.mutant.is_none() {
             flags.push("--corrupt-check-time=1s".to_owned());
         }
@@ -208,9 +208,9 @@ impl Trial {
         Ok(self.maintenance(node)?.status(StatusRequest::default()).await?.into_inner())
     }
 
-    /// The number of elections that ended without a winner since `term`, which is the term of the
-    /// previous leader. Under Raft, an election has no winner if two candidates start at the same
-    /// moment and split the votes. Under Multi-Paxos, the higher ballot always wins.
+    /// The number of elections after `term` that had no winner. `term` is the term of the previous
+    /// leader. Under Raft, an election has no winner if two candidates start at the same moment and
+    /// split the votes. Under Multi-Paxos, the higher ballot always wins.
     ///
     /// # Errors
     /// Fails if no node becomes the leader in time.

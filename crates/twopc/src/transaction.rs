@@ -62,16 +62,17 @@ pub enum Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Vote {
-    /// Data for the [`Rule`] and for the caller, such as the results of comparisons and reads. Put
-    /// everything here that the caller needs from this participant. The caller gets its answer as
-    /// soon as the outcome is decided, before the participant carries it out.
+    /// Data for the [`Rule`] and for the caller, such as the results of comparisons and reads. The
+    /// caller gets its answer as soon as the outcome is decided, before the participant carries out
+    /// the outcome. So this field must contain everything that the caller needs from this
+    /// participant.
     pub value: Bytes,
     /// Whether the participant only read data. A read-only participant holds its locks until it
     /// gets the outcome, but has nothing to write. So the recorded decision does not list it.
     pub read_only: bool,
-    /// Data that the participant gets back with the outcome, such as the transaction's name in a
-    /// foreign database. This data is stored with the decision, so it survives a crash of the
-    /// coordinator. Usually empty.
+    /// Data that the participant gets back together with the outcome. For example, the data can be
+    /// the transaction's name in a foreign database. This data is stored with the decision, so it
+    /// survives a crash of the coordinator. Usually empty.
     pub receipt: Bytes,
 }
 
@@ -157,8 +158,8 @@ impl fmt::Debug for Judge {
     }
 }
 
-/// The simplest rule: always commit. It needs no check, because a rule runs only after every
-/// participant has prepared.
+/// The simplest rule: always commit. It does not need to check the votes, because a rule runs only
+/// after every participant has prepared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllPrepared;
 

@@ -36,7 +36,8 @@ pub(super) fn membership_seeds() -> Vec<Vec<u8>> {
     configs().iter().map(|config| config.encode().to_vec()).collect()
 }
 
-/// Starts a replica and a `Host`, each with the bytes as its stored record. Neither may panic.
+/// Uses the bytes as the stored record of a replica, and then as the stored record of a `Host`.
+/// Neither may panic when it starts.
 pub(super) fn records(data: &[u8]) {
     let config = Membership::of_voters((1..=3).map(|id| (ReplicaId(id), NodeId(id))));
     let boot = Boot {
@@ -158,8 +159,8 @@ pub(super) fn segment_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Splits the bytes into the payloads of consecutive frames in one segment. The test adds valid
-/// headers and checksums.
+/// Splits the bytes into payloads, and builds a segment with one frame for each payload. The test
+/// adds valid headers and checksums.
 pub(super) fn log_frames(data: &[u8]) {
     let mut segment = b"CNCLVWAL".to_vec();
     segment.extend_from_slice(&1_u32.to_le_bytes());

@@ -32,8 +32,8 @@ fn exported(reader: &Reader) -> Vec<u8> {
     file
 }
 
-/// Reads all entries, and imports the database into a store. If that succeeds, the store must be
-/// usable, and a snapshot of the store must contain the same data.
+/// Opens the bytes as a database, reads all its keys, and imports it into a store. If the import
+/// succeeds, the store must be usable, and a snapshot of the store must contain the same data.
 pub(super) fn database(data: &[u8]) {
     let Ok(mut database) = Database::open(Cursor::new(data)) else { return };
     for bucket in database.buckets().unwrap_or_default() {

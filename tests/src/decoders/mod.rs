@@ -6,9 +6,9 @@
 //! - Two replicas get the same result.
 //! - A log never returns data that was not written.
 //!
-//! `fuzz/` runs each target with libFuzzer. The test `decoders` runs each target on its seeds,
-//! which are valid inputs, and on mutations of these seeds, so that the normal test run covers the
-//! targets too.
+//! `fuzz/` runs each target with libFuzzer. The normal test run covers the targets too: the test
+//! `decoders` runs each target on its seeds and on mutations of these seeds. A *seed* is a valid
+//! input.
 
 mod disk;
 mod etcd;

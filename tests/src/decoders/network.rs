@@ -32,8 +32,8 @@ fn encoded(packets: &[Packet]) -> Vec<u8> {
     encoder.copy_to_bytes(encoder.remaining()).to_vec()
 }
 
-/// Decodes the bytes twice: in one part and in two parts. Both results must be the same. Decoded
-/// packets must also stay the same when they are encoded and decoded again.
+/// Decodes the bytes twice: first all at once, and then split into two halves. Both results must be
+/// the same. Decoded packets must also stay the same when they are encoded and decoded again.
 pub(super) fn frames(data: &[u8]) {
     let (mut whole, mut packets) = (BytesMut::from(data), Vec::new());
     let outcome = Decoder::new(FRAME_BYTES_MAX).decode(&mut whole, &mut packets);
@@ -60,8 +60,8 @@ pub(super) fn frame_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Puts the bytes into a frame with a valid header. The bytes begin with the frame's kind and the
-/// length of its head.
+/// Puts the bytes into a frame with a valid header. The first three bytes give the frame's kind and
+/// the length of its *head*. The head is the part between the header and the payloads.
 pub(super) fn heads(data: &[u8]) {
     let mut source = Source::new(data);
     let kind = source.byte();
@@ -257,8 +257,9 @@ pub(super) fn raft(data: &[u8]) {
 
 fn message(source: &mut Source<'_>, action: u8) -> Message {
     let from = ReplicaId(source.number());
-    // A first byte from 1 to 7 selects `Head::Numbers`, because no protobuf field begins with such
-    // a byte. That byte is the kind of the head, and each further byte is one number.
+    // No protobuf field begins with a byte between 1 and 7, so this test uses such a first byte to
+    // select `Head::Numbers`. The first byte is then the message kind, and each further byte is one
+    // number.
     let head = match source.piece() {
         [kind @ 1..8, numbers @ ..] => Head::Numbers(
             *kind,
@@ -306,7 +307,8 @@ pub(super) fn raft_seeds() -> Vec<Vec<u8>> {
         seeds.push(seed);
     }
     seeds.push(all);
-    // The input contains a deadline, the votes of another replica, and a proposal.
+    // In this seed, the engine reaches its next deadline, gets the vote of another replica, and
+    // then gets a proposal.
     let vote = [0x08, 1, 0x10, 1, 0x32, 4, 0x08, 1, 0x10, 1];
     let mut elected = vec![0, 3, 2];
     elected.extend(piece(&vote));

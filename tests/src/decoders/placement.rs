@@ -25,8 +25,8 @@ fn sealed(data: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Decodes the bytes as a hash ring. A copy of the ring must be equal, and a lookup must find each
-/// node only once.
+/// Decodes the bytes as a hash ring. The ring must stay the same when it is encoded and decoded
+/// again. A lookup must not return the same node twice.
 pub(super) fn ring(data: &[u8]) {
     for data in [data, &sealed(data)] {
         let Ok(ring) = HashRing::<String>::decode(data) else { continue };
@@ -93,8 +93,9 @@ pub(super) fn table_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Reads several cluster descriptions from the bytes. Adapts one table to each cluster in turn, by
-/// making a plan and carrying it out. Also builds every kind of lookup structure, and a keyspace.
+/// Reads several cluster descriptions from the bytes. For each cluster, makes a plan that adapts
+/// the table to this cluster, and carries out the plan. The same table is used for all clusters.
+/// Also builds every kind of lookup structure, and a keyspace.
 pub(super) fn cluster(data: &[u8]) {
     let mut from = Source::new(data);
     let rows = [1, 2, 5, 16, 33, 64][usize::from(from.byte() % 6)];

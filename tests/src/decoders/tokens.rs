@@ -21,8 +21,8 @@ static JWT: LazyLock<Jwt> = LazyLock::new(|| {
     .expect("a secret")
 });
 
-/// Parses the bytes as a token. A simple token must print as the same bytes. A signed token must
-/// name the user for whom it was signed.
+/// Parses the bytes as a token. For a simple token, `to_string` must give the original bytes. A
+/// signed token must name the user for whom it was signed.
 pub(super) fn tokens(data: &[u8]) {
     if let Some(token) = SimpleToken::parse(data) {
         assert_eq!(token.to_string().as_bytes(), data);

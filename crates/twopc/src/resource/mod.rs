@@ -39,8 +39,9 @@ pub struct ResourceManagerConfig {
     /// Time after which a prepared participant asks the decision log for the outcome. The pause
     /// doubles after each request. Default 10 s.
     ///
-    /// If the transaction is still undecided, this request makes the log abort it. So choose a time
-    /// well above the coordinators' [`vote_timeout`](crate::CoordinatorConfig::vote_timeout).
+    /// If the transaction is still undecided when the participant asks, the decision log aborts the
+    /// transaction. So choose a time well above the coordinators'
+    /// [`vote_timeout`](crate::CoordinatorConfig::vote_timeout).
     pub resolve_after: Duration,
     /// Maximum pause between two requests to the decision log about the same transaction. Default
     /// 60 s.
@@ -52,8 +53,8 @@ pub struct ResourceManagerConfig {
     /// duplicates. Default 1,000,000.
     ///
     /// Above this limit, the participant picks the [epoch](Epoch) with the most remembered
-    /// transactions, and forgets the older half of them. From then on, it refuses every id of that
-    /// epoch up to the newest forgotten id.
+    /// transactions, and forgets the older half of these transactions. After that, it refuses the
+    /// newest forgotten transaction and all older transactions of that epoch.
     pub remembered_max: usize,
     /// Maximum number of epochs whose transactions the participant remembers. Transactions of older
     /// epochs are refused. The limit applies to each decision log, so memory use grows with the
@@ -107,7 +108,8 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
     /// Take the locks and do all work that can still be undone. Then answer with [`Input::Ready`].
-    /// If an [`Effect::Undo`] comes first, send no answer.
+    /// If an [`Effect::Undo`] for this transaction arrives before you have answered, send no
+    /// answer.
     Work {
         /// The transaction.
         txn: TxnId,
@@ -152,8 +154,8 @@ pub enum Deferred {
     Commit {
         /// The transaction.
         txn: TxnId,
-        /// The branch of the transaction that the rule chose from the votes, for example `then` or
-        /// `else`. See [`Outcome::Commit`].
+        /// The branch to carry out, for example `then` or `else`. The rule chose this branch based
+        /// on the votes. See [`Outcome::Commit`].
         path: Bytes,
     },
 }
@@ -200,7 +202,7 @@ pub enum ResourceRecord {
         epoch: Epoch,
         /// Transactions whose sequence number is lower than this number are refused.
         low: u64,
-        /// The sequence numbers of the finished transactions, from `low` on.
+        /// The sequence numbers of the finished transactions. Numbers below `low` are left out.
         finished: Vec<u64>,
         /// The sequence numbers and the answers of the finished transactions that had only this
         /// participant.
@@ -211,7 +213,7 @@ pub enum ResourceRecord {
     EpochsFrom(Epoch),
 }
 
-/// Why an input changed nothing.
+/// The reason why an input changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResourceError {
     /// The transaction is already in progress, and its answer will follow.

@@ -343,8 +343,8 @@ fn the_coordinators_own_part_is_decided_with_the_record() {
 }
 
 /// Returns a coordinator, and a transaction that waits for the log's decision. The log takes part
-/// in the transaction, and the only other participant is prepared. `decide_resend_after` is long,
-/// as in an application that reports lost requests with `Input::Undecided`.
+/// in the transaction, and the only other participant is prepared. `decide_resend_after` is long.
+/// This setting suits an application that uses `Input::Undecided` to report lost requests.
 fn last_agent() -> (Coordinator, TxnId) {
     let config =
         CoordinatorConfig { decide_resend_after: 10 * SECOND, ..CoordinatorConfig::default() };

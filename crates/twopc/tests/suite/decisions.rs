@@ -179,9 +179,8 @@ fn requests_beyond_the_limits_are_refused() {
     assert!(decisions.open(b"one").is_ok(), "a restarted owner replaces its earlier epoch");
 }
 
-/// A restarted coordinator gets a new epoch, which ends its previous epoch. The log then lists the
-/// previous epoch's unfinished commits for every coordinator, so that any coordinator can finish
-/// them.
+/// A restarted coordinator gets a new epoch, which ends its previous epoch. Any coordinator can
+/// then get the unfinished commits of the previous epoch from the log, and finish them.
 #[test]
 fn a_restarted_owner_gets_an_epoch_although_the_log_is_full() {
     let mut decisions = Decisions::new(DecisionsConfig {
@@ -284,8 +283,9 @@ fn replayed_records_restore_the_same_state() {
             assert_eq!(short, log.decisions, "after {step} steps");
         }
     }
-    // The original log removes some decisions without writing a record. So the replayed log may
-    // have extra decisions. But it must have every commit of the original log.
+    // Replay all records that `log` has ever written. `log` removes some decisions without writing
+    // a record, so `whole` may have extra decisions. But `whole` must have every commit that `log`
+    // has.
     let mut whole = Decisions::new(DecisionsConfig::default());
     log.disk.iter().for_each(|record| whole.replay(record));
     for sequence in 1..200 {

@@ -49,8 +49,9 @@ fn a_first_attempt_gets_all_locks_or_is_refused() {
     assert!(table.is_empty() && table == LockTable::new(1_000, 100).after(3), "no cut is left");
 }
 
-/// Two tables are equal only if their transaction counters are equal too. So before a test compares
-/// a new table with a used one, it advances the new table's counter with empty transactions.
+/// Two tables are equal only if their transaction counters are equal too. This trait runs empty
+/// transactions to advance the counter of a new table. A test can then compare the new table with a
+/// used one.
 trait After {
     fn after(self, transactions: u64) -> Self;
 }
@@ -176,9 +177,10 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
             random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((random >> 33) % below) as u8
     };
-    // The first key is empty, because the table treats this key specially.
+    // Key number 0 is the empty key, because the table treats the empty key as a special case.
     let key = |at: u8| if at == 0 { Bytes::new() } else { Bytes::copy_from_slice(&[at]) };
-    // The table works differently while it has no lock for a range, so some runs have few of them.
+    // The table works differently while it contains no range locks. To test this case too, some
+    // runs use only a few range locks.
     for (keys, one_range_in) in [(4, 4), (12, 4), (60, 4), (4, 40), (12, 40)] {
         let (mut table, mut dumb, mut granted) = (table(), Dumb::default(), Vec::new());
         let mut accepted = 0;
