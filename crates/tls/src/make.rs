@@ -23,8 +23,8 @@ pub struct Subject {
     pub common_name: String,
     /// Host names and IP addresses.
     pub hosts: Vec<String>,
-    /// The start and the end of the certificate's validity, in days from now. A negative number is
-    /// in the past.
+    /// The start and the end of the certificate's validity, in days from now. A negative number
+    /// means a day in the past.
     pub days: Range<i64>,
 }
 

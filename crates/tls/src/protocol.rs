@@ -123,8 +123,8 @@ impl Protocol {
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = ring::default_provider();
         // Leave out the curve P-384. A `rustls` server would prefer it, even if the client has
-        // already sent a key for X25519. The handshake would then need another round trip and
-        // several times the CPU time.
+        // already sent a key for X25519. The handshake would then need another round trip, and its
+        // CPU cost would be several times higher.
         provider.kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
         if let Some(suites) = &self.suites {
             provider

@@ -6,8 +6,8 @@
 //! The module logs the reason once.
 //!
 //! To detect a change, the module compares the contents of the files. Modification times are not
-//! reliable: a copied file can keep its old time, and Kubernetes only swaps a symbolic link to the
-//! directory.
+//! reliable. A copied file can keep its old time. Kubernetes does not even modify the files: it
+//! replaces a symbolic link to their directory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,8 +33,9 @@ pub(crate) struct Reloading<T> {
 struct State<T> {
     in_use: Arc<T>,
     contents: Contents,
-    /// When the configuration must be rebuilt: the next time that a certificate becomes valid or
-    /// expires. The configuration contains only the authorities that were valid at the last build.
+    /// The next time at which a certificate becomes valid or expires. The configuration must be
+    /// rebuilt at this time, because it trusts only the authorities that were valid at the last
+    /// build.
     due: Option<SystemTime>,
     checked: Instant,
     /// The last problem that was logged. `None` if the current files can be used.

@@ -24,8 +24,8 @@ pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 pub struct Server(Arc<Reloading<ServerConfig>>);
 
 impl Server {
-    /// Reads the files that the settings name. `protocols` are the application protocols that a
-    /// client can choose from, with the preferred protocol first.
+    /// Reads the files whose paths are in `settings`. `protocols` are the application protocols
+    /// that a client can choose from, with the preferred protocol first.
     ///
     /// # Errors
     /// Fails if the files cannot be used.

@@ -37,7 +37,7 @@ impl fmt::Debug for Made {
     }
 }
 
-/// Which certificates of the other side are accepted.
+/// The conditions that the other side's certificate must meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     /// The PEM file of the trusted authorities. Default: the authorities that the operating system

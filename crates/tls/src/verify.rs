@@ -4,8 +4,9 @@
 //! allowed names. Like Go, it also accepts a certificate that is itself in the file of trusted
 //! authorities, for example a self-signed certificate from `openssl req -x509`.
 //!
-//! The library treats every root certificate as an authority. So this module gives a certificate to
-//! the library as a root only if the certificate may sign other certificates and is valid now.
+//! The library treats every root certificate as an authority. So this module uses a certificate
+//! from the file as a root only if it is valid now and may sign other certificates. `Checks::new`
+//! handles the special case of a file without such a certificate.
 
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ struct Checks {
 }
 
 impl Checks {
-    /// Reads the trusted authorities from the file. If the settings name no file, reads the
+    /// Reads the trusted authorities from the file. If the settings specify no file, reads the
     /// operating system's list.
     fn new(contents: &Contents, trust: &Trust) -> Result<(RootCertStore, Self), TlsError> {
         let mut roots = RootCertStore::empty();
@@ -108,9 +109,9 @@ impl Checks {
         if self.revoked.has_any(std::iter::once(own).chain(issuers)) {
             return Err(CertificateError::Revoked.into());
         }
-        // `NotValidForName` means that the certificate has none of the allowed names. This cannot
-        // be confused with a wrong host: for that, `rustls` uses another error, which contains the
-        // host.
+        // Here, `NotValidForName` means that the certificate has none of the allowed names. The
+        // error has no other meaning, because `rustls` reports a wrong host with
+        // `NotValidForNameContext`.
         if self.is_allowed(own) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
     }
 

@@ -67,7 +67,7 @@ impl Office {
 }
 
 /// Connects a client to a server, and sends a byte in both directions. Returns the common name that
-/// the server found, or the errors of both sides.
+/// the server found in the client's certificate. After a failure, returns the errors of both sides.
 async fn shake(server: &Server, client: &Client) -> Result<Option<String>, [String; 2]> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

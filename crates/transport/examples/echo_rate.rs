@@ -1,5 +1,5 @@
-//! Measures how many packets per second travel to another node and back over loopback TCP, and the
-//! CPU time per packet.
+//! Measures how many packets per second travel to another node and back over loopback TCP. Also
+//! measures the CPU time per packet.
 //!
 //! `cargo run --release -p conclave-transport --example echo_rate`
 //!

@@ -12,8 +12,9 @@
 //! A frame of an unknown kind is skipped and counted, because a newer peer can know more kinds. Any
 //! other invalid frame ends the connection, because the bytes after it cannot be trusted.
 //!
-//! The encoder copies a payload only if it has at most [`INLINE_BYTES_MAX`] bytes. Longer payloads
-//! stay separate chunks: the [`Encoder`] is a [`Buf`] of many chunks for a vectored write.
+//! The encoder copies a payload only if it has at most [`INLINE_BYTES_MAX`] bytes. The [`Encoder`]
+//! is a [`Buf`] of many chunks for a vectored write, and each longer payload becomes a separate
+//! chunk.
 //!
 //! The decoder copies the payloads of a frame if they total at most [`INLINE_BYTES_MAX`] bytes.
 //! Without the copy, a few bytes would keep a whole receive buffer alive and prevent its reuse. If
@@ -38,8 +39,9 @@ pub const HEADER_BYTES: usize = 16;
 /// Maximum length of a frame's head in bytes. The head contains the packet's fields without the
 /// payloads. The limit also bounds the memory that the decoder allocates.
 ///
-/// The head of a consensus message of up to 4 MiB always fits. The reason is that each entry adds
-/// at least 64 bytes to the size of the message, but at most 64 bytes to the head.
+/// If a consensus message has at most 4 MiB, its head is always within this limit. The reason is
+/// that each entry adds at least 64 bytes to the size of the message, but at most 64 bytes to the
+/// head.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
 /// When the length of a frame is checked, each *element* counts as at least this many bytes. An
 /// element is an entry, a proposal or the id of a proposal. The encoding of an element can be
@@ -139,7 +141,7 @@ pub struct Encoder {
     remaining: usize,
     forward: ForwardHead,
     /// The initial state of a checksum. The encoder clones this state for each frame. A clone is
-    /// cheaper than a new `Hasher`, which checks the features of the processor.
+    /// cheaper than `Hasher::new`, because `new` checks the features of the processor.
     crc: Hasher,
 }
 

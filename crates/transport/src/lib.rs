@@ -72,7 +72,7 @@ impl fmt::Display for ClusterId {
 }
 
 /// Sends packets to other nodes. As on any network, packets can be lost, and the sender gets no
-/// error. The packets of one lane that do arrive are complete and in order.
+/// error. If a packet arrives, it is complete. Within one lane, packets arrive in order.
 pub trait Transport: Send + Sync + fmt::Debug {
     /// Queues packets for a node, in order, and leaves `packets` empty. Never waits. Packets that
     /// do not fit into the queue are dropped and counted.

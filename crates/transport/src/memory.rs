@@ -60,8 +60,8 @@ struct State {
 struct Route {
     queue: Queue,
     counters: LaneCounters,
-    /// Packets in transit with their delivery time, if the link has a delay. The delivery times
-    /// never decrease.
+    /// The packets in transit, and their delivery times. Packets wait here if the link has a delay.
+    /// The delivery times never decrease.
     under_way: VecDeque<(Instant, Vec<Packet>)>,
     under_way_packets: usize,
 }

@@ -99,8 +99,8 @@ pub struct SnapshotPrefix {
     pub slot: u64,
     /// The number of pieces.
     pub pieces: u64,
-    /// A digest of the pieces, in order. The hash function gets the length of each piece, and then
-    /// its bytes. Zero if there are no pieces.
+    /// A digest of the pieces, in order. Zero if there are no pieces. For each piece, the hash
+    /// function gets the length and then the bytes.
     pub digest: u128,
 }
 
@@ -137,8 +137,8 @@ impl Packet {
         }
     }
 
-    /// The size with which this packet counts towards the byte limit of a queue: the payloads, plus
-    /// an estimate for the other fields.
+    /// The size of the payloads, plus an estimate for the other fields. A queue counts this size
+    /// towards its byte limit.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let body = match self {

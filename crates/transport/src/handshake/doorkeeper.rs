@@ -12,8 +12,8 @@ use crate::{ClusterId, Stream};
 /// version, because the transport does that.
 pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     /// Whether `node` still has the same data directory as before. `incarnation` is the id of the
-    /// node's current data directory, or zero if the node sent no id. If no id is stored for the
-    /// node yet, stores this id durably and returns true.
+    /// node's current data directory, or zero if the node sent no id. If no id is stored for `node`
+    /// yet, this method stores `incarnation` durably and returns true.
     ///
     /// A node stores its promises, such as votes, in its data directory. A node that returns with
     /// another directory could break its promises, so it must be refused. Both nodes of a
@@ -24,9 +24,9 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     /// tries again.
     fn recognises(&self, node: NodeId, incarnation: u64) -> io::Result<bool>;
 
-    /// Whether this node answers a connection from `node`, a node of the same cluster. If the
-    /// result is false, the transport closes the connection without an answer. This check comes
-    /// before [`recognises`](Self::recognises).
+    /// Whether this node answers a connection from `node`. Both nodes belong to the same cluster.
+    /// If the result is false, the transport closes the connection without an answer. This check
+    /// comes before [`recognises`](Self::recognises).
     fn admits(&self, _node: NodeId) -> bool {
         true
     }
@@ -64,8 +64,8 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     /// might not belong to the cluster.
     fn knows_otherwise(&self, node: NodeId, incarnation: u64) -> bool;
 
-    /// The information about the cluster that this node sends to a node that asks for it. At most 4
-    /// MiB. The application chooses the encoding.
+    /// General information about the cluster, at most 4 MiB. This node sends the information in
+    /// reply to an enquiry. The application chooses the encoding.
     fn about(&self) -> bytes::Bytes;
 
     /// Answers a question from a node that knows the cluster's id. The answer has at most 4 MiB.
@@ -76,8 +76,9 @@ pub trait Doorkeeper: Send + Sync + std::fmt::Debug {
     }
 
     /// Serves a [tunnel](crate::TcpTransport::tunnel) that `node` has opened. The connection closes
-    /// when the returned future ends. The transport drops the future when the transport stops or
-    /// the node is [removed](crate::TcpTransport::remove_peer). The default closes the connection.
+    /// when the returned future ends. The future is dropped when the transport stops, or when
+    /// `node` is [removed](crate::TcpTransport::remove_peer). By default, this method closes the
+    /// connection.
     fn serve_tunnel(&self, _node: NodeId, _stream: Box<dyn Stream>) -> TunnelFuture<'_> {
         Box::pin(std::future::ready(()))
     }

@@ -29,12 +29,12 @@ pub struct Enquiry {
     pub node: NodeId,
     /// The cluster of the enquiring node.
     pub cluster: ClusterId,
-    /// The id of the asking node's data directory. The receiver refuses the enquiry if it has
-    /// stored a different id for this node.
+    /// The id of the enquiring node's data directory. If the receiver has stored a different id for
+    /// the enquiring node, it refuses the enquiry.
     pub incarnation: u64,
     /// A question for the other node's [doorkeeper](crate::Doorkeeper::answer). At most 512 bytes.
-    /// The other node answers a question only if `cluster` is the id of its cluster. Without a
-    /// question, the reply is [general information](crate::Doorkeeper::about).
+    /// The other node answers a question only if it belongs to `cluster`. Without a question, the
+    /// reply is [general information](crate::Doorkeeper::about).
     pub question: bytes::Bytes,
 }
 

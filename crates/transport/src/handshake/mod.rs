@@ -23,8 +23,8 @@
 //!
 //! The dialing node also sends its own addresses. The receiver uses these addresses if it cannot
 //! reach the dialing node at any configured address. This happens if the dialing node has moved to
-//! another address, or if the receiver was offline for a long time and does not know a new leader
-//! yet.
+//! another address. It also happens if the dialing node is a new leader that joined while the
+//! receiver was offline.
 //!
 //! The layout of a word never changes. The messages are encoded with protobuf, so later versions
 //! can add fields. Both nodes check the cluster and the node id, because another machine may have
@@ -217,8 +217,8 @@ async fn judge(
 ) -> Result<(), HandshakeError> {
     let from = NodeId(hello.from);
     let theirs = (hello.version_min, hello.version_max);
-    // Before a new node joins this cluster, it asks for information about the cluster. It does not
-    // know the cluster's id yet. So check only its protocol versions.
+    // Before a new node joins this cluster, it asks for information about the cluster. The new node
+    // does not know the cluster's id yet. So check its protocol versions, but not its cluster.
     let has_no_cluster = hello.enquires && hello.cluster == 0 && hello.question.is_empty();
     if has_no_cluster {
         check_versions(own, theirs)?;
