@@ -59,15 +59,15 @@ impl Engine {
         self == Self::Raft
     }
 
-    /// Whether a configuration already applies to the slot of the entry that contains it. If false,
-    /// the configuration applies only to later slots.
+    /// Whether a configuration in the log already applies to its own slot. If false, the
+    /// configuration applies only to later slots.
     pub(crate) fn governs_itself(self) -> bool {
         self == Self::Raft
     }
 
     /// Whether a group may still need its removed replicas after the new configuration is chosen.
-    /// If so, the group needs these replicas until a core reports the new configuration as
-    /// committed.
+    /// If so, the group needs these replicas until the change is settled. A core reports a settled
+    /// change with an effect that is marked as committed.
     pub(crate) fn replaces_config_on_commit(self) -> bool {
         self == Self::Paxos
     }
@@ -102,8 +102,8 @@ impl Engine {
         })
     }
 
-    /// Creates a consensus core with the default settings, for the [explorer](crate::explore),
-    /// which tries all schedules of a small group. The explorer can clone this core.
+    /// Creates a core that has the default settings and that the [explorer](crate::explore) can
+    /// clone. The explorer tries all orders of events in a small group.
     pub(crate) fn explored(self, boot: Boot, timing: Timing) -> Result<Box<dyn Core>, String> {
         let settings = Settings { timing, ..Settings::default() };
         Ok(match self {

@@ -15,7 +15,7 @@ pub struct WatchedRevisions {
 
 impl WatchedRevisions {
     /// Checks the changes of one revision that a watch of `store` has received. `expected` is the
-    /// revision after the last one that this watch has received.
+    /// revision that this watch must receive next: its previous revision plus one.
     ///
     /// # Errors
     /// If the watch has missed or repeated a revision, or if another watch got different changes

@@ -121,12 +121,12 @@ struct Account<'a> {
     began: usize,
     /// The index of the first change that the current stream has not sent.
     at: usize,
-    /// An index in `changes`: the client has received all requested changes before it, on any of
-    /// the watch's streams. If a revision has arrived only in part, the index points to that
-    /// revision's first change. `None` until the first stream starts.
+    /// The client has received all requested changes before this index in `changes`. The changes
+    /// may have arrived on different streams of the watch. If a revision has arrived only in part,
+    /// the index points to that revision's first change. `None` until the first stream starts.
     whole: Option<usize>,
-    /// If the last response was a fragment, this is its incomplete revision. The next response must
-    /// continue this revision.
+    /// The revision that the last response left incomplete, if that response was a fragment. The
+    /// next response must continue this revision.
     open: Option<i64>,
 }
 

@@ -1,6 +1,6 @@
-//! Checks for anomalies, which are results of transactions that no serial order explains. Three
-//! checkers examine each transaction as soon as it is answered. The library `adya` examines the
-//! whole history.
+//! Checks the results of transactions for anomalies. An anomaly is a result that no serial order of
+//! the transactions explains. Three checkers examine each transaction as soon as it is answered.
+//! The library `adya` examines the whole history.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -43,8 +43,8 @@ pub struct LongFork {
 }
 
 impl LongFork {
-    /// Checks a read of a group. `written` has one bit for each key of the group: 1 if the reader
-    /// found a value.
+    /// Checks the result of reading one group of keys. `written` has one bit for each key of the
+    /// group: 1 if the reader found a value.
     ///
     /// # Errors
     /// If this reader and an earlier one each saw a write that the other did not see.
@@ -99,7 +99,7 @@ pub struct Appends {
 /// The outcome of a transaction in the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The transaction committed. The value contains the lists that it read.
+    /// The transaction committed. The field contains the lists that the transaction has read.
     Read(Vec<Vec<i64>>),
     /// The transaction had no effect.
     Nothing,
@@ -124,7 +124,7 @@ impl Appends {
     }
 
     /// Records the start of a transaction that first reads keys and then appends to keys. Returns
-    /// the index of this record.
+    /// the index of the new record in the history.
     pub fn begins(&mut self, process: i64, reads: &[u32], appends: &[(u32, i64)]) -> usize {
         let mut value = Vec::with_capacity(reads.len() + appends.len());
         for key in reads {

@@ -39,8 +39,9 @@ pub type Who = ParticipantSet;
 pub struct Fate {
     /// The participants.
     members: ParticipantSet,
-    /// The participants that must all commit if the transaction commits, even if a condition fails
-    /// and nothing changes. A read-only participant is included only in two cases:
+    /// If the transaction commits, all of these participants must commit. They must also commit if
+    /// a condition fails and the transaction changes nothing. A read-only participant is included
+    /// only in two cases:
     ///
     /// * It is the *last agent*: the decision log, which executes its own part of the transaction.
     /// * It is the only participant of the transaction.
@@ -83,7 +84,8 @@ impl Audit {
     ///
     /// * This participant has already committed.
     /// * Another participant committed with a different `path`.
-    /// * A participant has not promised to commit.
+    /// * The transaction has several participants, and one of them has not promised to commit. The
+    ///   decision log needs no promise.
     /// * The client was told that the transaction was aborted.
     pub fn committed(
         &mut self,

@@ -23,7 +23,8 @@ use crate::check::Violation;
 pub enum Endpoint {
     /// A coordinator: its number, and the number of its process. Process numbers start at 1 and
     /// increase with each restart. The coordinator drops any answer from the log that is not
-    /// addressed to its current process. So an answer to process 0 is always dropped.
+    /// addressed to its current process. No real process has the number 0, so an answer to process
+    /// 0 is always dropped.
     Coordinator(u8, u32),
     /// The participant with this number.
     Shard(u8),
@@ -300,7 +301,8 @@ impl Cluster {
         }
     }
 
-    /// Makes the oldest `writes` pending writes of a process durable.
+    /// Syncs the oldest pending writes of a process. `writes` is the maximum number of writes to
+    /// sync.
     ///
     /// # Errors
     /// If an invariant is violated.

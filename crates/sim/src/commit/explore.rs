@@ -11,9 +11,10 @@
 //!
 //! Packet loss needs no step of its own, because a lost packet is a packet that never arrives.
 //!
-//! From some states ([`Bounds::rest_every`]), the explorer also runs all remaining work to
-//! completion. Afterwards, every process must have released its locks and finished its
-//! transactions. Every transaction must have committed completely or not at all.
+//! The explorer also selects some states, according to [`Bounds::rest_every`]. From each selected
+//! state, it runs all remaining work to completion. Afterwards, every process must have released
+//! its locks and finished its transactions. Every transaction must have committed completely or not
+//! at all.
 //!
 //! # How time is eliminated
 //!
@@ -60,7 +61,8 @@ pub struct Bounds {
     /// process still runs.
     pub usurpers: u8,
     /// The explorer selects about one in `rest_every` states. From each selected state, it runs all
-    /// remaining work to completion and checks the result. 1 selects every state.
+    /// remaining work to completion and checks the result. If the value is 1, the explorer selects
+    /// every state.
     pub rest_every: u64,
     /// The number of states after which the exploration stops, even if it is incomplete.
     pub states_max: usize,
@@ -354,8 +356,9 @@ pub fn explore(shards: usize, plans: &[Plan], bounds: Bounds) -> Report {
         Cluster::new(settings(), 1, vec![Data::new(); shards], Data::new(), &mut happened);
     let mut start = State { cluster, in_flight: BTreeMap::new(), spent: Spent::default() };
     start.take(happened);
-    // Run every step that is possible before a transaction starts. These steps give the
-    // coordinator its *epoch*, which is the permission to record decisions.
+    // Before the transactions start, run steps without faults or timeouts until no such step is
+    // left. These steps give the coordinator its *epoch*, which is the permission to record
+    // decisions.
     while let Some(step) = start
         .steps(&Bounds {
             crashes: 0,

@@ -23,7 +23,8 @@ pub enum Question {
     /// Asks for the outcome of a transaction.
     Resolve(TxnId),
     /// Reports that all participants have completed the listed transactions. The second field is
-    /// the epoch's [floor](Proposal::floor): the log refuses to commit older transactions.
+    /// the epoch's [floor](Proposal::floor). The log refuses to commit the epoch's transactions
+    /// below the floor.
     Forget(Vec<TxnId>, TxnId),
     /// Asks for the unfinished commits of the given epoch and of all epochs that have ended. A
     /// commit is *unfinished* until a `Forget` reports that all participants have completed it. The
@@ -70,8 +71,8 @@ pub struct Ledger<A> {
     disk: (Data, Vec<Written>),
 }
 
-/// Number of records in the write-ahead log that triggers a checkpoint. The checkpoint replaces the
-/// records.
+/// The decision log makes a checkpoint when its write-ahead log has at least this number of
+/// records. The checkpoint replaces the records.
 const CHECKPOINT_RECORDS: usize = 5_000;
 
 /// Maximum number of unfinished commits in one answer.
@@ -154,7 +155,7 @@ impl<A: Clone> Ledger<A> {
         self.answer_early(answered);
     }
 
-    /// Makes pending writes durable, the oldest first. `writes` is their maximum number. Appends
+    /// Syncs the oldest pending writes. `writes` is the maximum number of writes to sync. Appends
     /// the answers that waited for these writes to `answered`.
     pub fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {
         for (written, answer) in self.unsynced.drain(..writes.min(self.unsynced.len())) {

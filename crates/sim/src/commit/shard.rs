@@ -195,8 +195,8 @@ struct Disk {
     log: Vec<ResourceRecord>,
 }
 
-/// Number of records in the participant's log that triggers a checkpoint. The checkpoint replaces
-/// the records.
+/// The participant makes a checkpoint when its log has at least this number of records. The
+/// checkpoint replaces the records.
 const CHECKPOINT_RECORDS: usize = 2_000;
 
 /// A participant with its disk.
@@ -269,8 +269,8 @@ impl Shard {
         }
     }
 
-    /// Makes the oldest `writes` pending writes durable, and executes the actions that waited for
-    /// them.
+    /// Syncs the oldest pending writes, and executes the actions that waited for them. `writes` is
+    /// the maximum number of writes to sync.
     pub fn sync(&mut self, now: Duration, writes: usize, said: &mut Vec<Said>) {
         for (record, then) in
             self.unsynced.drain(..writes.min(self.unsynced.len())).collect::<Vec<_>>()

@@ -28,8 +28,8 @@ const HOT_KEYS: u32 = 6;
 const HOT_FOR: u32 = 150;
 /// Number of keys in each group of the [`LongFork`] workload. No key is written twice.
 const GROUP: u32 = 4;
-/// Maximum number of consecutive lock conflicts of a client. After that, the client's next
-/// transaction waits for its locks.
+/// Maximum number of consecutive lock conflicts of a client. When a client reaches this number, its
+/// next transaction waits for locks that other transactions hold.
 const REFUSALS_MAX: u32 = 3;
 
 /// The request of a client.
@@ -71,8 +71,8 @@ pub(super) struct Clients {
     append_transactions: u32,
     fork: u32,
     pair: u32,
-    /// The most recently generated transaction, while it waits for a coordinator to accept or
-    /// refuse it.
+    /// The most recently generated transaction. It stays here until a coordinator accepts or
+    /// refuses it.
     drafted: Option<(u32, Asked)>,
 }
 
@@ -299,8 +299,8 @@ impl Clients {
         (Asked::ForkWrite, self.plan([(key, Op::Append(key, 1))]).0)
     }
 
-    /// Reads all keys of one group: either the group to which clients are currently writing, or the
-    /// previous group.
+    /// Reads one whole group of keys for the `LongFork` check. This is either the group to which
+    /// clients are currently writing, or the previous group.
     fn read_fork(&mut self) -> (Asked, Plan) {
         let group = ((self.fork + 1) / GROUP).saturating_sub(self.rng.below(2) as u32);
         let keys = (0..GROUP).map(|place| FORKS + group * GROUP + place);

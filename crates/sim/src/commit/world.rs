@@ -438,7 +438,8 @@ impl World {
             }
             if self.rng.chance(self.faults.doubled_ppm) {
                 self.outcome.disturbed += 1;
-                // The duplicate arrives soon, or long after its transaction has ended.
+                // The duplicate has either a short delay, or a delay that can last far beyond the
+                // end of its transaction.
                 let pause = *self.rng.pick(&[self.delay, self.faults.late]);
                 let again = at + self.rng.below(pause);
                 self.late_until = self.late_until.max(again);

@@ -9,9 +9,9 @@
 //! wrong place. Reads return the written data until the next power cut. After the power cut, the
 //! damage is visible, but only in *damageable* sectors.
 //!
-//! A synced sector becomes damageable when a later sync writes other data of the file. The
-//! simulation never damages the data of the last sync, because a log would mistake that damage for
-//! a *torn tail* (a write that a power cut left incomplete).
+//! A synced sector becomes damageable when a later sync writes other sectors of the same file. The
+//! simulation never damages the data of the last sync. A log would mistake such damage for a *torn
+//! tail*, which is a write that a power cut left incomplete.
 
 use std::collections::BTreeMap;
 
@@ -76,8 +76,8 @@ pub(super) struct Image {
     /// The versions of each sector that was written since the last sync. The first version is the
     /// durable one and has the operation number 0.
     dirty: BTreeMap<u64, Vec<Version>>,
-    /// The lengths of the file since the last sync. The first is the durable length and has the
-    /// operation number 0. Empty if the length has not changed.
+    /// All lengths that the file has had since the last sync. The first element is the durable
+    /// length and has the operation number 0. Empty if the length has not changed.
     lengths: Vec<(OpNumber, usize)>,
     /// The sectors that a failed sync marked as clean but did not write, each with its old durable
     /// content.
@@ -207,16 +207,17 @@ impl Image {
         self.lengths.clear();
     }
 
-    /// Simulates a failed sync. The kernel marks the pages as clean, so a later successful sync
-    /// does not write them. The loss becomes visible only at the next power cut.
+    /// Simulates a failed sync. After such a failure, a kernel marks the unwritten pages as clean,
+    /// so a later successful sync does not write them. The loss becomes visible only at the next
+    /// power cut.
     pub(super) fn fail_sync(&mut self) {
         for (sector, mut versions) in std::mem::take(&mut self.dirty) {
             self.forsaken.insert(sector, versions.swap_remove(0));
         }
     }
 
-    /// Saves the durable version of a sector before its first change since the last sync. Call this
-    /// before each change of a sector.
+    /// Saves the durable version of a sector. Does nothing if the sector has already changed since
+    /// the last sync. Call this before each change of a sector.
     fn save_durable_version(&mut self, sector: u64) {
         if !self.dirty.contains_key(&sector) {
             let live = |image: &Self| Version { op: 0, bytes: image.sector(sector) };

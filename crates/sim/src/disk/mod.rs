@@ -71,8 +71,9 @@ struct State {
     syncs_to_failure: Option<u64>,
     /// Whether a sync failed in this boot.
     sync_failed: bool,
-    /// A scheduled lie: the disk will confirm a write that it does not store correctly. The number
-    /// selects the write (1 is the next write). The [`Lie`] says what really happens to the data.
+    /// A scheduled lie: the disk will confirm a write that it does not store correctly. The `u64`
+    /// selects the write, counted from now on: 1 is the next write. The [`Lie`] says what really
+    /// happens to the data.
     lie_after: Option<(u64, Lie)>,
     /// Whether a flipped bit or a falsely confirmed write has damaged durable data.
     damaged: bool,
@@ -284,8 +285,8 @@ impl SimDisk {
 
 impl State {
     /// Starts an operation that changes the disk, and returns its number. If a power cut is
-    /// scheduled for this operation, the disk is dead from now on, and [`ended`](Self::ended)
-    /// returns an error.
+    /// scheduled for this operation, the method sets `dead`, so that [`ended`](Self::ended) returns
+    /// an error.
     fn begin(&mut self) -> OpNumber {
         self.ops += 1;
         if self.cut_at.is_some_and(|at| self.ops >= at) {
