@@ -195,8 +195,8 @@ fn led_by(
         if world.leader() == Some(leader) {
             let nodes: Vec<u64> = (1..=NODES).collect();
             world.must_write(&nodes, election, 2, "before anything was lost")?;
-            // The delay is random, so that the time between the last heartbeat and the start of the
-            // fault differs between seeds.
+            // Wait for a random time, so that each seed starts the fault at a different time after
+            // the last heartbeat.
             let moment = world.context.rng.below(election);
             world.run_until(world.context.now + election + moment)?;
             return Ok((world, election));
@@ -212,7 +212,7 @@ fn isolate(world: &mut World, node: u64) {
     world.context.net.cut_links(links, SimTime::MAX);
 }
 
-/// Cuts all links except `links`, in both directions.
+/// Keeps only the given `links`. Cuts all other links in both directions.
 fn leave(world: &mut World, links: &[(u64, u64)]) {
     let all = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to)));
     let is_left = |from: u64, to: u64| from == to || links.contains(&(from.min(to), from.max(to)));

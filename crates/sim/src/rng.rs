@@ -75,8 +75,8 @@ impl Rng {
         &from[self.index(from.len())]
     }
 
-    /// A random interval with the mean `mean`, never 0. The distribution of the intervals is nearly
-    /// exponential. No interval is longer than eight times the mean.
+    /// A random interval that is never 0. The average interval is `mean`. The distribution of the
+    /// intervals is nearly exponential. No interval is longer than eight times the mean.
     pub fn interval(&mut self, mean: u64) -> u64 {
         // Avoid floating-point logarithms, because their rounding can differ between machines.
         // Instead, add up random steps, and stop after each step with a probability of 1/2. The sum

@@ -1,12 +1,14 @@
 //! Runs a seed, from the first boot to the final checks. A run has these phases:
 //!
-//! 1. *Safety*: the load and the faults run. Some checkers already work during this phase.
+//! 1. *Safety*: clients send requests while faults happen. Some checkers are already active in this
+//!    phase.
 //! 2. *Repair*: the faults end.
 //! 3. *Room*: this phase runs only if the store has a quota or clients have raised alarms. An
 //!    operator empties the store and ends the clients' alarms. If the quota has caused an alarm,
 //!    that alarm must then end within a time limit.
-//! 4. *Liveness*: a write through every node is acknowledged within [`LIVENESS_ELECTIONS`] election
-//!    timeouts. If a node lacks entries, its time limit starts when the node has caught up.
+//! 4. *Liveness*: each node receives a write, and must acknowledge it within [`LIVENESS_ELECTIONS`]
+//!    election timeouts. If a node lacks entries, its time limit starts when the node has caught
+//!    up.
 //! 5. *Drills*: one fault happens while a majority is healthy, and the healthy nodes must continue.
 //!    If leaders use leases for reads, further drills cut the leader off from the other nodes.
 //! 6. *Durability*: all nodes lose power at the same time. Afterwards each node must hold exactly
@@ -17,9 +19,9 @@
 //! Each seed runs these phases in two separate clusters:
 //!
 //! * In the first cluster, clients read and write keys.
-//! * In the second cluster, most clients have sessions. The phase with faults is shorter, and there
-//!   are no drills. Instead, the run checks that leases end in time after the repair, even if the
-//!   leader changes.
+//! * In the second cluster, most clients have *sessions*: they hold leases and take locks. The
+//!   phase with faults is shorter, and there are no drills. Instead, the run checks that leases end
+//!   in time after the repair, even if the leader changes.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -101,8 +103,8 @@ pub struct Plan {
     /// nodes. A *drill* is a single fault while a majority is healthy.
     ///
     /// `cargo xtask mutants` uses calm runs to check that a mutant is detected only under faults.
-    /// The `DurableLog` checker can detect a mutant even without faults, so calm runs switch it
-    /// off.
+    /// Calm runs switch off the `DurableLog` checker, because it can detect a mutant even without
+    /// faults.
     pub calm: bool,
     /// The maximum clock drift, in parts per million, that leaders assume when they use leases. The
     /// simulated clocks drift by up to 10 %, even if this value is lower.
@@ -205,8 +207,8 @@ pub fn run_twice(plan: &Plan) -> Report {
 fn phases(plan: &Plan, seen: &mut Report) -> Result<(), Violation> {
     let is_wanted = |load: &Load| match plan.load {
         Some(only) => only == *load,
-        // `lease_bound_ppm` affects only reads under a leader lease. So if it is set, skip the
-        // cluster with sessions.
+        // A plan with `lease_bound_ppm` tests only reads under a leader lease. Such a plan skips
+        // the cluster with sessions.
         None => plan.lease_bound_ppm.is_none() || *load == Load::Keys,
     };
     Load::ALL.into_iter().filter(is_wanted).try_for_each(|load| in_world(plan, load, seen))

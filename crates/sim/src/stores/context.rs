@@ -74,9 +74,9 @@ pub(super) struct Asker {
 pub(super) enum Wish {
     /// Creates a store with this name.
     Create(&'static str),
-    /// Deletes the store whose replicas form this group.
+    /// Deletes the store with this group id.
     Delete(GroupId),
-    /// Restores the deleted store whose replicas form this group.
+    /// Restores the deleted store with this group id.
     Restore(GroupId),
     /// Starts or ends the drain of the given node. While a node drains, its replicas move to other
     /// nodes.
@@ -107,7 +107,7 @@ pub(super) enum NodeEvent {
     OpenCatalog,
     /// For each group that has changed, the node checks whether it must start or destroy a replica.
     Tend,
-    /// This node's replica was removed from the group, and the other replicas no longer need it.
+    /// This node's replica was removed from the group, and the group no longer needs this replica.
     Released(GroupId),
     /// The node has finished an action for this group (see `Act`). The node checks whether the
     /// group needs another action.
@@ -204,7 +204,8 @@ pub(super) struct Context {
     pub(super) values: u64,
     /// Whether clients run transactions over several stores.
     pub(super) has_transactions: bool,
-    /// The replica counts that operators choose from for a store. 0 means the default count.
+    /// Operators choose a store's number of replicas from this list. The value 0 means the default
+    /// number.
     pub(super) replica_counts: &'static [u32],
 }
 

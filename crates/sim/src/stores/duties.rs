@@ -1,7 +1,8 @@
 //! Simulates the duties of leaders:
 //!
 //! * The leader of a store changes the membership of its group.
-//! * The leader of a deleted store *seals* the store, so that it refuses the commands of clients.
+//! * The leader of a deleted store *seals* the store. A sealed store refuses the commands of
+//!   clients.
 //! * The catalog's leader keeps the lists of nodes and stores up to date.
 //!
 //! On a real node, the modules `leading` and `members` in `node::stores` have these duties.
@@ -174,9 +175,9 @@ impl Node {
         self.propose(context, Proposed { group: CATALOG, payload, until, task })
     }
 
-    /// Updates this node's view of the cluster's members. The view may still be out of date
-    /// afterwards: it advances to a random version of the member list, between the version that the
-    /// node knows and the newest version.
+    /// Updates this node's view of the cluster's members. The node picks a random version of the
+    /// member list, between its current version and the newest one. So the view may still be out of
+    /// date afterwards.
     pub(super) fn learn(&mut self, context: &mut Context) {
         let newest = context.members.newest();
         self.known = self.rng.between(self.known as u64, newest as u64) as usize;
@@ -235,8 +236,8 @@ impl Node {
         }
     }
 
-    /// Takes the next step to make the members of the catalog's group match the members of the
-    /// cluster.
+    /// The catalog's group must have the same members as the cluster. This function takes the next
+    /// step towards that goal.
     fn keep_members(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(status) = self.status(CATALOG).filter(|status| !status.config.is_joint()) else {
             return Ok(());

@@ -19,7 +19,7 @@ const OPENING: i64 = 50;
 /// A transfer whose outcome the client does not know yet.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
-    /// The accounts with their expected and their new balances.
+    /// For each of the two accounts: `(account, expected balance, new balance)`.
     moves: [(usize, Option<i64>, i64); 2],
     /// The positions of the current balances in the responses. The responses contain balances only
     /// if the expected balances were wrong.
@@ -29,7 +29,7 @@ pub(super) struct Transfer {
 /// What the clients know about the bank.
 #[derive(Debug)]
 pub(super) struct Bank {
-    /// The key prefix of all accounts that this team of clients uses.
+    /// The key prefix of this team's accounts. A *team* is a set of clients that use the same keys.
     folder: String,
     stores: Vec<GroupId>,
     check: anomalies::Bank,

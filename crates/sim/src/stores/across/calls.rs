@@ -83,7 +83,7 @@ pub(in crate::stores) struct Read {
     pub(super) group: GroupId,
     range: RangeRequest,
     asker: Asker,
-    /// How often the read has found its keys locked.
+    /// Number of attempts in which the keys of this read were locked.
     refusals: u32,
 }
 

@@ -41,10 +41,12 @@ use crate::{
 /// Number of initial attempts in which a transaction does not wait for locks: it fails immediately
 /// if a key is locked. Later attempts wait for the locks.
 const PROMPT_ATTEMPTS: u32 = 3;
-/// Maximum time between a client's request and the start of the last attempt of its transaction.
+/// A node schedules a retry of a transaction only if less than this time has passed since the
+/// client's request.
 const LAST_START: SimTime = 1_000 * MS;
-/// Pause before a node retries a transaction whose coordinator had no *epoch*. The epoch is a
-/// number that permits the coordinator to record decisions. No transaction can begin without it.
+/// If the coordinator has no *epoch*, the node waits about this long and then retries the
+/// transaction. The epoch is a number that permits the coordinator to record decisions. No
+/// transaction can begin without it.
 const EPOCH_PAUSE: SimTime = 20 * MS;
 
 /// Why a node calls a store. A node never has two calls for the same purpose at the same time.
@@ -67,7 +69,7 @@ pub(in crate::stores) enum Purpose {
     /// The store carries out the outcome.
     Finish(TxnId, GroupId),
     /// Asks the *anchor* to delete its records of finished transactions. The anchor is the store
-    /// that decided them. The number makes each call unique.
+    /// that decided these transactions. The number makes each call unique.
     Forget(u64),
     /// The leader of a store asks a transaction's coordinator whether the transaction is still
     /// running.

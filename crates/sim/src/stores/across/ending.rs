@@ -22,9 +22,9 @@ const RESTORE_MAX: SimTime = 60 * SECOND;
 /// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
 /// when all stores have a leader again.
 const LOCKED_MAX: SimTime = 3 * SECOND;
-/// Maximum time until all transactions have ended. The limit includes time for recovery: if a
-/// commit is still unfinished after five seconds, the leader of the deciding store (the *anchor*)
-/// sends the outcome to the other stores. This can take several attempts.
+/// Maximum time until all transactions have ended. The limit includes time for recovery, which can
+/// take several attempts. Recovery begins if a commit is still unfinished after five seconds. The
+/// leader of the *anchor* then sends the outcome to the other stores.
 const END_MAX: SimTime = 60 * SECOND;
 
 impl World {

@@ -61,8 +61,8 @@ pub(in crate::stores) struct Keeping {
 }
 
 impl Node {
-    /// Begins the next *duty* (requested action) of each [`Keeper`], and schedules the next call of
-    /// this method.
+    /// Begins the next action that each [`Keeper`] requests. Also schedules the next call of this
+    /// method.
     pub(in crate::stores) fn keep_leases(
         &mut self,
         context: &mut Context,

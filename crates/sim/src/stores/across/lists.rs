@@ -1,8 +1,8 @@
 //! Tests three kinds of transactions:
 //!
-//! * Some read lists and append to them.
-//! * Some write the keys of a small group of keys, one by one.
-//! * Some write one key of a pair of keys.
+//! * *Append*: a transaction reads lists and appends to lists.
+//! * *Long fork*: the keys form small groups. Clients write the keys of a group one by one.
+//! * *Write skew*: the keys form pairs. A transaction writes one key of a pair.
 //!
 //! The checkers in [`anomalies`](crate::commit::anomalies) test whether a serial order explains the
 //! answers.
@@ -27,8 +27,8 @@ const HOT_FOR: u32 = 100;
 /// Number of keys in each group of the *long fork* workload. The workload writes the keys of a
 /// group one by one, and never writes a key twice.
 const GROUP: u32 = 4;
-/// Maximum number of transactions of a team of clients. Key names contain a number, and each team
-/// has its own range of numbers. This constant is the size of that range.
+/// Maximum number of transactions that one team of clients can send. Key names contain a number,
+/// and each team has its own range of numbers. This constant is the size of that range.
 const TEAM_NUMBERS: u32 = 10_000_000;
 
 /// A request whose outcome the client does not know yet.
@@ -127,14 +127,15 @@ impl Lists {
         (Listed::Append { began, places }, Wanted::Txn(parts.into_parts()))
     }
 
-    /// Writes the next key of the current group of keys, with a request to a single store.
+    /// Writes the next key of the *long fork* workload. The request goes to a single store.
     pub(super) fn write(&mut self) -> (Listed, Wanted) {
         self.written += 1;
         let key = self.written;
         (Listed::Write, Wanted::Put(self.store_of(key), put(&format!("fork/{key}"), 1)))
     }
 
-    /// Reads all keys of the current group of keys, or of the previous group.
+    /// Reads a whole group of keys in the *long fork* workload: either the current group or the
+    /// previous one.
     pub(super) fn read(&mut self, rng: &mut Rng) -> (Listed, Wanted) {
         let group = (self.written / GROUP).saturating_sub(rng.below(2) as u32);
         let mut parts = Parts::default();

@@ -4,7 +4,8 @@
 //! finishes the transactions of lost coordinators. The stores and the coordinators use the same
 //! state machines as a real node. These modules replace the asynchronous tasks of `node::across`:
 //!
-//! - [`calls`] brings requests to a node with a replica of their store, and answers them there.
+//! - [`calls`] sends each request to a node that has a replica of the requested store. That node
+//!   answers the request.
 //! - [`coordinating`] runs one [`Coordinator`](conclave_twopc::Coordinator) for each *anchor*. The
 //!   anchor of a transaction is the store that decides whether the transaction commits.
 //! - [`answers`] handles the answers of the stores.
@@ -64,8 +65,8 @@ pub(super) enum Wanted {
 /// The result of a request, for its client.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
-    /// The request was carried out. Contains one response for each part of a transaction, and one
-    /// response for a read.
+    /// The request was carried out. For a transaction, the list has one response per part. For a
+    /// read, it has a single response.
     Done(Vec<TxnResponse>),
     /// The request had no effect and never will.
     Nothing,

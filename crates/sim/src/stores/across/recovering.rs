@@ -145,8 +145,8 @@ impl Node {
     }
 
     /// Handles `state`, the answer from a transaction's coordinator. If the coordinator is lost,
-    /// asks the deciding store (the *anchor*) for the outcome. A coordinator also counts as lost if
-    /// it decided long ago and the outcome has still not arrived.
+    /// asks the transaction's *anchor* for the outcome. Does the same if the coordinator has
+    /// decided, but the store has already waited a long time for the outcome.
     pub(super) fn resolve(
         &mut self,
         context: &mut Context,
@@ -165,8 +165,8 @@ impl Node {
     }
 
     /// Sends the outcome of a commit to one store. `at` is the index of this store among the stores
-    /// that still need the outcome. After the last store, asks the deciding store (the *anchor*) to
-    /// delete its record of the commit.
+    /// that still need the outcome. If no store is left, asks `anchor` to delete its record of the
+    /// commit.
     pub(super) fn deliver(
         &mut self,
         context: &mut Context,
@@ -175,9 +175,10 @@ impl Node {
         at: usize,
     ) -> Result<(), Violation> {
         let Some(listener) = commit.listeners.get(at) else {
-            // The *floor* is a coordinator's promise never to ask for a decision about an older
-            // transaction. Only the coordinator that owns the epoch may raise the floor. This node
-            // acts in place of that coordinator, so it sends the lowest possible floor.
+            // A coordinator promises never to ask for a decision about a transaction below its
+            // *floor*. So only the coordinator that owns the epoch may raise the floor. This node
+            // only finishes the commit for that coordinator. It sends the lowest possible value,
+            // which cannot raise the floor.
             let floor = TxnId { epoch: commit.txn.epoch, sequence: 0 };
             return self.forget_transactions(context, anchor, across::forget(&[commit.txn], floor));
         };

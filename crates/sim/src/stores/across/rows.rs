@@ -25,7 +25,7 @@ use crate::{
 const CELLS: usize = 3;
 /// The index of the cell that operations sometimes attach to a lease.
 const LEASED: usize = 0;
-/// Number of rows of keys that are in use at the same time.
+/// Number of rows that are in use at the same time.
 const ROWS: usize = 3;
 /// Number of operations on a row of keys. After that, clients use a new row.
 const OPERATIONS: usize = 60;
@@ -52,8 +52,8 @@ enum What {
     Read(Vec<usize>),
     /// Writes a cell (a key) with a request to its store.
     Write(Vec<Cell>),
-    /// Writes cells in a transaction if a cell has the expected value. If the cell has another
-    /// value, the transaction reads all cells instead.
+    /// A transaction that compares one cell with an expected value. If the cell has this value, the
+    /// transaction writes the listed cells. Otherwise it reads all cells of the row.
     Guarded(Cell, Vec<Cell>),
     /// Grants the lease with this id, for this number of seconds.
     Grant(i64, i64),

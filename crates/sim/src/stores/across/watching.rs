@@ -27,7 +27,8 @@ use crate::{
 
 /// Number of watches for each store.
 const WATCHES: usize = 2;
-/// Mean time between two steps of a watch.
+/// Mean time between two *steps* of a watch. In a step, the watch connects to a node or reads a
+/// page of changes.
 const STEP_EVERY: SimTime = 40 * MS;
 /// Probability, in parts per million, that a watch moves to another node when it takes a step.
 const MOVE_PPM: u64 = 20_000;
@@ -56,8 +57,8 @@ struct Watch {
 #[derive(Debug)]
 struct Connection {
     machine: u64,
-    /// Identifies one start of the replica:
-    /// `(number of the node's process, number of the start within that process)`.
+    /// Identifies one start of the replica. The first number identifies the node's process. The
+    /// second number identifies the start within that process.
     start: (u64, u64),
     hub: Hub,
     stream: StreamId,
