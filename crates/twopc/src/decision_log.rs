@@ -25,8 +25,9 @@ use crate::{BoxFuture, Epoch, Outcome, ParticipantId, Refusal, TxnId};
 /// 4. A transaction that the log does not know counts as aborted (*presumed abort*), and stays
 ///    aborted.
 pub trait DecisionLog: Send + Sync {
-    /// Assigns a new epoch, and ends the earlier epochs of the same `owner`. So after a coordinator
-    /// restarts, its requests from before the restart cannot commit anything.
+    /// Assigns a new epoch, and ends the earlier epochs of the same `owner`. A coordinator calls
+    /// this method when it starts. So its requests from before a restart can no longer commit
+    /// anything.
     ///
     /// # Errors
     /// See [`LogError`].
@@ -43,7 +44,7 @@ pub trait DecisionLog: Send + Sync {
     ///   coordinator sends this proposal when its caller gives up.
     ///
     /// # Errors
-    /// See [`LogError`]. After [`LogError::Refused`] this call has recorded nothing, and will
+    /// See [`LogError`]. [`LogError::Refused`] means that this call has recorded nothing, and will
     /// record nothing later. But an earlier call may have recorded a decision.
     fn decide(&self, proposal: Proposal) -> BoxFuture<'_, Result<Decision, LogError>>;
 
@@ -71,8 +72,8 @@ pub trait DecisionLog: Send + Sync {
     fn end(&self, epoch: Epoch) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns committed transactions that a participant may still have to carry out. Each of them
-    /// belongs to the caller's epoch `own`, or to an epoch that has ended. The list starts after
-    /// the id `after`, is in ascending order, and has at most `limit` items.
+    /// belongs to the caller's epoch `own`, or to an epoch that has ended. The list is in ascending
+    /// order and has at most `limit` items. It contains only ids that are greater than `after`.
     ///
     /// A coordinator calls this method when it starts, and regularly after that. It takes over the
     /// returned transactions with [`Input::Adopt`](crate::coordinator::Input::Adopt).
@@ -98,9 +99,9 @@ pub struct Proposal {
     /// The participants that must carry out a commit before the log can remove it. Read-only
     /// participants are not included.
     ///
-    /// If the list is empty and the log has no part of its own, the log need not record the commit,
-    /// because nobody has anything to write. But if the log has already recorded an abort, it must
-    /// report that abort.
+    /// If the list is empty and the log has no part of its own, nobody has anything to write. Then
+    /// the log does not have to record the commit. But if the log has already recorded an abort, it
+    /// must report that abort.
     pub listeners: Vec<Listener>,
     /// The decision, or the data from which the log itself makes the decision.
     pub verdict: Verdict,
@@ -112,7 +113,8 @@ pub struct Proposal {
 pub struct Listener {
     /// The participant.
     pub id: ParticipantId,
-    /// The receipt of the participant's [vote](crate::Vote::receipt).
+    /// Data from the participant's [vote](crate::Vote::receipt). The participant gets this data
+    /// back with the outcome.
     pub receipt: Bytes,
 }
 
@@ -129,9 +131,9 @@ pub enum Verdict {
     /// outcome from their votes.
     Outcome(Outcome),
     /// The log itself also has a part in the transaction, and every other participant is prepared.
-    /// The log takes the locks of its part and applies the coordinator's [`Rule`](crate::Rule). One
-    /// write records the outcome and the changes of this part. If the log refuses its part, it
-    /// records nothing and returns [`LogRefusal::OwnPart`].
+    /// The log takes the locks of its part and applies the coordinator's [`Rule`](crate::Rule). The
+    /// log then stores the outcome and the changes of its part in one write. If the log refuses its
+    /// part, it records nothing and returns [`LogRefusal::OwnPart`].
     ///
     /// While the log waits for locks, the other participants hold their locks. To prevent a
     /// deadlock, the log must come last in the [lock order](crate::Patience::InTurn). For example,

@@ -12,10 +12,9 @@
 //! record in order. [`records`](Decisions::records) returns the shortest list of records that
 //! restores the same state. Use this list to start a new log file.
 //!
-//! The *floor* of an epoch is a lower bound for the sequence numbers of the transactions that can
-//! still commit. The coordinator promises that it will never again ask the log to decide a
-//! transaction below the floor. If such a request still arrives late, the log does not commit the
-//! transaction.
+//! Each epoch has a *floor*. A transaction whose sequence number is below the floor can no longer
+//! commit. The coordinator promises that it will never again ask the log to decide a transaction
+//! below the floor. If such a request still arrives late, the log does not commit the transaction.
 //!
 //! The table shows the stored state, and how long it is kept:
 //!
@@ -97,8 +96,9 @@ pub struct DecisionsConfig {
     /// Maximum number of epochs that are live or still have stored commits. Default 1,024.
     ///
     /// At this limit, a new coordinator gets no epoch. But a coordinator that restarts still gets
-    /// an epoch, so the limit can be exceeded. Each epoch above the limit has at least one stored
-    /// commit, so `decisions_max` bounds the number of such epochs.
+    /// an epoch, so the limit can be exceeded. Its previous epoch ends, and counts towards the
+    /// limit only while that epoch has stored commits. So `decisions_max` bounds the number of
+    /// extra epochs.
     pub epochs_max: usize,
     /// Maximum number of stored decisions. Default 1,000,000.
     pub decisions_max: usize,
@@ -261,8 +261,8 @@ impl Decisions {
     }
 
     /// Lists up to `limit` commits that some participants might not have carried out yet. The list
-    /// contains only commits of ended epochs and of the epoch `own`. It starts after the
-    /// transaction `after`.
+    /// contains only commits of ended epochs and of the epoch `own`. All listed ids are greater
+    /// than `after`.
     #[must_use]
     pub fn unfinished(&self, own: Epoch, after: TxnId, limit: usize) -> Vec<Unfinished> {
         self.list(after, limit, |epoch, life| !life.live || epoch == own)
@@ -340,7 +340,8 @@ impl Decisions {
         }
     }
 
-    /// The records that restore this state from an empty log.
+    /// Returns records that describe this state. If an empty log replays them, it reaches the same
+    /// state.
     #[must_use]
     pub fn records(&self) -> Vec<DecisionRecord> {
         let mut records = vec![DecisionRecord::Allotted(self.allotted)];
@@ -392,8 +393,8 @@ impl Decisions {
         }
     }
 
-    /// Removes decisions in this range that are no longer needed, and removes the epoch if it has
-    /// no state left.
+    /// Removes each decision in the range `sequences` if it is no longer needed. Also removes the
+    /// epoch if it has ended and has no decisions left.
     fn tidy(&mut self, epoch: Epoch, sequences: RangeInclusive<u64>) {
         let Some(life) = self.epochs.get_mut(&epoch) else { return };
         let (live, floor) = (life.live, life.floor);

@@ -41,8 +41,8 @@
 //!   all are prepared" or "then-branch or else-branch". The protocol itself only distinguishes the
 //!   outcome `Abort` from all other outcomes.
 //! * *Epoch*: a number that the log assigns to one coordinator, usually when the coordinator
-//!   starts. The epoch contains the number of the log, and is part of the ids of this coordinator's
-//!   transactions.
+//!   starts. The epoch contains the number of the log. Each transaction id contains the
+//!   coordinator's epoch.
 //! * *Floor* of an epoch: a transaction id. The coordinator will never again ask the log to decide
 //!   a transaction below the floor.
 //! * *Last agent*: the log itself, if it has its own part in the transaction.
@@ -69,17 +69,19 @@
 //!
 //! 1. **A vote is durable before it is sent.** The same is true for any other answer for which the
 //!    participant writes a record. The [`Persist`](resource::Effect::Persist) effect contains both
-//!    the record and the answer, and the host (the program that runs the state machine) sends the
-//!    answer after the write. *Else* a participant can crash and forget the transaction, while the
-//!    other participants commit it. `resource::nothing_is_promised_before_it_is_durable`.
-//! 2. **Only the outcome ends a promise**, never a timeout or a guess (the "heuristic decisions" of
-//!    other systems). *Else* one participant commits a transaction that another participant has
-//!    given up. `resource::a_promise_survives_a_crash_and_ends_only_with_the_outcome`.
+//!    the record and the answer. The *host* is the program that runs the state machine. It writes
+//!    the record first, and then sends the answer. *Else* a participant can crash and forget the
+//!    transaction, while the other participants commit it.
+//!    `resource::nothing_is_promised_before_it_is_durable`.
+//! 2. **Only the outcome ends a promise.** Other systems allow "heuristic decisions", but here a
+//!    timeout or a guess never ends a promise. *Else* one participant commits a transaction that
+//!    another participant has given up.
+//!    `resource::a_promise_survives_a_crash_and_ends_only_with_the_outcome`.
 //! 3. **All locks are held until the end**, even the locks of read-only participants. *Else* other
 //!    transactions can see only a part of this transaction's changes, or write skew is possible.
-//!    For example, if a read-only participant released its locks when it votes, another transaction
-//!    could overwrite the data before the other participants have taken their locks.
-//!    `resource::a_reader_holds_its_locks_until_the_end`.
+//!    For example, suppose that a read-only participant releases its locks when it votes. Another
+//!    transaction can then overwrite this participant's data before the other participants have
+//!    taken their locks. `resource::a_reader_holds_its_locks_until_the_end`.
 //! 4. **A participant never takes part in a transaction twice.** For each epoch, the participant
 //!    remembers the ids of the newest finished transactions. It refuses all transactions that are
 //!    older than these. *Else* a late or repeated request to prepare is carried out again, or
@@ -98,8 +100,8 @@
 //!    `decisions::the_first_decision_stands`,
 //!    `coordinator::the_logs_decision_overrides_the_proposed_one`.
 //! 7. **Abort is presumed** (R\*): an abort needs no record, and an unknown transaction counts as
-//!    aborted. *Else* every refusal costs a write to the log, and acknowledgements from the
-//!    participants. `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
+//!    aborted. *Else* every refusal causes a write to the log, and the participants must
+//!    acknowledge the abort. `coordinator::one_refusal_aborts_and_nothing_is_recorded`.
 //! 8. **After the coordinator has asked the log, only the log decides.** The coordinator repeats
 //!    its request until the log answers. A refusal by the log counts as an abort only if every
 //!    earlier attempt has certainly had no effect. *Else* the client learns of an abort although
@@ -117,8 +119,9 @@
 //!     `decisions::a_completed_commit_is_not_recorded_again`.
 //! 11. **Read-only transactions also ask the log** whether it has recorded an abort, although they
 //!     write nothing. *Else* a blocked participant can get an abort from the log and release its
-//!     locks before another participant takes its locks. The two participants then read their data
-//!     at two different moments. `decisions::read_only_transactions_learn_of_an_abort`.
+//!     locks, while a second participant has not taken any locks yet. The two participants then
+//!     read their data at two different moments.
+//!     `decisions::read_only_transactions_learn_of_an_abort`.
 //!
 //! ## Lost participants and coordinators
 //!
@@ -127,18 +130,17 @@
 //!     `resource::a_blocked_participant_keeps_asking`.
 //! 13. **A commit is kept until every participant has carried it out.** After a while the
 //!     coordinator stops sending the commit to an unreachable participant. Later the coordinator
-//!     takes over the commit from the log again. *Else* one participant that is away for a day
-//!     fills the coordinator's memory, or never learns the outcome.
+//!     gets the commit from the log and resumes the delivery. *Else* the commits for an unreachable
+//!     participant fill the coordinator's memory, or this participant never learns the outcome.
 //!     `coordinator::an_undeliverable_commit_is_dropped_and_adopted_later`.
 //!
 //! ## Fewer steps
 //!
-//! 14. **A single participant decides by itself**, in one write. The participant stores its answer,
-//!     even a refusal. If the participant does not answer, the outcome is unknown. *Else* a
+//! 14. **A single participant decides by itself**, in one write. If the participant does not
+//!     answer, the outcome is unknown. The participant stores each answer, even a refusal. *Else* a
 //!     repeated request is carried out a second time, or is carried out although a refusal was
 //!     reported. `coordinator::a_single_participant_decides_in_one_phase`,
-//!     `resource::a_single_participant_repeats_its_answer_after_a_crash`,
-//!     `coordinator::a_single_silent_participant_leaves_the_outcome_unknown`.
+//!     `resource::a_single_participant_repeats_its_answer_after_a_crash`, `coordinator::a_single_silent_participant_leaves_the_outcome_unknown`.
 //! 15. **The last agent needs only one write** (R\*, BHG 7.4). If the log has its own part, the log
 //!     checks this part. One write then carries out the part and records the decision. *Else* this
 //!     part costs one more round trip and one more record.

@@ -46,8 +46,8 @@
 //! joins one queue, and a lock for a range joins the queue of every cell in the range. A cut is
 //! removed when no lock needs it, so there are at most two cuts per lock.
 //!
-//! Most locks cover one key. While the table has no lock for a range, all gaps are empty, so the
-//! table does not search for the gap around a key.
+//! Most locks cover one key. As long as the table has no range lock, the queues of all gaps are
+//! empty. So the table does not have to find the gap that contains a key.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -126,7 +126,7 @@ pub struct LockStatus {
     pub locks: usize,
 }
 
-/// The number of a transaction in the order of arrival.
+/// A number that each transaction gets when it arrives. Later transactions get higher numbers.
 type Ticket = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -171,7 +171,7 @@ struct Owner {
 pub struct LockTable {
     /// The cuts, by key. The cut at the empty key always exists.
     cuts: BTreeMap<Bytes, Cut>,
-    /// The number of locks for ranges that transactions hold or wait for.
+    /// The number of range locks that transactions hold or wait for.
     ranges: usize,
     owners: BTreeMap<Ticket, Owner>,
     tickets: BTreeMap<TxnId, Ticket>,
@@ -297,8 +297,9 @@ impl LockTable {
         self.last += 1;
         let ticket = self.last;
         let mut blocked = 0;
-        // Make all cuts before this transaction joins a queue. A cut updates the `blocked` count of
-        // every queued transaction, but the count of this transaction is not stored yet.
+        // Make all cuts before this transaction joins a queue. When `cut` splits a gap, it updates
+        // the `blocked` counts in `owners`. It cannot update the count of this transaction, which
+        // is not in `owners` yet.
         self.ranges += ranges_in(&wanted);
         if self.ranges > 0 {
             wanted.iter().flat_map(|lock| lock.span.ends()).for_each(|key| self.cut(key));
@@ -325,7 +326,8 @@ impl LockTable {
             return Ok(Acquired::Granted);
         }
         self.owners.insert(ticket, Owner { txn, locks: wanted.clone(), counted, blocked });
-        // Some cells can be free. The transaction waits only in the other cells.
+        // So far, `blocked` counts all cells of the transaction. Mark the transaction as ready in
+        // the cells where nothing blocks it.
         for lock in &wanted {
             change_cells(&mut self.cuts, &lock.span, |cell| {
                 cell.advance(&mut self.owners, &mut Vec::new());

@@ -20,8 +20,8 @@ pub enum Reply {
     /// prepared for this commit.
     NotPrepared,
     /// The participant does not answer. It is unknown whether the participant has carried out the
-    /// request. The host does not have to send this reply, because the coordinator repeats the
-    /// request anyway.
+    /// request. The program that runs the coordinator does not have to send this reply, because the
+    /// coordinator repeats the request anyway.
     Unavailable,
 }
 
@@ -51,8 +51,8 @@ pub enum Request {
     Finish {
         /// The outcome.
         outcome: Outcome,
-        /// The receipt of the participant's [vote](Vote::receipt). Empty if the coordinator does
-        /// not have the receipt.
+        /// The `receipt` field of the participant's [vote](Vote::receipt). Empty if the coordinator
+        /// does not have this value.
         receipt: Bytes,
     },
 }

@@ -20,10 +20,11 @@ use crate::{BoxFuture, Outcome, Patience, Refusal, Rule, TxnId, Vote};
 ///    prepared for a long time must get the outcome from the decision log. It can call
 ///    [`DecisionLog::resolve`](crate::DecisionLog::resolve) itself. Or it can list the transaction
 ///    in [`in_doubt`](Self::in_doubt), so that the application asks the log.
-/// 3. A participant never takes part in a transaction twice. If the transaction was committed here,
-///    the participant refuses `prepare` and `commit_one_phase` with [`Refusal::Late`], or repeats
-///    its first answer to `commit_one_phase`. To recognise the transaction after a crash, the
-///    participant must write the transaction's id and the changes in the same durable step.
+/// 3. A participant never takes part in a transaction twice. If the participant has already
+///    committed the transaction, it refuses `prepare` and `commit_one_phase` with
+///    [`Refusal::Late`]. For `commit_one_phase`, it may instead repeat its first answer. To
+///    recognise the transaction after a crash, the participant must write the transaction's id and
+///    the changes in the same durable step.
 /// 4. `finish` succeeds and changes nothing if the transaction is already finished. The same holds
 ///    for an abort of a transaction that was never prepared. An abort can even arrive after the
 ///    commit: the log removes finished commits, and answers a late `resolve` with an abort.
@@ -32,7 +33,7 @@ pub trait Participant: Send + Sync {
     /// outcome, whether it is a commit or an abort.
     ///
     /// # Errors
-    /// [`ParticipantError::Refused`] if the participant is not prepared.
+    /// [`ParticipantError::Refused`] if the participant refuses to prepare.
     /// [`ParticipantError::Unavailable`] if it is unknown whether the participant is prepared.
     fn prepare(
         &self,
@@ -41,9 +42,9 @@ pub trait Participant: Send + Sync {
         patience: Patience,
     ) -> BoxFuture<'_, Result<Vote, ParticipantError>>;
 
-    /// Carries out the outcome durably and releases the locks. `receipt` is the receipt of the
-    /// participant's [vote](Vote::receipt). The receipt is empty if the caller does not have it,
-    /// for example after [`in_doubt`](Self::in_doubt).
+    /// Carries out the outcome durably and releases the locks. `receipt` comes from the
+    /// participant's [vote](Vote::receipt). It is empty if the caller does not have this value, for
+    /// example because the caller found the transaction with [`in_doubt`](Self::in_doubt).
     ///
     /// # Errors
     /// [`ParticipantError::NotPrepared`] if the outcome is a commit, but the participant is not
@@ -91,11 +92,11 @@ pub trait Participant: Send + Sync {
         self.commit_one_phase(txn, terms, part, patience)
     }
 
-    /// Returns up to `limit` transactions that have been prepared here for longer than
-    /// `prepared_for`, measured with the participant's clock. For each of these transactions, the
-    /// host asks the decision log for the outcome and calls [`finish`](Self::finish). The default
-    /// implementation returns no transaction. This default is correct for a participant that asks
-    /// the log by itself.
+    /// Returns up to `limit` transactions that have been in the prepared state for longer than
+    /// `prepared_for`. The participant measures this time with its own clock. For each of these
+    /// transactions, the application asks the decision log for the outcome and calls
+    /// [`finish`](Self::finish). The default implementation returns no transaction. This default is
+    /// correct for a participant that asks the log by itself.
     ///
     /// # Errors
     /// [`ParticipantError::Unavailable`].
@@ -135,8 +136,8 @@ pub enum ParticipantError {
     Unavailable(Box<dyn Error + Send + Sync>),
 }
 
-/// The text of an error and of all its causes. Many errors of other projects do not contain the
-/// causes in their own text.
+/// The text of an error and of all its causes. Many error types of other libraries do not include
+/// their causes in their text.
 pub(crate) fn with_causes(error: &(dyn Error + Send + Sync + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -39,8 +39,8 @@ struct EpochMemory {
 pub(super) struct Memory {
     remembered_max: usize,
     epochs_max: usize,
-    /// For each decision log, the oldest epoch that the participant still accepts. A log has no
-    /// entry until the participant forgets one of its epochs.
+    /// For each decision log, the oldest epoch that the participant still accepts. A log appears in
+    /// this map only after the participant has forgotten an epoch of that log.
     epochs_from: BTreeMap<u32, Epoch>,
     epochs: BTreeMap<Epoch, EpochMemory>,
     remembered: usize,
