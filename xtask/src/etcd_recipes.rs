@@ -20,8 +20,8 @@ const PACKAGES: [&str; 2] =
 /// The only test that is skipped. This test counts all events since the first revision, so it fails
 /// after other tests have written to the cluster.
 const SKIPPED: &str = "TestMutexWaitsOnCurrentHolder";
-/// The text to replace in etcd's test setup, and its replacement. The added line redirects the
-/// tests to the running cluster.
+/// The text to replace in etcd's test setup, and its replacement. The replacement adds one line,
+/// which redirects the tests to the running cluster.
 const READY: (&str, &str) =
     ("\tc.Launch(t)\n\n\treturn c\n", "\tc.Launch(t)\n\tc.reachEndpoints(t)\n\n\treturn c\n");
 
@@ -38,7 +38,7 @@ pub(crate) fn run(endpoints: &[String]) -> Result<()> {
     command::run_within(test.args(PACKAGES).env("ENDPOINTS", endpoints.join(",")), LIMIT)
 }
 
-/// Copies the tests from etcd's module, and replaces an older copy.
+/// Copies the tests from etcd's Go module to `tests`. Removes any older copy first.
 fn prepare(tests: &Path) -> Result<()> {
     let output = Command::new("go").args(["mod", "download", "-json", MODULE]).output()?;
     let told: Value = serde_json::from_slice(&output.stdout)

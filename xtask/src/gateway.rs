@@ -25,8 +25,8 @@ pub fn encoded(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
-/// Decodes bytes in an answer of the gateway. The gateway leaves out empty fields, so a missing
-/// field means no bytes.
+/// Decodes a base64 field of the gateway's answer. The gateway leaves out empty fields, so a
+/// missing field gives an empty vector.
 ///
 /// # Errors
 /// If the text is not valid base64.

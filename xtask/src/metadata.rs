@@ -1,4 +1,4 @@
-//! Reads the part of the output of `cargo metadata` that this program uses.
+//! Parses the output of `cargo metadata`. Keeps only the fields that xtask uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

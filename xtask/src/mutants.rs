@@ -2,8 +2,8 @@
 //! simulator must report each mutant.
 //!
 //! A mutant counts as detected only if one of the simulator's checkers reports it. A failed
-//! assertion in the tested code does not show that the checkers work. So after such an assertion,
-//! the search continues with the next seed.
+//! assertion in the tested code does not show that the checkers work. So if an assertion fails,
+//! this command tries the next seed.
 //!
 //! Each engine runs with all mutants that apply to it. The mutants in the storage, the transport
 //! and the state machine run on both engines, because each engine uses these parts differently.
@@ -40,16 +40,16 @@ pub(crate) struct Args {
 /// The simulator programs with their arguments. Each must find its own set of deliberate bugs.
 const SIMULATORS: [&[&str]; 3] =
     [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "8"]];
-/// The simulator flag for transactions over several stores. Its value is the number of *teams*:
-/// sets of clients that use the same keys. Concurrent transactions often conflict, so deliberate
-/// bugs in the transaction code appear even without injected faults.
+/// The simulator flag for transactions over several stores. The flag's value is the number of
+/// teams. A *team* is a set of clients that use the same keys. Concurrent transactions often
+/// conflict, so deliberate bugs in the transaction code appear even without injected faults.
 const TRANSACTIONS: &str = "--transactions";
 
 /// The names with which the simulator reports failed assertions of the tested code.
 const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused log"];
 
-/// Deliberate bugs that need an unlikely sequence of events, so the simulator rarely finds them.
-/// The engine's own tests detect them instead. The sequences are:
+/// Deliberate bugs that the simulator rarely finds, because each needs an unlikely sequence of
+/// events. The engine's own tests detect them instead. The sequences are:
 ///
 /// - `truncated-reported-dropped`: another value overwrites the slot of a proposal, but the
 ///   proposal is still chosen later. In Paxos, this happens only if no replica that accepted the
@@ -59,7 +59,7 @@ const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused lo
 const SHOWN_BY_THE_SUITE: &[(Engine, &str)] =
     &[(Engine::Paxos, "truncated-reported-dropped"), (Engine::Paxos, "late-heir-breaks-lease")];
 
-/// A violation that a checker has reported for a mutant (known bug).
+/// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
     seed: u64,
@@ -105,8 +105,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Tests whether a simulator detects each mutant (known bug) on one engine. Returns the number of
-/// detected mutants, and the number of mutants that were not detected.
+/// Runs a simulator on one engine, and tests whether the simulator detects each mutant. Returns the
+/// number of detected mutants, and the number of mutants that were not detected.
 fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Result<(u32, u32)> {
     let simulate = || {
         let mut command = Command::new(built.join(simulator[0]));
@@ -154,7 +154,7 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
     Ok((caught, survived))
 }
 
-/// Runs the engine's own tests for its mutants (known bugs). These tests must detect the mutants.
+/// Runs the mutant tests in the engine's own crate. These tests must detect the mutants.
 fn suite(engine: Engine) -> Result<()> {
     let package = format!("conclave-{}", engine.name());
     let tests = [
@@ -208,7 +208,7 @@ fn seen(said: &str) -> Option<Seen> {
     Some(Seen { seed, checker: checker.to_owned(), what: what.to_owned() })
 }
 
-/// The output of a command that ended with exit code 0 or 1.
+/// Runs a command and returns its standard output. Fails unless the exit code is 0 or 1.
 fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("starting {command:?}"))?;
     ensure!(matches!(output.status.code(), Some(0 | 1)), "{command:?} failed: {}", output.status);

@@ -2,8 +2,8 @@
 //! directory, which PostgreSQL calls a database cluster. Clients connect over loopback without a
 //! password.
 //!
-//! PostgreSQL refuses to run as root. A test that runs as root starts PostgreSQL as the user
-//! `postgres`, or as `nobody` if there is no such user.
+//! PostgreSQL refuses to run as root. So if a test runs as root, the test starts PostgreSQL as the
+//! user `postgres`. If this user does not exist, the test uses `nobody`.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -27,8 +27,8 @@ const POLL: Duration = Duration::from_millis(10);
 /// The folder in which Debian installs PostgreSQL, with one subfolder for each version.
 const VERSIONS: &str = "/usr/lib/postgresql";
 
-/// The folder with PostgreSQL's programs: the folder on the PATH, or else the newest version that
-/// Debian's packages have installed.
+/// The folder with PostgreSQL's programs. Prefers a folder on the PATH. Otherwise, returns the
+/// folder of the newest version that Debian's packages have installed.
 pub fn programs() -> Option<PathBuf> {
     let is_whole =
         |dir: &PathBuf| ["initdb", "postgres"].iter().all(|name| dir.join(name).is_file());

@@ -1,6 +1,5 @@
-//! `cargo xtask protos`: generates the Rust code of `conclave-api` from its `.proto` files. A
-//! separate package generates the code, so that other builds do not compile the dependencies of the
-//! generator.
+//! `cargo xtask protos`: generates the Rust code of `conclave-api` from its `.proto` files. The
+//! generator is a separate package, so that other builds do not compile its dependencies.
 
 use anyhow::Result;
 use xtask::{command, workspace};

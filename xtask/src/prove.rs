@@ -23,9 +23,8 @@ const HANDOVERS: u64 = 1_000_000;
 /// and runs forty transactions on it.
 const GUARDED_STORES: u64 = 25_000;
 
-/// Bounds for the explorer, which tries every schedule (order of events) of a few replicas. Each
-/// line is a separate run. Without `--states-max`, the explorer visits every state within the
-/// bounds.
+/// Bounds for the explorer, which runs a few replicas and tries every order of events. Each line is
+/// a separate run. Without `--states-max`, the explorer visits every state within the bounds.
 const BOUNDS: &[&str] = &[
     "--engine paxos --replicas 2 --in-flight 2 --writes 1",
     "--engine paxos --replicas 2 --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --proposals 0",
@@ -204,11 +203,12 @@ fn stores(hours: u64) -> Result<()> {
         .try_for_each(|engine| simulate_stores(&["--engine", engine.name(), "--hours", &hours]))
 }
 
-/// Each store has a random engine, so one run tests both engines.
+/// Simulates transactions across stores. One run tests both engines, because each store has a
+/// random engine.
 fn transactions_across(transactions: u64) -> Result<()> {
     simulate_stores(&["--transactions", TEAMS, "--committed", &transactions.to_string()])?;
-    // Check that the simulator finds the deliberate bugs that only rare seeds reveal.
-    // `cargo xtask ci` skips these bugs.
+    // Some deliberate bugs appear very rarely, and `cargo xtask ci` skips these bugs. Check here
+    // that the simulator finds them.
     let mut rare = command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "sim"]);
     rare.args(["--features", "mutants", "--", "--ignored", "--nocapture", "for_transactions"]);
     command::run(&mut rare)

@@ -1,5 +1,5 @@
-//! `cargo xtask prove released-programs`: compiles programs that were written for the first
-//! released version against the current crates.
+//! `cargo xtask prove released-programs`: compiles old programs against the current crates. These
+//! programs were written for the first released version.
 //!
 //! The programs are the examples and benchmarks of the released version, and the examples in its
 //! documentation. A program may get warnings about deprecated names, but it must compile.
@@ -96,15 +96,15 @@ fn uses_tools(program: &str) -> bool {
     TOOLS.iter().any(|tool| program.contains(&format!("{}::", tool.replace('-', "_"))))
 }
 
-/// The folder of the crate with this name in the current workspace. `None` if the name belongs to
-/// another project.
+/// The folder of the crate with this name in the current workspace. `None` if the workspace has no
+/// such crate.
 fn today(name: &str) -> Option<PathBuf> {
     let folder = workspace::root().join("crates").join(name.strip_prefix("conclave-")?);
     folder.is_dir().then_some(folder)
 }
 
-/// The released package and its dependencies, by name. Each value is the dependency's entry for
-/// `Cargo.toml`.
+/// The dependencies that the programs of a released package need: the package itself and the
+/// package's own dependencies. Maps each name to its entry for `Cargo.toml`.
 fn dependencies(package: &Value) -> BTreeMap<&str, String> {
     let mut found: BTreeMap<&str, (&str, BTreeSet<&str>)> = BTreeMap::new();
     for dependency in list(&package["dependencies"]) {
@@ -137,8 +137,8 @@ fn dependencies(package: &Value) -> BTreeMap<&str, String> {
     found.into_iter().map(value).collect()
 }
 
-/// One program with all examples in the documentation and the README of a crate. Each example is a
-/// module of the program.
+/// Combines all examples from a crate's documentation and README into one program. Each example
+/// becomes a module of the program.
 fn documented(source: &Path) -> Result<String> {
     let mut examples = examples(fs::read_to_string(source.join("README.md"))?.lines());
     for file in rust_files(&source.join("src"))? {

@@ -22,8 +22,8 @@ pub(crate) fn run() -> Result<()> {
             .current_dir(workspace::root())
             .args(["run", &toolchain, "cargo", "check", "--locked"]);
         check.args(["--all-features", "--package", &package.name]);
-        // Use a separate target folder. In the normal one, this check would force the next build to
-        // recompile all crates.
+        // Use a separate target folder. If `cargo check` used the normal target folder here, the
+        // next build would have to recompile all crates.
         check.arg("--target-dir").arg(workspace::target().join("rust-versions"));
         command::run(&mut check)
             .with_context(|| format!("{} does not compile with Rust {toolchain}", package.name))?;

@@ -1,4 +1,4 @@
-//! Runs servers as processes on this machine: Conclave or etcd, which take the same flags.
+//! Runs Conclave or etcd servers as processes on this machine. Both programs take the same flags.
 //!
 //! A [`Server`] is one process with its log file. A [`Cluster`] is a group of servers. Both types
 //! kill their processes when they are dropped.
@@ -25,7 +25,7 @@ const LOG_LINES: usize = 20;
 const PORTS_LIMIT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(20);
 
-/// The flags for TLS, each with the name of its file in the directory of the certificates.
+/// Pairs of a TLS flag and a file name. The files are in the certificate directory.
 const CERTIFICATES: [(&str, &str); 6] = [
     ("cert-file", "server.pem"),
     ("key-file", "server.key"),
@@ -53,8 +53,8 @@ pub struct Ports {
 const FREE: Range<u16> = 10_000..32_000;
 
 impl Ports {
-    /// The ports of etcd's examples for several nodes on one machine: 2379/2380, 22379/22380,
-    /// 32379/32380, 42379/42380. Further nodes get the ports from 42381 on.
+    /// The ports that etcd's examples use to run several nodes on one machine: 2379/2380,
+    /// 22379/22380, 32379/32380, 42379/42380. Further nodes get the ports from 42381 on.
     pub fn customary(nodes: usize) -> Result<Vec<Ports>> {
         (0..nodes)
             .map(|i| match i {
@@ -306,12 +306,13 @@ impl<'a> Launch<'a> {
     /// Starts the nodes.
     ///
     /// # Errors
-    /// If a port is in use (the message names it), or if a process cannot be started.
+    /// If a process cannot be started, or if a port is in use. In the second case, the message
+    /// names the port.
     pub fn start(&self) -> Result<Cluster> {
         let mut busy = Ports::in_use(self.ports);
-        // Wait a moment, because a free port can seem busy for a few milliseconds. When another
-        // thread starts a child process, the child holds copies of our sockets between `fork` and
-        // `exec`.
+        // Wait a moment, because a free port can seem busy for a few milliseconds. This happens
+        // when another thread starts a child process: between `fork` and `exec`, the child holds
+        // copies of our sockets.
         let started = Instant::now();
         while !busy.is_empty() && started.elapsed() < PORTS_LIMIT {
             thread::sleep(POLL);
@@ -327,8 +328,9 @@ impl<'a> Launch<'a> {
         Ok(Cluster { servers })
     }
 
-    /// Starts only the last node, which joins the running `cluster` of the other nodes. The
-    /// cluster's member list must already contain the [peer URL](Self::peer_url) of this node.
+    /// Starts only the last node in `ports`. This node joins `cluster`, in which the other nodes
+    /// already run. The cluster's member list must already contain the [peer URL](Self::peer_url)
+    /// of this node.
     ///
     /// # Errors
     /// If the process cannot be started.
@@ -385,8 +387,8 @@ impl Cluster {
     /// Waits until every server is ready.
     ///
     /// # Errors
-    /// If a server ends (the message contains the last lines of its log), if the servers are not
-    /// ready within `limit`, or if this process is interrupted.
+    /// If a server ends, if the servers are not ready within `limit`, or if this process is
+    /// interrupted. In the first case, the message contains the last lines of the server's log.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<()> {
         let started = Instant::now();
         loop {
@@ -424,7 +426,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The servers, in the order of their ports.
+    /// The servers, in the same order as in `Launch::ports`.
     pub fn servers(&self) -> &[Server] {
         &self.servers
     }
@@ -527,7 +529,7 @@ mod tests {
         let client = listener.local_addr().unwrap().port();
         let peer = Ports::free(1).unwrap()[0].peer;
         // Check only that the busy port is listed. The free port can seem busy for a moment too,
-        // because another test's child process can hold a copy of its socket.
+        // because another test's child process can hold a copy of the socket that probed this port.
         assert!(Ports::in_use(&[Ports { client, peer }]).contains(&client));
     }
 

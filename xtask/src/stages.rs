@@ -138,13 +138,13 @@ fn run_with(stages: Vec<Stage>, run: fn(Stage, &File) -> Result<()>) -> Result<V
     Ok(ended)
 }
 
-/// Runs stages one after the other until a stage fails, with their output on the terminal.
+/// Runs stages one after the other until a stage fails. Their output appears on the terminal.
 pub(crate) fn run(stages: Vec<Stage>) -> Result<Vec<Ended>> {
     run_with(stages, Stage::run_on_terminal)
 }
 
 /// Like [`run`], but also runs the stages in `background` at the same time, with the lowest
-/// priority. Their output appears at the end.
+/// priority. The output of the background stages appears at the end.
 pub(crate) fn run_beside(stages: Vec<Stage>, background: Vec<Stage>) -> Result<Vec<Ended>> {
     run_both(stages, || {
         // On Linux, this call changes only the priority of this thread. Child processes inherit the

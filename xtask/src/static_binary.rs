@@ -1,8 +1,9 @@
 //! `cargo xtask static`: links the node without shared libraries, and starts it. Only such a
 //! program can run in an empty container image, which has no shared libraries.
 //!
-//! This command builds the node with the same flags as `cargo xtask ci`, and then only repeats the
-//! linking. A build with other flags would compile all crates again.
+//! This command builds the node with the same flags as `cargo xtask ci`. It then compiles only
+//! `main.rs` again, and links the program statically. A build with other flags would compile all
+//! crates again.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

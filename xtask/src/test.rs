@@ -29,8 +29,8 @@ const COMPUTING: [&str; 10] = [
     "crates/twopc",
     "tests/tests/decoders.rs",
 ];
-/// Test programs that spend most of their time waiting for processes. Each of these programs runs
-/// more tests at the same time than the machine has cores.
+/// Test programs that spend most of their time waiting for processes. By default, each of these
+/// programs runs two tests per CPU core at the same time.
 const WAITING: [&str; 3] = ["tests/tests/bad_input", "tests/tests/client", "tests/tests/console"];
 /// The variable that tells a test program how many tests can run at the same time.
 const THREADS: &str = "RUST_TEST_THREADS";

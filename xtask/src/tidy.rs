@@ -15,8 +15,8 @@
 //! - [`twice`]: xtask and the node use the same features of each shared dependency, so that cargo
 //!   compiles this dependency only once.
 //!
-//! One run shows all findings. Files that are too long and crates that are compiled twice only
-//! cause warnings.
+//! One run shows all findings. Two kinds of findings are only warnings: files that are too long,
+//! and crates that are compiled twice.
 
 mod edges;
 mod errors;

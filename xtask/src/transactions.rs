@@ -17,9 +17,9 @@ pub(crate) struct Args {
 /// The seeds of the long run. Each seed runs 5,000 transactions, which makes ten million in total.
 const SEEDS: &str = "0..2000";
 
-/// Bounds for the explorer, which tries every order of events. Each line is a separate run.
-/// `--rest-every N` adds a check to about one in N states. From such a state, the explorer runs all
-/// transactions to their end without further faults, and checks the result.
+/// Bounds for the explorer, which tries every order of events. Each line is a separate run. With
+/// `--rest-every N`, the explorer selects about one in N states. From each selected state, the
+/// explorer runs all transactions to their end without further faults, and checks the result.
 const BOUNDS: &[&str] = &[
     "--explore all --crashes 1 --repetitions 1 --timeouts 1 --rest-every 50 --states-max 3000000",
     "--explore participant --crashes 2 --repetitions 1 --timeouts 2 --sweeps 1 --rest-every 200 --states-max 10000000",

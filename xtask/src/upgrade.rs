@@ -1,5 +1,5 @@
-//! `cargo xtask prove upgrade`: tests clusters with members of the first released version and of
-//! this version, on real processes.
+//! `cargo xtask prove upgrade`: tests mixed clusters on real processes. Some members run the first
+//! released version, and the others run this version.
 
 use std::path::PathBuf;
 use std::process::Command;

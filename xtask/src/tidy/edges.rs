@@ -1,7 +1,7 @@
 //! Checks that no package has a dependency that the architecture forbids.
 //!
-//! The check runs `cargo tree` for each package separately. `cargo metadata` would also list
-//! dependencies that exist only because another package of the workspace enables a feature.
+//! The check runs `cargo tree` for each package separately. `cargo metadata` would list too many
+//! dependencies, because it also counts features that only other packages of the workspace enable.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -22,8 +22,8 @@ const PROTOCOL: &[&str] = &[
 ];
 const WAITS: &[&str] = &["tokio", "conclave-storage", "conclave-transport"];
 
-/// Forbidden dependencies for all packages. These crates need libclang or a C++ build of protobuf,
-/// which a fresh machine lacks.
+/// Forbidden dependencies for all packages. These crates need libclang or a C++ build of protobuf.
+/// A newly installed machine has neither.
 const NEEDS_MORE_THAN_A_C_COMPILER: &[&str] = &["clang-sys", "bindgen", "protobuf-src"];
 
 /// The client crate. It must not depend on the server's crates, except `MESSAGES`, which defines
@@ -50,8 +50,9 @@ const EMBED_KNOWS: &[&str] = &[
     "conclave-transport",
 ];
 
-/// The simulator's crate. No other published crate may depend on it. The simulator depends on those
-/// crates, so such a dependency would form a cycle, and Cargo cannot publish a cycle.
+/// The simulator's crate. No other published crate may depend on it. Such a dependency would form a
+/// cycle, because the simulator depends on the other crates. Cargo cannot publish crates that form
+/// a cycle.
 const SIMULATOR: &str = "conclave-sim";
 
 /// Package `from` must not depend on package `to`, directly or through other packages.

@@ -57,7 +57,8 @@ fn upward(file: &str, source: &str, allowed: &[&str]) -> Vec<String> {
         for (at, _) in code.match_indices(root) {
             let line = 1 + code[..at].matches('\n').count();
             for used in heads(&code[at + root.len()..]) {
-                // For `super::*`, `used` is empty. Only tests inside a file use this form.
+                // Skip `super::*`, for which `used` is empty. Only inline test modules use this
+                // import.
                 if !used.is_empty() && !allowed.contains(&used) {
                     found.push(format!("{file}:{line}: `{used}` is not in a lower layer"));
                 }

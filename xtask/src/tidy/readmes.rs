@@ -1,5 +1,5 @@
 //! Checks the READMEs of the published crates. Each README is also the start of the crate's
-//! documentation, where relative links do not work.
+//! documentation. Relative links do not work in this documentation.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Checks the numbered rules in the documentation of each protocol. Each rule must say what breaks
-//! without the rule, and must name existing tests.
+//! Checks the numbered rules in the documentation of each protocol. Each rule must say what would
+//! go wrong without it. Each rule must also name existing tests.
 
 use std::path::Path;
 
@@ -23,7 +23,8 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
 }
 
 /// Whether `folder` contains the test `name`. The name `a` means all tests in `a.rs`. The name
-/// `a::b` means the function `b` in `a.rs`, or a test in a text file that `a.rs` lists as `b`.
+/// `a::b` means the function `b` in `a.rs`. A test can also be a text file. In this case, `a.rs`
+/// lists `b` on a separate line.
 fn has_test(folder: &Path, name: &str) -> bool {
     let (file, test) = name.split_once("::").unwrap_or((name, ""));
     let suite = std::fs::read_to_string(folder.join(file).with_extension("rs"));

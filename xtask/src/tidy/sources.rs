@@ -12,8 +12,8 @@ use crate::metadata::Metadata;
 /// Maximum number of lines in a file, without its tests. If a file is longer, tidy prints a
 /// warning.
 const LINES_MAX: usize = 800;
-/// The only crate with unsafe code. This crate needs unsafe code for memory and file calls that the
-/// standard library lacks.
+/// The only crate with unsafe code. This crate needs unsafe code because the standard library lacks
+/// some operations on memory and files.
 const MAY_BE_UNSAFE: &str = "conclave-storage";
 
 /// Macros for unfinished work. The names are split here, so that this file passes its own check.
@@ -46,9 +46,10 @@ const COMMENT_COLUMNS: usize = 100;
 const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
 const CONSOLE: &str = "crates/node/console/";
-/// Strings that the console's files must not contain. These strings turn text into markup or code,
-/// or load files from another server. Turning text into markup or code is dangerous, because the
-/// page shows keys and values, which can contain anything.
+/// Strings that the console's files must not contain. Some of them name APIs that turn text into
+/// markup or code. The others start URLs, which could load files from another server. Turning text
+/// into markup or code is dangerous, because the page shows keys and values, which can contain
+/// anything.
 const NOT_TEXT: &[&str] = &[
     "innerHTML",
     "outerHTML",

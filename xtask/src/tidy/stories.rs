@@ -1,6 +1,6 @@
-//! Checks that stories with the same name have the same commands for both engines. A story is a
-//! text file with commands and their expected results. Only the results may differ between the
-//! engines.
+//! Compares the stories of the two engines. A story is a text file with commands and their expected
+//! results. Stories with the same name must have the same commands. Only the results may differ
+//! between the engines.
 
 use std::{collections::BTreeMap, path::Path};
 

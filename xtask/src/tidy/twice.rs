@@ -19,7 +19,7 @@ pub(super) fn check() -> Result<()> {
     Ok(())
 }
 
-/// One line for each dependency of a package, with the name, `|` and the features.
+/// Lists the dependencies of a package, one per line. Each line starts with `name|features|`.
 fn tree(package: &str) -> Result<String> {
     let output = command::cargo(["tree", "--locked", "--package", package])
         .args(["--edges", "normal,build", "--prefix", "none", "--format", "{p}|{f}|"])
