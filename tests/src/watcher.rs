@@ -117,8 +117,8 @@ async fn open(channel: Channel, start_revision: i64) -> Result<Streaming<WatchRe
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // Keep the request stream open. Another test checks that a watch continues after its client has
-    // ended the request stream.
+    // Keep the request stream open. A watch must also continue if its client ends the request
+    // stream, but another test covers that case.
     let requests = stream::once(async { request }).chain(stream::pending());
     let mut request = tonic::Request::new(requests);
     request.metadata_mut().insert("hasleader", "true".parse()?);
@@ -175,8 +175,9 @@ pub fn agree(all: &[Seen]) -> Result<()> {
 /// Checks that only the owner of the lock or election `name` has written to `guarded/<name>`.
 /// Returns the number of these writes. `seen` must contain the complete history.
 ///
-/// Each contender puts a key `<name>/…`, and the client with the oldest key is the owner. The owner
-/// writes its fencing token, which is the creation revision of its key.
+/// Each competing client puts a key `<name>/…`. The client with the oldest key is the owner. The
+/// owner writes its fencing token to `guarded/<name>`. The token is the creation revision of the
+/// owner's key.
 ///
 /// # Errors
 /// Fails if a client wrote while it was not the owner.

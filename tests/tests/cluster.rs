@@ -62,8 +62,9 @@ fn small_steps() -> Vec<String> {
     ["--snapshot-count=400", "--snapshot-catchup-entries=100"].map(str::to_owned).to_vec()
 }
 
-/// Maximum time from the death of a leader to the next write. Each election begins after at most
-/// two election timeouts. The limit includes one more timeout, in which the members do their work.
+/// Maximum time from the death of a leader to the next write. The limit allows two election
+/// timeouts before the first election, and two more after each split vote. It adds one timeout for
+/// the work of the members.
 fn failover_max(split_votes: u32) -> Duration {
     (3 + 2 * split_votes) * ELECTION
 }
@@ -123,8 +124,8 @@ fn put_state_back(trial: &mut Trial) -> Result<()> {
             trial.cluster.servers()[node].resume()?;
             std::thread::sleep(Duration::from_millis(5));
             // Pause the node and check that the copy is still current. If it is, kill the node
-            // without resuming it. A running node could complete another checkpoint and remove log
-            // entries that the copy needs.
+            // without resuming it. If the node resumed, it could complete another checkpoint and
+            // remove log entries that the copy needs.
             trial.cluster.servers()[node].pause()?;
             if manifests(&state)? == manifests(&copy)? {
                 break;
@@ -182,8 +183,8 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let away = (leader + 1) % 3;
     trial.cluster.servers_mut()[away].kill()?;
     // Wait until the other members consider the killed member inactive. Until then, they keep the
-    // log entries that the killed member lacks. Afterwards, they keep only a few entries before
-    // each checkpoint.
+    // log entries that the killed member lacks. Afterwards, they keep only a few of the entries
+    // that are older than the latest checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {
@@ -454,7 +455,8 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
     keeps(&mut third.client()?, &written).await?;
 
     // Repeat the previous steps, but also restart the first member while the others are paused.
-    // This time, it starts with stored data of its new cluster. The result must be the same.
+    // After this extra restart, the member finds the data of its new cluster on its disk. The
+    // result must be the same.
     fs::remove_dir_all(first.data_dir())?;
     second.pause()?;
     third.pause()?;
@@ -495,8 +497,9 @@ async fn two_of_three_founders_begin_whenever_they_start() -> Result<()> {
     for apart in [0.0, 0.3, 1.0] {
         let ports = founders()?;
         let members = founding(&ports);
-        // This listener replaces the first node. It accepts connections, but never answers. So the
-        // other two nodes spend much time waiting for an answer, and rarely ask each other.
+        // The first node does not run, and this listener takes its peer port. The listener accepts
+        // connections, but never answers. So the other two nodes spend much time waiting for an
+        // answer, and rarely ask each other.
         let _silent = std::net::TcpListener::bind(("127.0.0.1", ports[0].peer))?;
         let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
         let mut second = Solo::found(directories[0].path(), "n2", ports[1], &members, engine)?;
@@ -597,15 +600,15 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 9)?;
     let away = (trial.leader().await? + 1) % 3;
-    // This watcher uses only this member, so its stream is open when the member installs a
-    // snapshot.
+    // Add a watcher that uses only the member `away`. So the watcher's stream is open when this
+    // member installs a snapshot.
     let mut watchers = watchers(&trial)?;
     watchers.push(Watcher::start(&trial.endpoints()[away..=away], 2)?);
     pause(1.0).await;
     trial.cluster.servers()[away].pause()?;
     // Wait until the other members consider the paused member inactive. Until then, they keep the
-    // log entries that the paused member lacks. Afterwards, they keep only a few entries before
-    // each checkpoint.
+    // log entries that the paused member lacks. Afterwards, they keep just a few of the entries
+    // that are older than the latest checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
     let before = load.acknowledged();
     while load.acknowledged() < before + 3_000 {

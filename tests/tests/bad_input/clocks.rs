@@ -56,7 +56,8 @@ impl Member {
     }
 }
 
-/// Checks that the cluster still has all data, and that only the short lease expires.
+/// Grants a short lease, and checks that only this lease expires. Also checks that the cluster
+/// still has all data.
 async fn check(client: &Client, first: Revision) -> Result<()> {
     let short = LeaseId(8);
     client.grant(short, Duration::from_secs(1)).await?;

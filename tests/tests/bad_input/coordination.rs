@@ -185,8 +185,8 @@ async fn watches(solo: &Solo, channel: &Channel, revision: i64) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the node has freed all resources of the clients: leases, places in queues, watches
-/// and streams.
+/// Waits until the node has freed all resources of the clients: leases, keys of locks and
+/// elections, watches and streams.
 async fn nothing_is_left(solo: &Solo, channel: &Channel) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -302,8 +302,8 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     }
     drop(streams);
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    // Wait until the disconnected clients have left the queue. Then revoke their leases, instead of
-    // waiting for them to expire.
+    // Wait until the disconnected clients have left the queue of the lock. Then revoke their
+    // leases, instead of waiting for them to expire.
     while solo.client()?.range(in_line.clone()).await?.into_inner().count > 1 {
         ensure!(began.elapsed() < PATIENCE, "a cancelled call still waits");
     }

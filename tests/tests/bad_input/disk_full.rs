@@ -81,7 +81,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Tests a full disk for `part` of the data directory: the log or the state.
+/// Tests a node whose log or state is on a full disk. `part` names this subdirectory of the data
+/// directory.
 ///
 /// 1. Moves `part` to a small disk.
 /// 2. Writes up to `values_max` values. If the disk still has room, fills it with an unrelated

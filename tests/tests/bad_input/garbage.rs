@@ -87,8 +87,8 @@ fn client_garbage() -> Vec<Vec<u8>> {
     all
 }
 
-/// Sends each input to a port on a separate connection. Some connections stay open without sending
-/// more.
+/// Sends each input to a port on a separate connection. The test leaves some connections open, but
+/// sends nothing more on them.
 async fn throw(port: u16, all: &[Vec<u8>]) -> Result<Vec<TcpStream>> {
     let mut silent = Vec::new();
     for (number, bytes) in all.iter().enumerate() {

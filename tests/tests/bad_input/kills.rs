@@ -85,11 +85,12 @@ async fn a_killed_backup_does_not_count_and_the_next_one_works() -> Result<()> {
 
 /// Number of keys that each revision changes.
 const KEYS: usize = 40;
-/// Number of revisions that change the keys. With this many, removing the old versions takes
-/// several checkpoints.
+/// Number of revisions that change the keys. The number is so high that the node needs several
+/// checkpoints to remove the old versions.
 const REVISIONS: i64 = 64;
 
-/// The value that every key gets in change number `revision`, counted from zero.
+/// The value that one transaction writes to all keys. `revision` is the index of this transaction,
+/// counted from zero.
 fn value(revision: i64) -> String {
     format!("{revision:016384}")
 }

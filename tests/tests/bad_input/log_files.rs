@@ -125,7 +125,8 @@ async fn a_missing_segment_is_reported() -> Result<()> {
     let aside = killed.solo.data_dir().join("aside");
     fs::rename(killed.segment(1), &aside)?;
     let refusal = killed.solo.restart_refused()?;
-    // The second segment is prepared but still empty, so the node finds no valid frame in it.
+    // The node has created the second segment in advance. This segment is still empty, so the node
+    // finds no valid frame in it.
     let told = "its first frame is invalid, and there is no segment before it";
     ensure!(
         damaged_at(&refusal, "00000002.wal")? == 64 && refusal.line.contains(told),

@@ -13,7 +13,7 @@ use xtask::skipped;
 
 use crate::start_with_two_segments;
 
-/// The end of the message with which a node refuses a read-only disk.
+/// If a node's disk is read-only, the node's error message ends with this text.
 const REASON: &str = "Read-only file system (os error 30); check the disk, mount it with write access, and start the node again";
 
 /// A mounted file system. The file system is unmounted when this value is dropped.
@@ -96,8 +96,8 @@ async fn a_disk_that_becomes_read_only_ends_the_node_and_loses_nothing() -> Resu
     let Some(disk) = Mounted::new("-oloop,errors=remount-ro", &image, &data_dir)? else {
         return Ok(());
     };
-    // Wait until the second segment is prepared, so that no sync is running when the disk fails. A
-    // running sync would get a different error than later writes.
+    // Wait until the node has created the second log segment, so that no sync is running when the
+    // disk fails. A running sync would get a different error than later writes.
     let mut solo = start_with_two_segments(directory.path()).await?;
     let written = Written::keys(&mut solo.client()?, 200).await?;
     let from = solo.log_text().len();

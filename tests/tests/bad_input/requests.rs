@@ -100,7 +100,7 @@ fn many(count: usize) -> Vec<RequestOp> {
     (0..count).map(|number| put_op(format!("many-{number}"))).collect()
 }
 
-/// Pairs of a member's answer and etcd's answer to the same request.
+/// For each request: the answer of a member, and the answer that etcd gives.
 pub(super) type Told = Vec<(String, &'static str)>;
 
 async fn requests_without_sense(kv: &mut Client) -> Told {

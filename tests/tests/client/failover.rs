@@ -18,8 +18,9 @@ async fn put_for(client: Client, key: &'static str, span: Duration) -> Result<i6
     Ok(count)
 }
 
-/// Each applied put increases the key's version. With request ids, the version must equal the
-/// number of acknowledged puts, even if answers were lost.
+/// Each applied put increases the key's version. Request ids prevent the server from applying a
+/// repeated put twice. So the version must equal the number of acknowledged puts, even if answers
+/// were lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_put_is_applied_once_while_servers_are_killed() -> Result<()> {
     let mut servers = Servers::three()?;
@@ -68,7 +69,7 @@ async fn reads_continue_while_a_server_is_suspended() -> Result<()> {
 }
 
 /// A server without request ids could apply a repeated request twice. So if the result of a request
-/// is unknown, the client returns an error.
+/// is unknown, the client returns an error instead of repeating the request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_request_ids_an_unknown_outcome_is_an_error() -> Result<()> {
     let servers = Servers::one()?;

@@ -153,9 +153,9 @@ async fn a_task_can_run_transactions_whose_body_borrows() -> Result<()> {
     Ok(())
 }
 
-/// Ann and Bob are both on duty. Two transactions read this at the same time, and then each of them
-/// takes one person off duty. If both transactions succeed, nobody stays on duty (*write skew*).
-/// Returns the number of people on duty at the end.
+/// Ann and Bob are both on duty. Two concurrent transactions see that both are on duty. Each
+/// transaction then takes one person off duty. If both transactions succeed, nobody stays on duty
+/// (*write skew*). Returns the number of people on duty at the end.
 async fn both_go_off_duty(isolation: Isolation) -> Result<u32> {
     let servers = Servers::one()?;
     let client = servers.client()?;

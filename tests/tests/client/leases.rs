@@ -55,8 +55,8 @@ async fn a_dropped_lease_is_revoked_and_an_abandoned_one_expires() -> Result<()>
     ensure!(client.lease_status(left, false).await?.is_some(), "the abandoned lease still exists");
     until(async || Ok(client.lease_status(left, false).await?.is_none())).await?;
 
-    // The timeout cancels `lease` while the grant is in progress. If the server still grants the
-    // lease, nobody owns it, so the client must revoke it.
+    // The timeout cancels the call `client.lease` while the request is in progress. The server may
+    // grant the lease anyway. The lease then has no owner, so the client must revoke it.
     for microseconds in [1, 300, 600, 1_000, 2_000, 4_000] {
         let _ =
             timeout(Duration::from_micros(microseconds), client.lease(Duration::from_secs(600)))
@@ -92,8 +92,8 @@ async fn a_disconnected_holder_knows_of_the_loss_before_the_servers() -> Result<
     // disconnected. The other servers continue.
     let lease = servers.impatient_client_of(0)?.lease(Duration::from_secs(4)).await?;
     leader_side.write(Put::new("a", "1").with_lease(lease.id())).await?;
-    // Connect to the other servers now. After the holder reports the loss, little time remains to
-    // read the key before the servers delete it.
+    // Connect to the other servers in advance. The servers delete the key soon after the holder
+    // reports the loss, and the test must read the key between these two events.
     let rest = Client::connect(servers.cluster.endpoints().split_off(1))?;
     ensure!(rest.get("a").await?.is_some(), "the key is missing");
     tokio::time::sleep(Duration::from_secs(3)).await;

@@ -114,7 +114,7 @@ async fn a_call_that_gives_up_leaves_no_key_in_any_store() -> Result<()> {
     ensure!(try_lock_all(&all).await?.is_none(), "one lock is not free");
     let timed_out = lock_all_within(&all, SOON).await;
     ensure!(matches!(timed_out, Err(LockError::TimedOut(_))), "{timed_out:?}");
-    // Drop the future after different times, so that the operation stops at different points.
+    // Drop the future after different delays, so that the operation stops at different points.
     for microseconds in [1, 200, 500, 1_000, 2_000, 3_000, 5_000, 10_000, 20_000] {
         let _ = timeout(Duration::from_micros(microseconds), lock_all(&all)).await;
     }

@@ -41,7 +41,7 @@ async fn clients_get_the_lock_in_order_with_increasing_tokens() -> Result<()> {
             holders.fetch_sub(1, Ordering::SeqCst);
             Ok(guard.unlock().await?)
         }));
-        // Wait until this client is in the queue, before the next client starts.
+        // Start the next client only after this client is in the queue.
         until_keys(&client, "m/", number + 2).await?;
     }
     first.unlock().await?;
@@ -273,8 +273,8 @@ async fn a_cancelled_wait_for_a_reader_writer_lock_or_permit_leaves_no_key() -> 
     Ok(())
 }
 
-/// Each client locks, reads a counter, writes the counter plus one, and unlocks. Half of the
-/// clients use another connection.
+/// Each client locks, reads a counter, writes the counter plus one, and unlocks. The clients are
+/// split evenly between two connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_update_is_lost_if_many_clients_use_the_lock() -> Result<()> {
     let servers = Servers::one()?;

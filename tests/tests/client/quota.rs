@@ -50,9 +50,9 @@ pub(crate) async fn status(servers: &Servers, server: usize) -> Result<StatusRes
     Ok(maintenance.status(StatusRequest::default()).await?.into_inner())
 }
 
-/// The client writes six times the quota in total, and often compacts the history. After each
-/// compaction, the client stops writing until every member has freed the space. This shows that the
-/// members free space without a further command.
+/// The total size of the client's writes is six times the quota. The client often compacts the
+/// history. After each compaction, the client stops writing until every member has freed the space.
+/// This shows that the members free space without a further command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
     let servers = Servers::with_flags(3, &quota())?;
@@ -93,7 +93,7 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
 
 /// A store refuses data only after the leader has raised an alarm. Alarms need a higher feature
 /// level, and raising the level needs an answer from every member. A member may be down by the time
-/// the store is full, so the leader raises the level when the store is almost full.
+/// the store is full. So the leader raises the level earlier, when the store is almost full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -> Result<()> {
     let mut servers = Servers::with_flags(3, &quota())?;
@@ -131,9 +131,9 @@ async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -
     outgrow_the_default_quota_without(Missing::Leader).await
 }
 
-/// A store that is almost full can exceed the quota at any time, and the leader can change before
-/// it checks the store's size again. So every running member must already have recorded that the
-/// default quota applies.
+/// A store that is almost full can exceed the quota at any time. Another member can become the
+/// leader before the current leader checks the store's size again. So every running member must
+/// already have recorded that the default quota applies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_members_record_the_default_quota_when_the_store_is_almost_full() -> Result<()> {
     for is_one_down in [false, true] {

@@ -15,7 +15,8 @@ async fn every_example_succeeds_twice() -> Result<()> {
     let servers = Servers::one()?;
     let endpoints = servers.cluster.endpoints();
     let mut examples = names(&workspace::root().join("crates/client/examples"))?;
-    // Leave out the example `multi_txn` for etcd, because etcd has no stores.
+    // If the server is etcd, skip the example `multi_txn`, because etcd does not support multiple
+    // stores.
     examples.retain(|name| servers.is_conclave || name != "multi_txn");
     ensure!(examples.len() >= 10, "only {examples:?}");
     for name in examples.iter().chain(&examples) {

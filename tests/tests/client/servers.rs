@@ -45,7 +45,7 @@ impl Servers {
         Self::start(count, None, &[], &[quota])
     }
 
-    /// Starts servers that need TLS, with the certificates in a directory.
+    /// Starts servers that require TLS. `certificates` is the directory with their certificates.
     pub(crate) fn with_certificates(count: usize, certificates: &Path) -> Result<Self> {
         Self::start(count, Some(certificates), &[], &[])
     }
@@ -90,8 +90,8 @@ impl Servers {
         Ok(Client::connect([self.cluster.servers()[server].endpoint()])?)
     }
 
-    /// A client of one server with a short request timeout. The client loses its connection soon
-    /// after the server is suspended.
+    /// A client that uses only one server and has a short request timeout. The client loses its
+    /// connection soon after the server is suspended.
     pub(crate) fn impatient_client_of(&self, server: usize) -> Result<Client> {
         let config = Config {
             request_timeout: Duration::from_millis(700),

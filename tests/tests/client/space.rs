@@ -52,8 +52,8 @@ fn value(part: usize) -> Vec<u8> {
     vec![part as u8; VALUE_BYTES]
 }
 
-/// The numbers in the names of the table files, in the state directory of the only server. A
-/// defragmentation writes files with higher numbers, and then removes the older files.
+/// Lists the table files of the first server. The name of each file is a number. A defragmentation
+/// writes files with higher numbers, and then removes the older files.
 fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
     let directory = servers.data_dir(0).join("state/group-1/generation-0/tables");
     let files = fs::read_dir(directory)?;
@@ -61,8 +61,8 @@ fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
 }
 
 /// In etcd, `Defragment` blocks all requests until it has rewritten all data. Conclave merges the
-/// data in the background instead. This test measures no time: it counts the requests that are
-/// answered during the merge.
+/// data in the background instead. This test does not measure latency. It counts the requests that
+/// are answered during the merge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_read_and_write_during_a_defragmentation() -> Result<()> {
     let servers = Servers::one()?;

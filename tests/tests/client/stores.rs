@@ -9,7 +9,8 @@ use tonic::Code;
 
 use crate::servers::{Servers, until};
 
-/// Handles to three stores, or to the only store of etcd.
+/// Returns a client for each of three stores. etcd has only one store, so for etcd the result has
+/// only one client.
 pub(crate) async fn stores_of(servers: &Servers) -> Result<Vec<Client>> {
     let client = servers.client()?;
     let mut stores = vec![client.clone()];

@@ -1,5 +1,5 @@
-//! Tests servers that need TLS and ask their clients for certificates. This project's client
-//! connects to these servers, and so does `etcdctl` if it is built.
+//! Tests servers that need TLS and ask their clients for certificates. The tests connect with this
+//! project's client. If `etcdctl` is built, they use it too.
 
 use std::{
     path::{Path, PathBuf},
@@ -64,8 +64,8 @@ async fn a_client_connects_with_its_certificate() -> Result<()> {
     client.put("greeting", "hello").await?;
     let greeting = client.get("greeting").await?;
     ensure!(greeting.is_some_and(|kv| kv.value == "hello"), "the value was not read");
-    // Neither client can write. The first client has no certificate, so the server refuses it. The
-    // second client does not trust the server's certificate.
+    // The loop below tries two clients, and neither can write. The first client has no certificate,
+    // so the server refuses it. The second client does not trust the server's certificate.
     let config = Config { request_timeout: Duration::from_secs(1), ..servers.config() };
     for refused in [Client::secured(config.clone(), &office.anonymous()), Client::new(config)] {
         // The second client cannot be created on a machine without a list of trusted certificate

@@ -136,8 +136,9 @@ async fn contend(channels: Vec<Channel>, service: Service, client: i64, stop: Ar
     }
 }
 
-/// Kills the leader, then pauses the next leader, and then disconnects the leader after that. The
-/// pause and the disconnection each last longer than the time to live of a session.
+/// Causes three failures, one after the other: a kill, a pause and a disconnection. Each failure
+/// hits the current leader. The pause and the disconnection each last longer than the time to live
+/// of a session.
 async fn disturb(trial: &mut Trial) -> Result<()> {
     pause(1.5).await;
     let leader = trial.leader().await?;

@@ -16,8 +16,7 @@ use tonic::transport::Channel;
 use super::{failover_max, pause};
 
 const KILLS: usize = 10;
-/// Maximum number of elections without a winner, for all kills together. Such elections must be
-/// rare.
+/// Maximum number of elections without a winner in the whole test. Such elections must be rare.
 const SPLIT_VOTES_MAX: u32 = 2;
 /// Number of writers on each follower.
 const WRITERS: usize = 16;

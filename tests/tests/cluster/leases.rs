@@ -57,8 +57,8 @@ pub(super) async fn insist<T>(
     unreachable!("there are members")
 }
 
-/// Grants a lease and puts a key with this lease. On a retry, it is no error if the failed attempt
-/// has already created the lease or the key.
+/// Grants a lease and puts a key with this lease. A retry succeeds even if the failed attempt has
+/// already created the lease or the key.
 async fn begin_lease(channels: &[Channel], id: i64) -> Result<Instant> {
     let ttl = i64::try_from(TTL.as_secs())?;
     insist(channels, async |channel| {
@@ -88,7 +88,7 @@ impl Promises {
     }
 }
 
-/// Renews a lease through all members in turn, until `stop` is true.
+/// Renews a lease until `stop` is true. Each renewal goes to the next member.
 fn keep(
     channels: Vec<Channel>,
     id: i64,
@@ -122,8 +122,8 @@ fn keep(
     })
 }
 
-/// Repeatedly reads all keys with leases. If a key is missing before the end of its guaranteed
-/// time, its lease has ended early.
+/// Repeatedly reads all keys with leases. If a key is missing before the time in `promises`, the
+/// key's lease has ended too early.
 fn watch(
     channels: Vec<Channel>,
     promises: Promises,

@@ -23,8 +23,8 @@ const FORCE: &str = "--force-new-cluster";
 async fn lost() -> Result<(Trial, Written, u64)> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let written = Written::keys(&mut connect(&trial.endpoints()[0])?, 1_000).await?;
-    // A write is acknowledged as soon as two of the three logs contain it. This read ensures that
-    // the survivor's log contains all writes.
+    // A write is acknowledged as soon as two of the three logs contain it, so the survivor may
+    // still lack some writes. This read ensures that the survivor's log contains all writes.
     written.check(&mut connect(&trial.endpoints()[2])?).await?;
     let cluster = trial.status(2).await?.header.context("a header")?.cluster_id;
     for server in trial.cluster.servers_mut() {

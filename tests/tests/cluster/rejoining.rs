@@ -9,7 +9,8 @@ use conclave_tests::trial::{ELECTION, Setup, Trial};
 use super::{pause, small_steps, start_load, until};
 
 /// Kills a node and swaps its data directory. Saves the current directory under the name `out`.
-/// Gives the node the directory saved as `into`, or an empty one if `into` is `None`.
+/// Then restores the directory that was saved under the name `into`. If `into` is `None`, the node
+/// has no data.
 fn change_disk(trial: &mut Trial, node: usize, out: &str, into: Option<&str>) -> Result<()> {
     trial.cluster.servers_mut()[node].kill()?;
     let data = trial.data_dir(node);

@@ -191,7 +191,7 @@ async fn replicas(client: &Client, trial: &Trial) -> Result<BTreeMap<String, Vec
 }
 
 /// Reads all keys of a store from one replica. Until this replica is ready, its node forwards the
-/// request, and another member answers.
+/// request to another member. So this function retries until the replica itself answers.
 async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
     let client = Client::connect([replica.endpoint.clone()])?.in_store(store)?;
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
@@ -235,7 +235,8 @@ fn create(trial: &Trial, name: &str, engine: &str) -> Result<()> {
     administer(trial, &["create", name, "--engine", engine], "exists already")
 }
 
-/// Creates most of the stores, half of them on each engine.
+/// Creates all stores except `default` and `REBORN`. Half of them use Raft, and the others use
+/// Multi-Paxos.
 async fn create_many(client: &Client) -> Result<Vec<String>> {
     let client = client.with_timeout(PATIENCE);
     let create = |index: usize| {
@@ -331,8 +332,9 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
     trial.cluster.check_alive()
 }
 
-/// Pauses the member that serves forwarded calls. Like a machine that has lost power, the member
-/// stops answering but does not close its connections. The calls must move to another member.
+/// A node without a replica of the store forwards its calls to another member. The test pauses that
+/// member. Like a machine that has lost power, the member stops answering but does not close its
+/// connections. The node must then forward the calls to a different member.
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let mut trial = Trial::start(&Setup { nodes: Some(4), ..Setup::default() }).await?;

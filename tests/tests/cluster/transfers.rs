@@ -235,8 +235,9 @@ async fn money_moves_between_stores_while_their_nodes_fail() -> Result<()> {
     bank.progress("the first transfers").await?;
     for (victim, store) in [("anchor", 1), ("participant", 0), ("coordinator", 1)] {
         let leader = leader(&trial, &bank.stores[store]).await?;
-        // Every node coordinates transactions. To kill only a coordinator, choose a node that does
-        // not lead the store `us`, whose log decides the transactions.
+        // Every node coordinates transactions. The store `us` is the anchor, so its log decides the
+        // transactions. To kill a coordinator but not the anchor's leader, choose a node that does
+        // not lead `us`.
         let node = if victim == "coordinator" { (leader + 1) % 3 } else { leader };
         let began = Instant::now();
         trial.cluster.servers_mut()[node].kill()?;

@@ -1,5 +1,5 @@
-//! Runs the conformance tests of decision logs on the implementation that stores decisions in a
-//! Conclave cluster.
+//! Tests the decision log that stores its decisions in a Conclave cluster. This log must pass the
+//! conformance tests for decision logs.
 
 use std::{
     sync::{
