@@ -4,8 +4,8 @@
 //! A [`MemoryEngine`] represents the disk, which survives a crash. The stores that this engine
 //! opens represent the process, which does not survive a crash. To simulate a crash, drop all
 //! stores and open them again. Ingested data and complete snapshots survive the crash, but
-//! incomplete snapshots are lost. A store that was opened before the crash (an old *handle*) can no
-//! longer change anything.
+//! incomplete snapshots are lost. Each opened store is a *handle*. A handle from before the crash
+//! can no longer change anything.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,8 @@ pub struct MemoryEngine {
 #[derive(Default)]
 struct Disk {
     groups: BTreeMap<GroupId, BTreeMap<u64, Arc<Generation>>>,
-    /// For each group, the number of the open handle. All other handles of the group are closed.
+    /// For each group, the number that identifies the group's open handle. A *handle* is an opened
+    /// store. All other handles of the group are closed.
     lives: BTreeMap<GroupId, u64>,
     /// The number of the last opened handle.
     last_life: u64,
@@ -74,9 +75,9 @@ impl MemoryEngine {
         (disk.crash_in, disk.crashed) = (None, false);
     }
 
-    /// Schedules a crash. The crash happens just before change number `operations`, where 1 is the
-    /// next change. Ingestions, the steps of a builder, and switches to another generation count as
-    /// changes.
+    /// Schedules a crash. If `operations` is 1, the crash comes just before the next change. If it
+    /// is 2, one more change runs first, and so on. A change is an ingestion, a step of a builder,
+    /// or a switch to another generation.
     pub fn crash_in(&self, operations: u64) {
         self.disk.lock().crash_in = Some(operations.max(1));
     }
@@ -366,8 +367,8 @@ pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 }
 
 /// Scans a *generation*, which is one complete state of a group. The scan owns the generation, so
-/// it cannot also keep a reference into the map. Instead, each step searches the map for the next
-/// pair.
+/// it cannot also store an iterator that borrows the generation's map. Instead, each step searches
+/// the map for the next pair.
 fn scan(
     generation: Arc<Generation>,
     from: Bound<&[u8]>,

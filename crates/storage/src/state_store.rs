@@ -41,9 +41,9 @@ pub trait StateEngine: Send + Sync + fmt::Debug {
     /// `generation` must be the number in the group's last durable
     /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has no `Reset`.
     ///
-    /// If generation zero does not exist, the engine creates it empty. The engine cannot tell a new
-    /// group from a group that has lost its checkpoint. So if the log no longer starts at the first
-    /// slot, the caller must check that the store has a checkpoint.
+    /// If generation zero does not exist, the engine creates an empty one. The engine cannot
+    /// distinguish a new group from a group that has lost its checkpoint. So if the log no longer
+    /// starts at the first slot, the caller must check that the store has a checkpoint.
     ///
     /// # Errors
     /// [`StateError::NoGeneration`] if a generation above zero was never finished,
@@ -82,8 +82,7 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     /// are strictly ascending. `Some` replaces the value of a key, and `None` removes the key.
     ///
     /// The change is atomic, and durable when the call returns. The call waits for the disk. It
-    /// also waits while too many earlier runs are not merged yet. Reads can continue during the
-    /// call.
+    /// also waits while there are too many unmerged runs. Reads can continue during the call.
     ///
     /// # Errors
     /// After most errors the store is unchanged, and the caller can try again. After
@@ -107,8 +106,8 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError>;
 
     /// Starts a new generation beside the current one, to receive a snapshot. First deletes any
-    /// earlier generation with the same number. Also deletes all finished generations to which the
-    /// store has not switched, because no caller will use them.
+    /// earlier generation with the same number. Also deletes all generations that are finished but
+    /// not in use yet, because no caller will switch to them.
     ///
     /// # Errors
     /// Errors of the engine, and [`StateError::InUse`] in these cases:
@@ -156,7 +155,7 @@ pub trait StateView: Send + Sync + fmt::Debug {
     fn scan(&self, from: Bound<&[u8]>) -> Scan<'static>;
 }
 
-/// A generation (a complete state of a group) under construction. If the builder is dropped before
+/// Builds a generation, which is a complete state of a group. If the builder is dropped before
 /// [`finish`](Self::finish) is called, the generation is deleted.
 pub trait StateBuilder: Send + fmt::Debug {
     /// Adds pairs. Keys must be strictly ascending over all calls.
@@ -176,7 +175,7 @@ pub trait StateBuilder: Send + fmt::Debug {
 /// An error of the state engine.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StateError {
-    /// The keys of a run (the sorted changes for a checkpoint) are not ascending.
+    /// The keys of a run are not in ascending order. A run contains the changes for one checkpoint.
     #[error("keys of a sorted run out of order")]
     Unsorted,
     /// A key is longer than [`STATE_KEY_BYTES_MAX`].

@@ -1,6 +1,6 @@
 //! The compactor: a thread that merges the sorted runs of all LSM trees. It carries out one merge
-//! step at a time, and the trees take turns. During a merge, new runs can still be added
-//! (*ingested*).
+//! step at a time, and the trees take turns. During a merge, the engine can still add new runs.
+//! Adding a run is called *ingestion*.
 
 use std::{
     collections::VecDeque,
@@ -112,8 +112,8 @@ impl Drop for Compactor {
     }
 }
 
-/// Merges until the queue is closed. A failed merge leaves the tree unchanged. What follows depends
-/// on the error:
+/// Merges until the queue is closed. A failed merge leaves the tree unchanged. The thread's
+/// reaction depends on the error:
 ///
 /// * The disk is full: the thread retries after a pause. Because of these retries, the merge can
 ///   still happen and free space, even if the store gets no new writes.
@@ -125,7 +125,8 @@ fn run(requests: &Receiver<Weak<Generation>>, closing: &AtomicBool, merging: &Me
     scheduling::run_at_low_priority();
     // The pause before the next attempt, if the last merges lacked space.
     let mut full_pause: Option<Duration> = None;
-    // The trees whose merges lacked space, without duplicates, and the time of the next attempt.
+    // `postponed` lists each tree whose merge lacked space, without duplicates. The thread retries
+    // these merges at the time `again_at`.
     let (mut postponed, mut again_at) = (Vec::<Weak<Generation>>::new(), None::<Instant>);
     loop {
         let wait = again_at.map_or(Duration::MAX, |at| at.duration_since(Instant::now()));

@@ -76,8 +76,8 @@ impl Directory {
         self.path.join(format!("group-{}", group.0))
     }
 
-    /// The path of the directory for one *generation* (a complete state) of a group. The directory
-    /// need not exist.
+    /// The directory path for one generation of a group. The directory need not exist. A
+    /// *generation* is one complete state of the group.
     pub(super) fn generation(&self, group: GroupId, generation: u64) -> PathBuf {
         self.group(group).join(generation_name(generation))
     }

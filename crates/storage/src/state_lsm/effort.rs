@@ -20,23 +20,24 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use crate::scheduling;
 
-/// Maximum number of *fresh* runs (ingested, but not merged yet) before merges shorten their
-/// pauses.
+/// Merges shorten their pauses when the number of fresh runs exceeds this limit. A run is *fresh*
+/// if it is ingested but not merged yet.
 const CALM_RUNS: usize = 32;
 /// Maximum pause of a merge, as a multiple of its working time.
 const MERGE_RESTS_MAX: usize = 3;
-/// Number of additional fresh runs that changes the length of the pauses by one step:
+/// The length of the pauses changes in steps. This is the number of fresh runs per step:
 ///
 /// * Above [`CALM_RUNS`], the pauses of a merge become one step shorter every `RUNS_A_REST` runs.
 /// * Above [`FREE_RUNS`], the pauses of an ingestion become one step longer every `RUNS_A_REST`
 ///   runs.
 const RUNS_A_REST: usize = 4;
-/// Maximum number of fresh runs (ingested, but not merged yet) before ingestion slows down.
+/// Ingestions slow down when more than this number of ingested runs wait for a merge.
 const FREE_RUNS: usize = 48;
 /// Number of bytes that a merge or an ingestion writes between two syncs.
 const SYNC_BYTES: u64 = 512 << 10;
-/// Number of bytes between two syncs when so many runs wait that a merge no longer pauses. The
-/// merge must catch up with the ingestions, and frequent syncs would slow the merge down.
+/// Number of bytes between two syncs of a merge that runs without pauses. A merge runs without
+/// pauses when many runs are waiting. The merge must catch up with the ingestions, and frequent
+/// syncs would slow the merge down.
 const SYNC_BYTES_WITHOUT_RESTS: u64 = 8 << 20;
 
 /// Shared state that lets the merges and ingestions of a tree adjust their speed to each other.

@@ -1,5 +1,5 @@
 //! A *generation*: one LSM tree with the keys and values of a group. The tree also keeps older
-//! versions while *views* (read-only handles for one checkpoint) still read them.
+//! versions while views still read them. A *view* is a read-only handle for one checkpoint.
 //!
 //! Two operations change the tree. An *ingestion* adds the changes of a checkpoint as a sorted run.
 //! A *merge* combines several runs.
@@ -51,7 +51,8 @@ const BLOCK_BYTES: u32 = 4096;
 const FILES_OPEN_MAX: usize = 128;
 
 /// Maximum number of pauses while a reclamation waits to begin. A reclamation frees the space of
-/// removed pairs, so it first waits until the views that can still read these pairs are dropped.
+/// removed pairs. Old views can still read these pairs, so the reclamation first waits until those
+/// views are dropped.
 const VIEW_PAUSES_MAX: usize = 100;
 const VIEW_PAUSE: Duration = Duration::from_millis(10);
 
@@ -68,8 +69,8 @@ pub(super) struct Generation {
     /// The number of successful merges.
     merges: AtomicU64,
     instant: Mutex<Instant>,
-    /// The first error after which the state on disk may differ from the state in memory. All later
-    /// changes return this error.
+    /// The first permanent error. After such an error, the state on disk may differ from the state
+    /// in memory. All later changes return this error.
     failed: OnceLock<StateError>,
     /// Whether a merge is requested but has not started.
     pub(super) queued: AtomicBool,
@@ -77,8 +78,8 @@ pub(super) struct Generation {
     /// replaced and removed pairs.
     reclamation_requested: AtomicBool,
     is_reclaiming: AtomicBool,
-    /// If a full disk has interrupted a reclamation, the free bytes that the reclamation's next
-    /// step needs. Otherwise zero.
+    /// The free space, in bytes, that an interrupted reclamation needs for its next step. Zero
+    /// unless a full disk has interrupted a reclamation.
     reclamation_lacks_bytes: AtomicU64,
     // This field must be last, because Rust drops fields in the order of their declaration. First
     // the tree closes its files, then the claim frees the directory.
@@ -94,8 +95,8 @@ struct Instant {
 }
 
 /// Reserves the number and the directory of a generation. On drop, the claim first deletes the
-/// directory if `delete` is set. Only after this step does the number become free again. This order
-/// ensures that the deletion never hits a later generation with the same number.
+/// directory if `delete` is set. Then the claim releases the number. This order ensures that the
+/// deletion never hits a later generation with the same number.
 pub(super) struct Claim {
     group: Arc<OpenGroup>,
     number: u64,
@@ -309,8 +310,8 @@ impl Generation {
         self.reclamation_requested.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the generation's files can be closed and reopened later without losing data. False
-    /// after a permanent failure, and while a merge or reclamation is due.
+    /// Whether the generation's files can be closed and reopened later without losing data. Returns
+    /// false after a permanent failure. Also returns false while a merge or reclamation is pending.
     pub(super) fn may_unload(&self) -> bool {
         self.failed.get().is_none()
             && !self.queued.load(Ordering::Acquire)
@@ -384,10 +385,10 @@ impl Generation {
         Ok(merged)
     }
 
-    /// Waits up to a second until no view can read replaced or removed pairs any more. While such a
-    /// view exists, a merge must keep these pairs, and the next chance to free their space may come
-    /// much later. The wait is useful because some readers drop their view as soon as
-    /// [`is_reclaiming`](Self::is_reclaiming) returns true.
+    /// Waits up to a second until all old views are dropped. An old view can still read replaced or
+    /// removed pairs, so a merge must keep these pairs while the view exists. The next chance to
+    /// free their space may then come much later. The wait is useful because some readers drop
+    /// their view as soon as [`is_reclaiming`](Self::is_reclaiming) returns true.
     fn await_views(&self) {
         for _ in 0..VIEW_PAUSES_MAX {
             let now = self.instant.lock().now;
@@ -439,9 +440,9 @@ impl Generation {
                 return self.failed.get_or_init(|| permanent(error)).clone();
             }
         }
-        // If a merge has succeeded since the failed operation began, keep the files: a scan may
-        // still be reading a table that the merge replaced. The engine deletes the files when it
-        // reopens the tree.
+        // Delete no tables if a merge has succeeded since the failed operation began. A scan may
+        // still be reading a table that this merge replaced. In that case, the engine deletes the
+        // unused tables when it reopens the tree.
         if now.merges == before.merges {
             let version = self.tree.current_version();
             let in_use: BTreeSet<u64> = version.iter_tables().map(lsm_tree::Table::id).collect();

@@ -4,14 +4,14 @@
 //!
 //! # Two strategies
 //!
-//! The *stacked* strategy is for data that grows by new keys. Its runs have few keys in common, and
-//! merging runs without common keys frees no space. Such a merge only limits the number of runs
-//! that a read must search. So this strategy merges rarely:
+//! The *stacked* strategy is for workloads that mostly add new keys. The runs then have few keys in
+//! common. If runs have no common keys, merging them frees no space. Such a merge only limits the
+//! number of runs that a read must search. So this strategy merges rarely:
 //!
-//! * It merges [`STACK_RUNS`] runs into one, and adds the result to a stack of runs of similar
-//!   size. A full stack is merged into one run of the next stack.
-//! * Each pair is written once at ingestion. It is rewritten at most once each time the tree grows
-//!   by a factor of sixteen.
+//! * A *stack* holds runs of similar size. When a stack has [`STACK_RUNS`] runs, the strategy
+//!   merges them into one run, and adds this run to the next stack.
+//! * Each pair is written once at ingestion. After that, the pair is rewritten at most once for
+//!   each sixteenfold growth of the tree.
 //! * In a large tree, the ingested runs are large too, and costly to merge. So the engine merges
 //!   them only when there are [`LARGE_RUNS`] of them.
 //!
@@ -20,8 +20,8 @@
 //! strategy of the crate `lsm_tree`. That strategy requires at most one run in each level below
 //! level 0.
 //!
-//! To choose the strategy, each merge counts how many of its newer pairs replaced or removed an
-//! older pair.
+//! Each merge counts how often a newer pair replaces or removes an older pair. The engine uses this
+//! count to choose the strategy.
 //!
 //! On request, a *reclamation* moves all data down to the last level, one level after the other. A
 //! reclamation frees the space of all replaced and removed pairs.
@@ -46,26 +46,27 @@ use lsm_tree::{
     compaction::{CompactionStrategy, Leveled, MoveDown, PullDown},
 };
 
-/// Number of runs at which a stack (the runs of one level) is merged into one run. With a higher
-/// number, reads must search more runs. With a lower number, data is rewritten more often.
+/// When a stack has this many runs, the engine merges them into one run. A stack consists of the
+/// runs of one level. With a higher number, reads must search more runs. With a lower number, data
+/// is rewritten more often.
 const STACK_RUNS: usize = 16;
-/// Number of ingested runs at which the engine merges them, if their total size is at least
-/// [`LARGE_BYTES`].
+/// If the ingested runs have a total size of at least [`LARGE_BYTES`], the engine merges them only
+/// when their count reaches this number.
 const LARGE_RUNS: usize = 32;
 /// Minimum total size at which the ingested runs count as large. The engine merges large runs when
 /// there are [`LARGE_RUNS`] of them, and smaller runs when there are [`STACK_RUNS`] of them.
 const LARGE_BYTES: u64 = 192 * 1024 * 1024;
-/// Number of runs in level 0 at which the levelled strategy merges them into the level below.
+/// When level 0 has this many runs, the levelled strategy merges them into the level below.
 const LEVELLED_RUNS: u8 = 8;
 /// Size of a table, in bytes, at which a merge begins the next table.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Minimum combined size of two levels in the levelled strategy. The minimum applies to the first
-/// two non-empty levels below level 0. If these levels hold less data, the engine merges them into
-/// one level before it uses the strategy. The value is the size of the strategy's first level.
+/// Minimum combined size of the first two non-empty levels below level 0. If these levels hold less
+/// data, the engine merges them into one level before it uses the levelled strategy. The value is
+/// the size of the strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
-/// Threshold for the levelled strategy. Each merge measures the fraction of its newer pairs that
-/// replace or remove an older pair. The tree uses the levelled strategy only if this fraction in
-/// the last merge was at least `1 / REPLACED_SHARE`.
+/// Threshold for the levelled strategy. A merge combines newer pairs with older pairs. It measures
+/// which fraction of the newer pairs replace or remove an older pair. The tree uses the levelled
+/// strategy only if the last merge measured at least `1 / REPLACED_SHARE`.
 const REPLACED_SHARE: u64 = 8;
 /// The index of the last level.
 const BOTTOM: usize = 6;
@@ -236,8 +237,8 @@ impl Merging {
         self.needed_bytes.max(1)
     }
 
-    /// Chooses the next step. Merging a full level 0 has priority over continuing a *reclamation*.
-    /// A reclamation moves all data to the last level.
+    /// Chooses the next step. A *reclamation* moves all data to the last level. If level 0 is full,
+    /// the reclamation waits until level 0 is merged.
     fn choose(&mut self, levels: &Levels) -> Option<Step> {
         if let Some(reached) = self.reclaimed_to.filter(|_| !is_full(levels, 0)) {
             let step = reclaiming_step(levels, reached);
@@ -256,8 +257,9 @@ impl Merging {
     /// replaced before the sequence number `oldest`.
     ///
     /// # Errors
-    /// Errors of the crate `lsm_tree`. If the result would not fit on the disk, the step fails
-    /// before it writes anything. This leaves the remaining space to checkpoints and the log.
+    /// Errors of the crate `lsm_tree`. If the merged tables would not fit on the disk, the step
+    /// fails before it writes anything. So checkpoints and the log can still use the remaining
+    /// space.
     pub(super) fn step(
         &mut self,
         tree: &AnyTree,

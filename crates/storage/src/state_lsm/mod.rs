@@ -1,5 +1,5 @@
-//! The state engine on disk: log-structured merge trees that change only by atomic, synced
-//! ingestion of sorted runs.
+//! The state engine on disk, which uses log-structured merge trees. New data enters a tree only as
+//! a whole sorted run, in one atomic and durable step.
 //!
 //! # Vocabulary
 //!
@@ -29,7 +29,7 @@
 //!    always match.
 //! 3. If a generation other than zero has no checkpoint record, it was never finished.
 //! 4. A tree has at most one ingestion and one merge at a time. An ingestion waits for merges only
-//!    if too many runs are not merged yet. A failed ingestion or merge can leave tables that the
+//!    if there are too many unmerged runs. A failed ingestion or merge can leave tables that the
 //!    manifest does not name. The engine deletes these tables immediately. But if another merge has
 //!    succeeded meanwhile, the engine deletes them only when it opens the tree again.
 //! 5. A view reads the state at one *instant*, which is a sequence number of the tree. The view
@@ -80,9 +80,9 @@ use crate::{StateEngine, StateError, StateStore};
 pub struct LsmOptions {
     /// Maximum total size of the cached blocks of all groups, in bytes. Default 32 MiB.
     ///
-    /// The cache also holds the index and filter blocks of the large, lower levels, which take
-    /// about 2 % of the data's size. If these blocks do not fit into the cache, reading one key
-    /// takes two disk reads.
+    /// The cache also holds the index blocks and filter blocks of the large, lower levels. The size
+    /// of these blocks is about 2 % of the data's size. If these blocks do not fit into the cache,
+    /// reading one key takes two disk reads.
     pub cache_bytes: u64,
 }
 
@@ -105,9 +105,9 @@ struct Shared {
     open: Mutex<BTreeMap<GroupId, Weak<OpenGroup>>>,
 }
 
-/// Marks a group as open. The group's store holds a reference to this value. So does each
-/// generation of the group, even while it is being built from a snapshot. While any reference
-/// exists, neither the group nor the directory can be opened again.
+/// Marks a group as open. The group's store holds a reference to this value. Each generation of the
+/// group also holds a reference, even while the generation is being built from a snapshot. While
+/// any reference exists, neither the group nor the directory can be opened again.
 struct OpenGroup {
     id: GroupId,
     directory: Arc<Directory>,

@@ -155,9 +155,9 @@ impl StateStore for LsmState {
     }
 
     fn built(&self, generation: u64) -> Result<Arc<dyn StateView>, StateError> {
-        // Search the finished generations (received, but not in use yet) first, and the current
-        // generation second. A concurrent switch can turn a finished generation into the current
-        // one. In the opposite order, both searches could miss that generation.
+        // A finished generation is completely received, but not in use yet. A concurrent switch can
+        // make it the current generation. So check the finished generations before the current one.
+        // In the opposite order, both checks could miss that generation.
         let finished = self.finished.lock().get(&generation).cloned();
         let found = match finished {
             Some(finished) => finished,
@@ -233,9 +233,9 @@ impl StateStore for LsmState {
     }
 
     fn unload(&self) {
-        // Do not wait for the lock. Another thread may hold it while it opens the files and waits
-        // for free file descriptors. The caller of this method frees such descriptors by closing
-        // the files of other groups, so the caller must not block.
+        // Do not wait for the lock. The thread that holds the lock may be opening the files, and
+        // may be waiting for free file descriptors. The caller of this method frees such
+        // descriptors by closing the files of other groups, so the caller must not block.
         let Some(mut present) = self.present.try_write() else { return };
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {

@@ -31,8 +31,8 @@ fn checkpoint(slot: u64) -> Checkpoint {
     Checkpoint { meta, record: Bytes::new() }
 }
 
-/// Returns one change for each key, sorted for an ingestion. `keys` is the number of keys. Each
-/// value repeats the number `slot`.
+/// Returns a sorted run with one change for each key in `0..keys`. Each value consists of eight
+/// copies of the number `slot`.
 fn run(slot: u64, keys: u64) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
     (0..keys).map(move |key| {
         let value = slot.to_be_bytes().repeat(8);

@@ -39,15 +39,14 @@ fn element_bytes_max(ops: &[LogOp]) -> usize {
     frame::OVERHEAD_BYTES_MAX + ops.iter().map(record::size_bytes_max).sum::<usize>()
 }
 
-/// Says how much of the active segment `ops` must leave free while there is no next segment. A
-/// result of `n` means `1/n` of the segment.
+/// While there is no next segment, an append must leave a part of the active segment free. Returns
+/// the size of this part for an append of `ops`. A result of `n` means `1/n` of the segment.
 ///
 /// * Commands must leave the most space.
 /// * Elections may leave less, because a restarted node needs an election before it serves reads.
-/// * Removals of entries may leave even less, because they let the log release old segments.
+/// * `CutBelow` and `Reset` may leave even less, because they let the log release old segments.
 ///
-/// Only [`Shared::append`] ignores this limit. A node uses that method to record that it has
-/// started.
+/// Only [`Shared::append`] ignores this limit. A node uses that method to record its own start.
 fn share_left_by(ops: &[LogOp]) -> u64 {
     const COMMANDS: u64 = 64;
     const ELECTIONS: u64 = 128;
@@ -80,8 +79,8 @@ impl Shared {
         self.with_buffer(|state, buffer| {
             self.look_for_space(state)?;
             let elements = self.append_elements(state, buffer, batch, share_left_by)?;
-            // The log can free old segments only after a sync. Sync here, because the caller might
-            // never sync otherwise.
+            // The log can free old segments only after a sync. If space is short, sync here,
+            // because there is no guarantee that the caller will sync.
             let may_free = state.floor_lsn > state.durable_upto && state.unwritten.is_empty();
             if may_free && !state.has_reserve() {
                 self.sync_active(state)?;
@@ -328,7 +327,8 @@ impl State {
                     return Ok(());
                 }
                 record::encode_meta(buffer, meta);
-                // Copy `meta`, because a clone could keep a much larger buffer in memory.
+                // Copy the bytes of `meta`. A clone would share the underlying buffer, and so could
+                // keep a much larger allocation alive.
                 self.groups.entry(group).or_default().meta = bytes::Bytes::copy_from_slice(meta);
             }
             LogOp::Put(entries) => {
