@@ -26,8 +26,8 @@ const TICK: Duration = Duration::from_millis(100);
 const QUIET_CHECKS: u32 = 10;
 /// Maximum time between two checks of an idle store.
 const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Pause after a failed step of the leader. Such a step raises or ends the alarm for a full store,
-/// or raises the feature level that alarms need.
+/// Pause after the leader has failed to raise or end the alarm for a full store. The same pause
+/// applies if the leader has failed to raise the feature level that alarms need.
 const PAUSE: Duration = Duration::from_secs(5);
 /// If a store uses more than this percentage of its quota, the leader raises the store's feature
 /// level so that alarms are allowed.

@@ -269,8 +269,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let upload = Upload { store: request, file: file.into(), bump_revision };
         let store = block_on(async {
             let client = client(arguments).await?;
-            // First send a short request, to check that a member answers. If no member answered,
-            // the upload would fail only after its long timeout.
+            // First send a short request, to check that a member answers. Without this check, an
+            // upload to an unreachable cluster would fail only after its long timeout.
             all(&client).await?;
             upload.send(&client).await
         })?;

@@ -78,7 +78,8 @@ impl Schedule {
     }
 
     /// Records that a compaction is complete. Do not call this function after a failed compaction.
-    /// The compaction then stays due, so the next tick again returns a revision to compact.
+    /// Without the call, the compaction stays due, so the next tick again returns a revision to
+    /// compact.
     pub(crate) fn completed(&mut self, revision: i64) {
         (self.compacted, self.ticks) = (revision, 0);
     }

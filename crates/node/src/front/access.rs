@@ -76,9 +76,9 @@ impl Access {
 
 /// Whether the web page that sent the request comes from this node.
 fn is_own<B>(origin: &HeaderValue, request: &Request<B>) -> bool {
-    // Use the browser's header `sec-fetch-site` if it is present. A comparison of host names is
-    // less reliable, because a node behind a proxy does not know which host name the browser uses.
-    // Browsers send this header only over TLS or to `localhost`.
+    // Use the browser's header `sec-fetch-site` if it is present. Browsers send this header only
+    // over TLS or to `localhost`. A comparison of host names is less reliable, because a node
+    // behind a proxy does not know which host name the browser uses.
     if let Some(verdict) = request.headers().get("sec-fetch-site") {
         return verdict == "same-origin";
     }

@@ -190,9 +190,9 @@ impl Introductions {
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
         join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
-        // Use the short pause while a disk is almost full. A member with such a disk does not count
-        // towards a write quorum. So the quorum may need members that do not answer at the moment.
-        // When they answer again, this member must notice it quickly.
+        // Use the short pause while a disk is almost full. Writes of new data need a quorum of
+        // members that have enough space. So this quorum may need members that do not answer at the
+        // moment. When they answer again, this member must notice it quickly.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }
