@@ -15,8 +15,8 @@
 //! With `idle`, the groups get no requests. With `CLIENTS`, that many clients put values of 256
 //! bytes. Each client sends its next put after the answer to its previous put. The clients are
 //! spread evenly over groups and nodes, so two out of three puts arrive at a follower, which
-//! forwards them. The output shows the CPU time of all threads of the process, including the
-//! threads that run the clients.
+//! forwards them. The output shows the CPU time of the whole process, both in total and by thread
+//! name. This time includes the thread that runs the clients.
 //!
 //! Each `GROUPS` argument is a number of groups, and starts a separate measurement. With clients,
 //! the argument can also be `HOSTED:ACTIVE`: the nodes have `HOSTED` groups, and the clients use

@@ -66,8 +66,8 @@ impl Engine {
     }
 
     /// Whether a group may still need its removed replicas after the new configuration is chosen.
-    /// If so, the group needs these replicas until the change is settled. A core reports a settled
-    /// change with an effect that is marked as committed.
+    /// If so, the group needs these replicas until the change is settled. A host reports a settled
+    /// change with `HostEffect::Membership { committed: true, .. }`.
     pub(crate) fn replaces_config_on_commit(self) -> bool {
         self == Self::Paxos
     }

@@ -91,7 +91,8 @@ pub(super) struct Fetch {
     bytes: u64,
     /// The time at which a piece was last stored, or at which the fetch started or resumed.
     progressed: Time,
-    /// The time of the current source's last answer, or of the first request to this source.
+    /// The time of the latest of these events: the first request to the current source, an answer
+    /// from this source, or the storing of a piece.
     heard: Time,
     /// The time until which the fetch tries the silent sources again. If none of them can continue
     /// the transfer, the fetch drops the received data.
@@ -418,8 +419,8 @@ impl Fetch {
         let timeouts = if self.sources.len() == 1 { SILENCE_MAX } else { PATIENCE };
         let ends = self.heard.after((self.timeout * timeouts).max(self.pace * 2));
         // End the wait no later than `retry_until`. But ignore this limit if it had already passed
-        // at the time `heard`. That is the time of the current source's last answer, or of the
-        // first request to this source.
+        // at the time `heard`. The fetch updates `heard` when it first asks the current source,
+        // when this source answers, and when a piece is stored.
         self.retry_until.filter(|until| *until > self.heard).map_or(ends, |until| ends.min(until))
     }
 

@@ -56,8 +56,8 @@ impl ReadFreshness {
         self.told.iter().rev().find(|(at, _)| *at < since).map_or(0, |(_, revision)| *revision)
     }
 
-    /// Subtracts `age` from `now`, as measured by the slowest clock that a node can have. So at
-    /// least `age` has passed on every clock since the returned time.
+    /// Returns the latest time since which at least `age` has passed on every clock, even on the
+    /// slowest clock that a node can have.
     fn before(&self, now: SimTime, age: Duration) -> SimTime {
         let slow = u128::from(1_000_000_u64.saturating_sub(self.drift_ppm).max(1));
         now.saturating_sub((age.as_nanos() * 1_000_000 / slow) as SimTime)
