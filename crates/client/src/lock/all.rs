@@ -2,8 +2,8 @@
 //!
 //! 1. A call enters the queues of all its mutexes in one transaction, which also reads these
 //!    queues. If two calls share a queue, their transactions conflict, so the stores run them one
-//!    after the other. The same call is therefore ahead in all shared queues, and the two calls
-//!    cannot deadlock.
+//!    after the other. One of the two calls is therefore ahead of the other in all shared queues,
+//!    and the two calls cannot deadlock.
 //! 2. A waiting call keeps its places in all queues, so no later call overtakes it.
 //! 3. The call uses one lease per store. If a lease ends while the call waits, the call fails. If a
 //!    lease ends after the call has returned, all locks count as lost.
