@@ -10,8 +10,8 @@
 //! 2. The log of the store `default` gets a final configuration that contains only this member
 //!    ([`Consensus::force_sole_member`]). All entries before this configuration count as chosen.
 //!    The same happens with the logs of all other stores.
-//! 3. The identity file records that the recovery is complete. Later starts ignore
-//!    `--force-new-cluster` if the operator does not remove this flag.
+//! 3. The identity file records that the recovery is complete. If the operator leaves
+//!    `--force-new-cluster` set, later starts ignore this flag.
 //!
 //! If the node crashes between two steps, the next start continues with step 2, with or without the
 //! flag.

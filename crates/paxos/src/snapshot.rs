@@ -165,8 +165,8 @@ impl Paxos {
         live.map(move |peer| peer.needs(first))
     }
 
-    /// Cuts the log below slot `start`. The newest checkpoint must contain all entries before
-    /// `start`.
+    /// Allows the durable log to delete the entries before slot `start`. The newest checkpoint must
+    /// contain all entries before `start`.
     pub(crate) fn cut_below(&mut self, start: Slot) {
         if start > self.log.first() {
             self.log.cut_below(start);

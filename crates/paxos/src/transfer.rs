@@ -32,8 +32,8 @@ impl Paxos {
         Ok(())
     }
 
-    /// If `replica` is the target of the leadership transfer and holds every entry, tells this
-    /// replica to start an election.
+    /// If `replica` is the target of the leadership transfer and holds every entry, tells `replica`
+    /// to start an election.
     pub(crate) fn hand_over_if_ready(&mut self, replica: ReplicaId) {
         let Role::Leader(leader) = &mut self.role else { return };
         let is_complete =

@@ -133,7 +133,8 @@ impl Raft {
     /// Handles the end of the election timeout: asks the other voters for pre-votes.
     pub(crate) fn election_timeout(&mut self) {
         if !self.may_campaign() || self.fetch.is_installing() || self.disk_stalls() {
-            // A replica cannot lead while it installs a snapshot or while its disk hangs.
+            // A replica cannot lead if `may_campaign` is false, while it installs a snapshot, or
+            // while its disk hangs.
             self.rearm_election();
             return;
         }

@@ -108,8 +108,8 @@ fn reads_single_keys(txn: &TxnRequest) -> bool {
 impl ReadRequest for TxnRequest {
     type Answer = TxnResponse;
 
-    /// A transaction is short if each operation reads a single key. This is enough, because a
-    /// transaction has at most a few hundred operations.
+    /// A transaction is short if each operation reads a single key. The number of operations needs
+    /// no check, because a transaction has at most a few hundred operations.
     fn is_short(&self, _: &Reader) -> bool {
         reads_single_keys(self)
     }

@@ -17,7 +17,7 @@ use super::{by, start_guarded, start_with};
 use crate::backend::{Running, told};
 
 impl Running {
-    /// Simulates a change to the users that `root` has made at another member. This member has not
+    /// Simulates a change that `root` has made to the users at another member. This member has not
     /// applied the change yet.
     fn change_elsewhere(&self, change: Change) {
         let root = Caller { user: "root".to_owned(), auth_revision: u64::MAX };
