@@ -146,8 +146,8 @@ impl Disk for RealDisk {
         })?;
         allocate(&file, size_bytes)?;
         // Write the zeros although the blocks are already allocated. The file system changes its
-        // metadata when an allocated range is written for the first time. After the zeros, later
-        // writes do not have this cost.
+        // metadata when an allocated range is written for the first time. Writing the zeros causes
+        // this change now, so later writes do not have this cost.
         let zeros = vec![0; ZEROS_BYTES];
         let (mut offset, mut unsynced_bytes) = (0, 0);
         while offset < size_bytes {

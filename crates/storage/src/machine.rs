@@ -62,9 +62,10 @@ pub trait StateMachine: Send + fmt::Debug {
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;
 
-    /// The host should take a checkpoint when the [pending bytes](Self::pending_bytes) reach this
-    /// number. The host uses the higher of this number and its own threshold. So a state machine
-    /// with much data can ask for fewer and larger checkpoints. The default is 0.
+    /// A lower limit for the checkpoint threshold. A checkpoint is due when the [pending
+    /// bytes](Self::pending_bytes) reach the threshold. The host uses the higher of this number and
+    /// its own threshold. So a state machine with much data can ask for fewer and larger
+    /// checkpoints. The default is 0.
     fn checkpoint_bytes_min(&self) -> usize {
         0
     }

@@ -111,8 +111,8 @@ pub(super) struct Running {
     /// The ballot in which this replica leads, and the time at which it became the leader.
     pub(super) leads: Option<(Ballot, Time)>,
     /// The version in the last *seal* that this replica has applied. A seal is a log entry that
-    /// tells the store whether it is deleted. Each seal carries a version of the store's catalog
-    /// entry.
+    /// tells the store whether it is deleted. A seal carries the catalog version in which the
+    /// store's catalog entry last changed.
     pub(super) seal: u64,
     /// Whether this replica is released: the other replicas no longer need it. See
     /// `replica::shell::apply`.

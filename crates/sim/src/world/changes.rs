@@ -117,7 +117,7 @@ impl Context {
     }
 
     /// Sometimes requests a membership change right after an election. The leader must refuse the
-    /// change until it has committed an entry in its own term.
+    /// change until it has committed an entry that belongs to its own term.
     pub(super) fn change_after_election(&mut self, node: u64) {
         if self.rng_of_changes(self.options.faults.change_ambush_ppm) {
             let at = self.now + self.rng.below(2 * MS);

@@ -441,8 +441,8 @@ impl Generation {
             }
         }
         // Delete no tables if a merge has succeeded since the failed operation began. A scan may
-        // still be reading a table that this merge replaced. In that case, the engine deletes the
-        // unused tables when it reopens the tree.
+        // still be reading a table that this merge replaced. The unused tables then stay on disk
+        // until the engine reopens the tree and deletes them.
         if now.merges == before.merges {
             let version = self.tree.current_version();
             let in_use: BTreeSet<u64> = version.iter_tables().map(lsm_tree::Table::id).collect();

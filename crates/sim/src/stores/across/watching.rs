@@ -27,8 +27,8 @@ use crate::{
 
 /// Number of watches for each store.
 const WATCHES: usize = 2;
-/// Mean time between two *steps* of a watch. In a step, the watch connects to a node or reads a
-/// page of changes.
+/// Mean time between two *steps* of a watch. In a step, the watch connects to a node if necessary,
+/// and then reads a page of changes.
 const STEP_EVERY: SimTime = 40 * MS;
 /// Probability, in parts per million, that a watch moves to another node when it takes a step.
 const MOVE_PPM: u64 = 20_000;
@@ -82,7 +82,8 @@ impl Watches {
         Self { rng, all, check: WatchedRevisions::default() }
     }
 
-    /// Takes the next step of a watch: connects to a node, or reads a page of changes.
+    /// Takes the next step of a watch: connects to a node if necessary, and then reads a page of
+    /// changes.
     fn step(&mut self, at: usize, nodes: &[Node], now: SimTime) -> Result<(), Violation> {
         let Self { rng, all, check } = self;
         let watch = &mut all[at];
