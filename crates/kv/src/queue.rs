@@ -19,9 +19,9 @@
 //!
 //! # How to drive a waiter
 //!
-//! Apply a command that creates the waiter's key unless the key already exists. Then call
-//! [`look`](Waiter::look) on the store of the same replica. If `look` returns a key to wait for,
-//! call `look` again when this key or the waiter's own key has changed.
+//! Apply the command that puts the waiter's key. If the key already exists, it keeps its place in
+//! the queue. Then call [`look`](Waiter::look) on the store of the same replica. If `look` returns
+//! a key to wait for, call `look` again when this key or the waiter's own key has changed.
 
 use std::time::Duration;
 

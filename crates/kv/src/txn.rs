@@ -41,8 +41,8 @@ pub(crate) struct Evaluation<'a> {
     revision: i64,
     /// The index of the next change within the revision.
     index: u32,
-    /// Whether a caller waits for the answer. If no caller waits, the evaluation skips all reads
-    /// that are needed only for the answer.
+    /// Whether the answer is needed, because a caller waits for it or the command has a request id.
+    /// If this is false, the evaluation skips all reads that are needed only for the answer.
     answers: bool,
 }
 

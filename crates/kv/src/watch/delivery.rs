@@ -118,8 +118,8 @@ impl Hub {
         self.answer_progress();
     }
 
-    /// Ends all watches that are waiting for the page described by `work`. Call this if a
-    /// compaction has removed the changes of the page. `oldest` is the oldest available revision.
+    /// Ends the watches that need the page described by `work`. Call this if a compaction has
+    /// removed the changes of the page. `oldest` is the oldest available revision.
     pub fn lost(&mut self, work: Work, oldest: i64) {
         let ended: Vec<u32> = match work {
             Work::Newest(_) => {

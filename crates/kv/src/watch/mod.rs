@@ -37,8 +37,8 @@
 //!    stream are [`create`](Hub::create), [`cancel`](Hub::cancel) and
 //!    [`ask_progress`](Hub::ask_progress).
 //! 2. As long as [`work`](Hub::work) requests a page, read and deliver this page with an
-//!    [`Errand`]. The hub requests the newest changes before older ones. So a synced watch waits
-//!    for at most one page of older changes.
+//!    [`Errand`]. The hub requests the newest changes before older ones. So the watches that are
+//!    behind delay a synced watch by at most the time to handle one page.
 //! 3. [`ready`](Hub::ready) returns the streams that have frames to [`take`](Hub::take).
 //!
 //! # Deviations from etcd

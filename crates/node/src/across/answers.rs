@@ -10,8 +10,8 @@ use conclave_commit::twopc::TxnId;
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// The response of a store that has applied its part. An error comes from the member that serves
-/// the store. In that case, the member has refused the part, so the part did not reach the store.
+/// The response of a store that has applied its part. An error means that the part did not reach
+/// the store, because the member that serves the store has refused the part.
 type Answer = Result<TxnResponse, Status>;
 
 /// For each transaction whose request still waits: the ids of the stores that have answered, and

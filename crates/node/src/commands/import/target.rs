@@ -206,8 +206,8 @@ impl Target {
         self.revision.get()
     }
 
-    /// Writes `changes` and the import's record in one transaction. `position` is a revision of the
-    /// source.
+    /// Writes `changes` and the import's record in one transaction. The record stores `position`,
+    /// which is the import's position in the source.
     pub(super) async fn commit(
         &self,
         changes: &Changes,
