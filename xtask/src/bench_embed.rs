@@ -1,7 +1,7 @@
-//! `cargo xtask bench-embed`: compares the code size, dependencies and build time of small
-//! programs. Each program has variants that use either our crates or other libraries. Each variant
-//! becomes a package outside the workspace, with only the dependencies that it needs. Each package
-//! is built in an empty target folder.
+//! `cargo xtask bench-embed`: compares small programs by their lines of code, imported names,
+//! dependencies and build time. Each program has variants that use either our crates or other
+//! libraries. Each variant becomes a package outside the workspace, with only the dependencies that
+//! it needs. Each package is built in an empty target folder.
 
 use std::collections::BTreeSet;
 use std::env;

@@ -81,8 +81,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Tests a node whose log or state is on a full disk. `part` names this subdirectory of the data
-/// directory.
+/// Tests a node whose log or state is on a full disk. `part` is the name of the log or state
+/// subdirectory in the node's data directory.
 ///
 /// 1. Moves `part` to a small disk.
 /// 2. Writes up to `values_max` values. If the disk still has room, fills it with an unrelated

@@ -11,8 +11,8 @@ use conclave_tests::{
     trial::program,
 };
 
-/// All flags of the released version, with harmless values. Some flags have no value in this file,
-/// because [`Solo`] sets them itself.
+/// All flags of the released version, with harmless values. Some flags have no value in
+/// `flags.txt`, because [`Solo`] sets them itself.
 const FLAGS: &str = include_str!("../../released/flags.txt");
 
 #[tokio::test(flavor = "multi_thread")]

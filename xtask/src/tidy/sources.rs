@@ -47,9 +47,9 @@ const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
 const CONSOLE: &str = "crates/node/console/";
 /// Strings that the console's files must not contain. Some of them name APIs that turn text into
-/// markup or code. The others start URLs, which could load files from another server. Turning text
-/// into markup or code is dangerous, because the page shows keys and values, which can contain
-/// anything.
+/// markup or code. The others are URL prefixes, because a URL could load a file from another
+/// server. Turning text into markup or code is dangerous, because the page shows keys and values,
+/// which can contain anything.
 const NOT_TEXT: &[&str] = &[
     "innerHTML",
     "outerHTML",

@@ -19,7 +19,8 @@ pub(super) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Lists the dependencies of a package, one per line. Each line starts with `name|features|`.
+/// Lists the dependencies of a package, one per line. Each line starts with the name and the
+/// version, followed by `|features|`.
 fn tree(package: &str) -> Result<String> {
     let output = command::cargo(["tree", "--locked", "--package", package])
         .args(["--edges", "normal,build", "--prefix", "none", "--format", "{p}|{f}|"])

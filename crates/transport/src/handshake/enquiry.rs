@@ -33,8 +33,8 @@ pub struct Enquiry {
     /// the enquiring node, it refuses the enquiry.
     pub incarnation: u64,
     /// A question for the other node's [doorkeeper](crate::Doorkeeper::answer). At most 512 bytes.
-    /// The other node answers a question only if it belongs to `cluster`. Without a question, the
-    /// reply is [general information](crate::Doorkeeper::about).
+    /// Only a node that belongs to `cluster` answers the question. Without a question, the reply is
+    /// [general information](crate::Doorkeeper::about).
     pub question: bytes::Bytes,
 }
 

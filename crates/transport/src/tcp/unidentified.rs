@@ -1,8 +1,8 @@
 //! Tracks accepted connections that have not yet identified themselves as peers.
 //!
 //! Programs that are not peers could open connections up to the limit, and then send nothing. Such
-//! connections must not block the peers. If a new connection arrives at the limit, the transport
-//! closes the oldest unidentified connection. So a peer can always connect immediately.
+//! connections must not block the peers. If the limit is reached and a new connection arrives, the
+//! transport closes the oldest unidentified connection. So a peer can always connect immediately.
 
 use std::{collections::BTreeMap, sync::Arc};
 

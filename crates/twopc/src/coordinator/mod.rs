@@ -302,7 +302,7 @@ pub struct CoordinatorStatus {
     pub in_flight: usize,
     /// Number of transactions in progress that have no decision yet.
     pub undecided: usize,
-    /// Number of commits that the coordinator stopped delivering. The coordinator stops if a
+    /// Number of commits that the coordinator stopped delivering. The delivery stops if a
     /// participant has not answered after [`attempts_max`](CoordinatorConfig::attempts_max)
     /// attempts. [`Input::Adopt`] resumes their delivery.
     pub left: u64,
