@@ -46,8 +46,8 @@ pub fn jump(key: KeyHash, buckets: u32) -> u32 {
 }
 
 /// Maximum number of buckets for which jumps use fixed-point arithmetic instead of the paper's
-/// `f64` arithmetic. Each jump computes a product. Up to this limit, both methods give the same
-/// bucket, unless the exact product is a whole number.
+/// `f64` arithmetic. Up to this limit, both methods give the same bucket, unless the exact result
+/// of a jump's multiplication is a whole number.
 const NEAR: u32 = 1 << 20;
 
 #[inline]

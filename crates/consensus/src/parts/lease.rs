@@ -44,8 +44,8 @@ const SENT_MAX: usize = 64;
 ///    the new duration durably. After a reboot, the replica acts as if it had just made a promise
 ///    of the stored duration.
 /// 4. A promise holds even if the replica enters another ballot. The promise also holds if the
-///    leader removes all other voters, so that the replica becomes the only voter. The reason is
-///    that this old leader can still use its lease.
+///    replica becomes the only voter. In that case, the old leader has removed itself and the other
+///    voters, but it can still use its lease.
 /// 5. A replica starts an election only after its promises have ended, or when the leader tells it
 ///    to. So a candidate's own promises never block its election.
 #[derive(Clone, Debug, Default)]

@@ -26,7 +26,7 @@ pub(super) enum Reader {
 /// (ReadIndex, Ongaro's thesis, section 6.4).
 ///
 /// For each *round*, the leader stores its last committed slot and sends heartbeats. It waits until
-/// at least one replica has answered in every quorum that could elect a leader. These answers prove
+/// every quorum that could elect a leader contains a replica that has answered. These answers prove
 /// that no newer leader existed at the start of the round. So all reads that arrived before the
 /// round can be served at the stored slot.
 ///

@@ -58,8 +58,8 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    nothing from its leader for an election timeout, the follower wakes and no longer ignores
 ///    candidates. The follower also wakes if it has asked its leader for a read slot and hears
 ///    nothing. If followers did not wake in these cases, a group could stay without a leader
-///    forever. But a follower must not wake before it has contacted its leader and waited for an
-///    answer. Otherwise the group could replace a leader that is merely asleep.
+///    forever. But in both cases, the follower wakes only after it has contacted its leader and
+///    waited for an answer. Otherwise the group could replace a leader that is merely asleep.
 /// 6. A leader wakes if too few members are on live nodes, or if a node restarts or becomes alive
 ///    again. It also wakes for every request, except a read that it serves under its lease. A
 ///    message from another replica wakes the leader too, unless this message reports that the

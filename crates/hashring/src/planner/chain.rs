@@ -1,11 +1,11 @@
 //! Finds chains of moves for places that the planner cannot fill directly because of zone limits. A
 //! *place* is the position of one replica of a slot in the table.
 //!
-//! Each node has a *target*: the number of slots that it should get. Sometimes the zone limits
-//! block a place for all nodes that are below their targets. In that case, a node that has reached
-//! its target takes the place, and gives away another slot. The chain continues until it reaches a
-//! node below its target. This is an augmenting path, as in a flow from slots through zones to
-//! nodes.
+//! Each node has a *target*: the number of slots that it should get. Sometimes no node below its
+//! target can take a certain place, because of the zone limits. In that case, a node that has
+//! reached its target takes the place, and gives away another slot. The chain continues until it
+//! reaches a node below its target. This is an augmenting path, as in a flow from slots through
+//! zones to nodes.
 //!
 //! The search prefers chains that change the fewest places of the table. Moving a place costs
 //! nothing extra if the plan already changes this place.

@@ -16,9 +16,9 @@ use crate::table::TableError;
 ///   get several in one step.
 /// - The number of a slot's replicas in one zone is at most
 ///   `max(zone limit, number before the plan)`.
-/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: all remaining
-///   moves may lead to full nodes, which must exchange slots. Then one of these nodes gets one
-///   extra slot.
+/// - A node's load is at most `max(upper bound, load before the plan)`. Exception: sometimes all
+///   remaining moves lead to full nodes, which must exchange slots. Then one of these nodes gets
+///   one extra slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Step {

@@ -122,8 +122,8 @@ impl Owner {
         }
     }
 
-    /// The id of an ordinary command in the lock table. Real transactions never have the epoch 0,
-    /// so this id cannot collide with the id of a transaction.
+    /// The id of an ordinary command in the lock table. This id has the epoch 0. Real transactions
+    /// never have that epoch, so their ids cannot collide with this id.
     pub(super) fn id_of_command(slot: Slot) -> TxnId {
         TxnId { epoch: Epoch(0), sequence: slot.0 }
     }

@@ -84,8 +84,8 @@ impl Auth {
     /// Returns an error unless the caller has permission for all keys of a lease.
     ///
     /// The caller's *auth revision* is the version of the users and roles at which the caller was
-    /// identified. As in etcd, this revision may be outdated if the lease has no keys or if the
-    /// caller is root.
+    /// identified. As in etcd, this method accepts an outdated auth revision if the lease has no
+    /// keys or if the caller is root.
     pub(super) fn lease_keys(
         &self,
         caller: Option<&Caller>,
