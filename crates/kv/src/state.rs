@@ -443,8 +443,8 @@ impl State {
         true
     }
 
-    /// Maximum total size of the cached values, in bytes. Values that are still in the `Head` do
-    /// not count as cached.
+    /// Maximum total size of the cached values, in bytes. The cache gets only the bytes of
+    /// `cached_bytes_max` that the `Head` does not use.
     fn room_bytes(&self) -> usize {
         self.cached_bytes_max.saturating_sub(self.head.pending_bytes())
     }

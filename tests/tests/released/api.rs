@@ -3,8 +3,8 @@
 //! structs must stay as they are: this file no longer compiles if one of them changes.
 //!
 //! There are two exceptions: structs with options, such as `Config` and `HostConfig`, and the
-//! simulator's `Counters`. These structs can get new fields, because a program names only the
-//! fields that it needs.
+//! simulator's `Counters`. These structs can get new fields, because a program starts with default
+//! values and changes only some fields.
 
 #![allow(deprecated, reason = "programs can still use the released names")]
 

@@ -81,7 +81,8 @@ mod tests {
         let (first, second) = (answers.expect(txn(1)), answers.expect(txn(2)));
         let of = |succeeded| TxnResponse { succeeded, ..TxnResponse::default() };
         answers.report(txn(2), 16, Ok(of(true)));
-        // A repeated call can be refused although another call has succeeded.
+        // The coordinator can send the same part to a store twice. The store can refuse one attempt
+        // and accept the other.
         answers.report(txn(1), 16, Err(Status::not_found("deleted")));
         answers.report(txn(1), 16, Ok(of(false)));
         assert_eq!([first.response(16), first.response(17)], [Some(of(false)), None]);

@@ -156,9 +156,8 @@ impl Applier {
     /// Delays the group's time-based checkpoints by up to a minute, depending on the group's id. A
     /// checkpoint that is due because of a `CheckpointPolicy` limit is not delayed.
     ///
-    /// If a node fails, many groups elect a new leader at the same time, and each leader adds a log
-    /// entry. Without different delays, all these groups would take a checkpoint at the same
-    /// moment.
+    /// Many groups can get their first command at the same time. Without different delays, all
+    /// these groups would take a checkpoint at the same moment.
     #[must_use]
     pub(crate) fn spread(mut self, group: GroupId) -> Self {
         const TIMES: u64 = 64;

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{check::Violation, rng::Rng};
 
-/// Number of accounts. The decision log itself holds the last account.
+/// Number of accounts. The decision log stores the last account, so that the log has its own part
+/// in some transfers.
 const ACCOUNTS: u32 = 9;
 const OPENING: i64 = 50;
 /// The first key of the workload that appends to lists.

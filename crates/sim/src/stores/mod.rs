@@ -124,8 +124,8 @@ pub struct Counters {
     pub repeated: u64,
     /// Reads that had to wait for a transaction.
     pub blocked_reads: u64,
-    /// Number of transaction parts that got their outcome from the *anchor* because their
-    /// coordinator was lost. The anchor is the store that decides whether the transaction commits.
+    /// Number of transaction parts that got their outcome from the *anchor* instead of their
+    /// coordinator. The anchor is the store that decides whether the transaction commits.
     pub resolved: u64,
     /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
     /// of the deciding store (the *anchor*).

@@ -248,7 +248,7 @@ pub enum BeginError {
     /// The coordinator still waits for an epoch.
     #[error("the coordinator has no epoch yet: try again when the decision log answers")]
     NoEpoch,
-    /// The maximum number of transactions is in progress.
+    /// Too many transactions are in progress: their number has reached `in_flight_max`.
     #[error("{0} transactions are in progress, which is the maximum: try again later")]
     Busy(usize),
     /// The transaction has no participant.
