@@ -54,7 +54,16 @@ fn preparation(xtask: &Path) -> Vec<Stage> {
         Stage::cargo(
             "build",
             40,
-            &["build", "--locked", "--workspace", "--lib", "--bins", "--tests", "--examples"],
+            &[
+                "build",
+                "--locked",
+                "--profile=test",
+                "--workspace",
+                "--lib",
+                "--bins",
+                "--tests",
+                "--examples",
+            ],
         ),
     ]
 }

@@ -26,8 +26,8 @@ const READY_LIMIT: Duration = Duration::from_secs(30);
 const CLIENT: &str = "conclave-client";
 /// The cargo arguments that build the node. `cargo xtask ci` uses the same arguments, so that both
 /// commands share one build. `--test cluster` makes cargo enable the node's test-only features.
-pub(crate) const BUILD_NODE: [&str; 6] =
-    ["build", "--workspace", "--bin", "conclave", "--test", "cluster"];
+pub(crate) const BUILD_NODE: [&str; 7] =
+    ["build", "--profile=test", "--workspace", "--bin", "conclave", "--test", "cluster"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

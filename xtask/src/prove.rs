@@ -253,6 +253,7 @@ fn explore(bounds: &[String]) -> Result<()> {
         let mut explore = command::cargo([
             "run",
             "--locked",
+            "--profile=test",
             "-p",
             "conclave-sim",
             "--bin",
@@ -285,6 +286,7 @@ fn transfers(minutes: u64, seed: u64) -> Result<()> {
     command::run(&mut command::cargo([
         "build",
         "--locked",
+        "--profile=test",
         "--workspace",
         "--bins",
         "--examples",
