@@ -11,7 +11,7 @@ use conclave_storage::{Replies, SnapshotSink, SnapshotSource, StateError, schedu
 use super::{
     Fatal, GroupEnd,
     catchup::CatchupJob,
-    checkpoint::{CheckpointEnd, CheckpointJob},
+    checkpoint::{CheckpointEnd, CheckpointInput, CheckpointJob},
     clock,
     ending::Ending,
     group::Group,
@@ -180,7 +180,7 @@ impl Unloading {
         if share >= 1.0 {
             (self.began, self.done) = (now, 0);
             if std::mem::take(&mut self.has_freed) {
-                shared.catchups.push(CatchupJob::ReleaseMemory);
+                shared.checkpoints.push(CheckpointInput::MemoryFreed);
             }
         }
     }
@@ -466,7 +466,8 @@ impl Applying {
     fn start_checkpoint(&mut self, shared: &Shared) {
         if let Some(job) = self.applier.due_checkpoint(clock::now()) {
             self.is_checkpointing = true;
-            shared.checkpoints.push(CheckpointJob { group: Arc::clone(&self.group), job });
+            let job = CheckpointJob { group: Arc::clone(&self.group), job };
+            shared.checkpoints.push(CheckpointInput::Write(job));
         }
     }
 

@@ -1,8 +1,7 @@
 //! The `catchup` thread reads the log and transfers snapshots, so that slow work does not delay
 //! other threads.
 //!
-//! The thread also loads the data of groups that were not used for some time, and returns the
-//! memory of idle groups to the operating system.
+//! The thread also loads the data of groups that were not used for some time.
 //!
 //! Reading the log and storing received pieces have priority: the thread serves at most one piece
 //! of a snapshot before it looks for other jobs again.
@@ -10,7 +9,7 @@
 use std::sync::{Arc, mpsc};
 
 use conclave_consensus::{GroupId, LogReadId, NodeId, SlotRange};
-use conclave_storage::{Job, LogStore, StateError, scheduling};
+use conclave_storage::{Job, LogStore, StateError};
 use conclave_transport::Packet;
 
 use super::{GroupEnd, apply::ApplyJob, clock, ending::Ending, shared::Shared};
@@ -26,7 +25,6 @@ pub(super) enum CatchupJob {
     Serve { to: NodeId, group: GroupId, request: PieceRequest },
     Load { group: GroupId, job: Box<dyn Job> },
     End { ending: Ending, applier: Box<Applier> },
-    ReleaseMemory,
 }
 
 pub(super) fn run(shared: &Arc<Shared>, log: &dyn LogStore, serve_bytes_per_second: Option<u64>) {
@@ -67,7 +65,6 @@ pub(super) fn run(shared: &Arc<Shared>, log: &dyn LogStore, serve_bytes_per_seco
                     };
                     shared.applies.push(ApplyJob::Loaded { group, failure });
                 }
-                CatchupJob::ReleaseMemory => scheduling::release_memory(),
                 CatchupJob::End { ending, applier } => {
                     isolation::run(ending.group.is_isolated, || {
                         // Drop the group's snapshot transfers first, because they use the state of

@@ -1,4 +1,5 @@
-//! Runs the `checkpoint` thread, which writes checkpoints to disk.
+//! Runs the `checkpoint` thread, which writes checkpoints to disk. The thread also returns unused
+//! memory to the operating system.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -7,6 +8,13 @@ use conclave_storage::{Job, StateError, scheduling};
 
 use super::{Fatal, GroupEnd, apply::ApplyJob, clock, group::Group, shared::Shared};
 use crate::isolation;
+
+#[derive(Debug)]
+pub(super) enum CheckpointInput {
+    Write(CheckpointJob),
+    /// An idle group has freed memory.
+    MemoryFreed,
+}
 
 #[derive(Debug)]
 pub(super) struct CheckpointJob {
@@ -33,7 +41,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
     scheduling::run_at_low_priority();
     let (mut taken, mut waiting) = (Vec::new(), VecDeque::new());
     // The time at which to return unused memory to the operating system. `None` if no checkpoint
-    // has run since memory was last returned.
+    // and no idle group has freed memory since the last time.
     let mut release_at = None;
     loop {
         let wait = if waiting.is_empty() {
@@ -42,7 +50,12 @@ pub(super) fn run(shared: &Arc<Shared>) {
             Some(Duration::ZERO)
         };
         let is_open = shared.checkpoints.take(wait, &mut taken);
-        waiting.extend(taken.drain(..));
+        for input in taken.drain(..) {
+            match input {
+                CheckpointInput::Write(job) => waiting.push_back(job),
+                CheckpointInput::MemoryFreed => release_at = release_at.or(Some(clock::now())),
+            }
+        }
         if !is_open {
             // The shell is stopping. Skip the checkpoints of groups that were added to the running
             // shell, because there can be thousands of them, and a shutdown must be quick.

@@ -19,7 +19,7 @@ use super::{
     apply::ApplyJob,
     calls::Calls,
     catchup::CatchupJob,
-    checkpoint::CheckpointJob,
+    checkpoint::CheckpointInput,
     group::Group,
     known_groups::KnownGroups,
     log::LogJob,
@@ -53,7 +53,7 @@ pub(super) struct Shared {
     /// The last result of [`Host::awaits_applied`](crate::Host::awaits_applied). While it is false,
     /// `Applied` inputs are not urgent, so the apply thread queues them without waking the host.
     pub(super) applies_awaited: AtomicBool,
-    pub(super) checkpoints: Mailbox<CheckpointJob>,
+    pub(super) checkpoints: Mailbox<CheckpointInput>,
     /// The number of groups whose checkpoint waits for free space.
     pub(super) checkpoints_postponed: AtomicUsize,
     pub(super) room: watch::Sender<Room>,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::{
     GroupEnd, GroupSetup, Handle, ShellConfig,
     apply::{self, ApplyJob},
-    checkpoint::{self, CheckpointJob},
+    checkpoint::{self, CheckpointInput, CheckpointJob},
     mailbox::Alarm,
     shared::{Shared, ShellInput},
 };
@@ -116,7 +116,7 @@ fn push_checkpoints(shared: &Shared, work: &Work) {
     for id in [ADDED[0], ADDED[1], FIRST, ADDED[2]] {
         let group = shared.groups.read(id, Arc::clone).unwrap();
         let job = Box::new(Recorded(id, Arc::clone(work)));
-        shared.checkpoints.push(CheckpointJob { group, job });
+        shared.checkpoints.push(CheckpointInput::Write(CheckpointJob { group, job }));
     }
 }
 

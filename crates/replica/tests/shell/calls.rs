@@ -8,7 +8,7 @@ use conclave_replica::{Answerer, Responder};
 use conclave_transport::MemoryNetwork;
 use parking_lot::Mutex;
 
-use crate::fixture::{start_one, within};
+use crate::fixture::{start_one, until, within};
 
 /// Stores requests without answering them.
 #[derive(Debug, Default)]
@@ -39,13 +39,9 @@ async fn a_request_can_be_answered_later_from_any_thread_or_never() {
         tokio::spawn(async move { handle.ask(NodeId(2), Bytes::from_static(question)).await })
     };
     let first = ask(b"first");
-    while kept.0.lock().is_empty() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| !kept.0.lock().is_empty()).await;
     let second = ask(b"second");
-    while kept.0.lock().len() < 2 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| kept.0.lock().len() >= 2).await;
     let mut asked: Vec<_> = kept.0.lock().drain(..).collect();
     let (from, question, respond) = asked.pop().unwrap();
     assert_eq!((from, &question[..]), (NodeId(1), &b"second"[..]));
@@ -79,12 +75,7 @@ async fn unanswered_requests_are_limited() {
         let asked = asker.handle.ask(NodeId(2), Bytes::new());
         drop(tokio::time::timeout(Duration::ZERO, asked).await);
     }
-    within(async {
-        while kept.0.lock().len() < 1_024 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    until(|| kept.0.lock().len() >= 1_024).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(kept.0.lock().len(), 1_024);
     kept.0.lock().clear();
@@ -92,10 +83,5 @@ async fn unanswered_requests_are_limited() {
         tokio::time::timeout(Duration::from_millis(1), asker.handle.ask(NodeId(2), Bytes::new()))
             .await,
     );
-    within(async {
-        while kept.0.lock().is_empty() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    until(|| !kept.0.lock().is_empty()).await;
 }

@@ -1,11 +1,8 @@
 //! Tests that an idle group gets the checkpoints that its state machine needs.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use conclave_consensus::{Entry, Membership, NodeId, ProposalId, ReplicaId, SnapshotMeta};
@@ -13,7 +10,7 @@ use conclave_replica::{Job, Replies, SnapshotSink, SnapshotSource, StateMachine}
 use conclave_storage::StateError;
 use conclave_transport::MemoryNetwork;
 
-use crate::fixture::{Sum, add, start_with, within};
+use crate::fixture::{Sum, add, start_with, until};
 
 /// A [`Sum`] that keeps asking for checkpoints. The counter says how many more checkpoints it
 /// needs.
@@ -76,11 +73,6 @@ async fn an_idle_group_gets_the_checkpoints_that_its_machine_needs() {
     let node = start_with(&network, 1, ReplicaId(1), &members, &|_| {}, None, Box::new(machine));
     assert_eq!(add(&node.handle, 1).await, Ok(1));
     needed.store(3, Ordering::SeqCst);
-    within(async {
-        while needed.load(Ordering::SeqCst) > 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    until(|| needed.load(Ordering::SeqCst) == 0).await;
     assert_eq!(add(&node.handle, 1).await, Ok(2));
 }

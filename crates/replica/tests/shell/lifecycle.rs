@@ -21,7 +21,7 @@ use conclave_replica::{
 use conclave_storage::{HOST_GROUP, LogStore, is_destroyed};
 use conclave_transport::MemoryNetwork;
 
-use crate::fixture::{GROUP, Node, Sum, add, add_to, setup, start, within};
+use crate::fixture::{GROUP, Node, Sum, add, add_to, setup, start, until, within};
 
 const ADDED: GroupId = GroupId(16);
 
@@ -181,9 +181,7 @@ async fn waiting_callers_get_an_error_when_their_group_is_stopped() {
     let change = vec![MembershipChange::AddLearner(NodeId(9))];
     let change = tokio::spawn(async move { within(third.reconfigure(ADDED, change)).await });
     let other = add(handle, 1).await;
-    while handle.proposals_pending() < 2 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| handle.proposals_pending() >= 2).await;
     within(handle.stop_group(ADDED)).await;
     assert_eq!(command.await.unwrap(), Err(ProposeError::Stopped));
     assert!(matches!(read.await.unwrap(), Err(BarrierError::Stopped | BarrierError::NoGroup)));

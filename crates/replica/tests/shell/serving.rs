@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_replica::{Fatal, HostConfig, ProposeError};
 use conclave_storage::LogError;
 
-use crate::fixture::{GROUP, add, start, within};
+use crate::fixture::{GROUP, add, start, until, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_proposes_and_reads() {
@@ -48,9 +48,7 @@ async fn entries_beyond_a_full_apply_window_are_applied_later() {
             tokio::spawn(async move { add(&handle, 1).await })
         })
         .collect();
-    while node.handle.proposals_pending() < 50 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| node.handle.proposals_pending() >= 50).await;
     node.log.hold(false);
     for task in waiting {
         assert!(task.await.unwrap().is_ok());
@@ -69,9 +67,7 @@ async fn a_full_node_refuses_proposals_and_keeps_accepted_ones() {
             tokio::spawn(async move { add(&handle, 1).await })
         })
         .collect();
-    while node.handle.proposals_pending() < 8 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| node.handle.proposals_pending() >= 8).await;
     assert_eq!(add(&node.handle, 100).await, Err(ProposeError::Busy));
     node.log.hold(false);
     for task in waiting {
