@@ -46,7 +46,20 @@ impl Row {
 
 /// Calls `figure` on each measurement, and returns the median of the results.
 pub(crate) fn median(of: &[&Measured], figure: impl Fn(&Measured) -> f64) -> f64 {
-    let mut figures: Vec<f64> = of.iter().map(|m| figure(m)).collect();
+    middle(of.iter().map(|m| figure(m)).collect())
+}
+
+/// Divides a figure in `of` by the same figure in `to`, round by round. Returns the median of these
+/// ratios. The speed of a shared machine drifts, so only results of the same round are comparable.
+pub(crate) fn median_ratio(
+    of: &[&Measured],
+    to: &[&Measured],
+    figure: fn(&Measured) -> f64,
+) -> f64 {
+    middle(of.iter().zip(to).map(|(of, to)| figure(of) / figure(to)).collect())
+}
+
+fn middle(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     match figures.len() {
         0 => f64::NAN,

@@ -10,7 +10,7 @@ use conclave_api::conclave::v1::{CreateRequest, Store};
 
 use crate::connection::{Call, Connection};
 use crate::load::{self, Measured};
-use crate::report::{self, median, select};
+use crate::report::{self, median_ratio, select};
 use crate::side_by_side::{Course, Point};
 use crate::stores::{heading, row};
 use crate::subject::{Running, Subject, fill};
@@ -94,14 +94,13 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     Ok(())
 }
 
-/// Compares transactions over two stores with transactions over one store. Prints the ratios of the
-/// median results.
+/// Prints how transactions over two stores compare with transactions in one store.
 fn print_ratios(points: &[Point], clients: usize) {
     heading();
     for subject in report::subjects(points) {
         let ratio = |what: &str, to: &str, figure: fn(&Measured) -> f64| {
-            let median = |what| median(&select(points, subject, what, clients), figure);
-            median(what) / median(to)
+            let rounds = |what| select(points, subject, what, clients);
+            median_ratio(&rounds(what), &rounds(to), figure)
         };
         for (single, keys) in [(TWO_KEYS, "both keys"), (ONE_KEY, "one key")] {
             let p50 = ratio(ACROSS, single, |of| of.latencies_us.value_at_quantile(0.5) as f64);

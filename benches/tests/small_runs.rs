@@ -38,6 +38,17 @@ fn a_few_stores_are_created_and_used() {
 }
 
 #[test]
+fn used_stores_are_measured_before_and_after_the_writes() {
+    let load = ["--keys", "100", "--clients", "8", "--seconds", "0.2", "--warm-up", "0.1"];
+    let text =
+        run(&[&["--stores", "3", "--idle-seconds", "0", "--only", "used"], &load[..]].concat());
+    for when in ["before the writes", "after the writes", "after 0 idle seconds"] {
+        let (_, result) = text.split_once(&format!("3 stores, {when} | ")).expect(&text);
+        assert!(result.split(' ').next().unwrap().parse::<u64>().unwrap() > 0, "{text}");
+    }
+}
+
+#[test]
 fn stale_reads_send_fewer_messages_to_the_leader_than_linearizable_ones() {
     let size = ["--keys", "100", "--clients", "8", "--seconds", "1", "--warm-up", "0.1"];
     let text = run(&[&["--consistency", "--rounds", "1"], &size[..]].concat());

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use super::sharing::{self, SPREAD_MAX};
 use super::{Figure, Sizes, create, median, name, row};
 use crate::connection::{Call, Framed};
 use crate::process::{self, Sample};
@@ -105,6 +106,28 @@ pub(super) async fn run(
         let result = format!("{:.1} ms, at most {longest:.1} ms", median(latencies_ms));
         row(&format!("first put in an idle store, {woken} stores"), result, "at most 50 ms");
     }
+    running.stop().await
+}
+
+/// Measures how much memory and disk space the stores release after heavy writes. A node releases
+/// the memory of a store in several steps, so the stores stay idle twice as long as in [`run`].
+pub(super) async fn used(subject: &Subject, sizes: &Sizes) -> Result<()> {
+    let running = subject.start()?;
+    let stores: Vec<String> = (0..sizes.stores.min(SPREAD_MAX)).map(name).collect();
+    create(&running.connect(1).await?, 0..stores.len()).await?;
+    let report = |when: &str| {
+        let Footprint { memory, disk } = Footprint::of(&running)?;
+        let megabytes = |bytes: u64| bytes as f64 / running.pids().len() as f64 / 1e6;
+        let what = format!("memory and disk space of a node with {} stores, {when}", stores.len());
+        row(&what, format!("{:.0} MB and {:.0} MB", megabytes(memory), megabytes(disk)), "");
+        anyhow::Ok(())
+    };
+    report("before the writes")?;
+    sharing::write(&running, &stores, sizes).await?;
+    report("after the writes")?;
+    let idle = 2 * sizes.idle;
+    tokio::time::sleep(idle).await;
+    report(&format!("after {} idle seconds", idle.as_secs()))?;
     running.stop().await
 }
 

@@ -28,6 +28,8 @@ pub enum Figure {
     Idle,
     /// Needs `--stores`. Sends the first request to stores that have been idle.
     FirstRequest,
+    /// Needs `--stores`. Measures the memory and the disk space of idle stores after heavy writes.
+    Used,
     /// Needs `--stores`. Measures the memory of idle etcd clusters, for comparison.
     IdleEtcd,
     /// Needs `--stores`. Compares puts in many stores with puts in one store.
@@ -71,6 +73,9 @@ pub async fn run(subjects: &[Subject], figures: &[Figure], sizes: &Sizes) -> Res
     if let Some(conclave) = conclave {
         if [Figure::Create, Figure::Idle, Figure::FirstRequest].into_iter().any(wants) {
             idle::run(conclave, &wants, sizes).await.context("idle stores")?;
+        }
+        if wants(Figure::Used) {
+            idle::used(conclave, sizes).await.context("stores after heavy writes")?;
         }
         if wants(Figure::Spread) {
             sharing::spread(conclave, sizes).await.context("puts in many stores")?;

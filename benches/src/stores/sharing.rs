@@ -18,12 +18,12 @@ use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
 
 /// Maximum number of stores over which the puts are spread.
-const SPREAD_MAX: usize = 100;
+pub(super) const SPREAD_MAX: usize = 100;
 /// Approximate number of clients per connection.
 const CLIENTS_A_CONNECTION: usize = 32;
 
 /// Measures writes to these stores under full load.
-async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Measured> {
+pub(super) async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Measured> {
     let nodes = running.cluster.servers().len();
     let each = sizes.clients.div_ceil(nodes * CLIENTS_A_CONNECTION);
     let plan = Plan {
