@@ -61,8 +61,9 @@ pub(super) async fn insist<T>(
 /// already created the lease or the key.
 async fn begin_lease(channels: &[Channel], id: i64) -> Result<Instant> {
     let ttl = i64::try_from(TTL.as_secs())?;
+    // A failed attempt can have granted the lease, so the time counts from the first attempt.
+    let asked = Instant::now();
     insist(channels, async |channel| {
-        let asked = Instant::now();
         let granted =
             LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl }).await;
         if let Err(status) = granted
