@@ -25,7 +25,7 @@ use crate::workspace;
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 /// Flags for Chromium. Among other things, they turn off its background network requests and its
 /// throttling of hidden pages.
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 12] = [
     "--headless",
     "--remote-debugging-pipe",
     "--no-first-run",
@@ -36,6 +36,8 @@ const FLAGS: [&str; 11] = [
     "--disable-sync",
     "--disable-renderer-backgrounding",
     "--hide-scrollbars",
+    // Otherwise Chromium starts extra processes for each page, which double its CPU time.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess",
     // Containers often have very little shared memory.
     "--disable-dev-shm-usage",
 ];

@@ -31,7 +31,13 @@ const COMPUTING: [&str; 10] = [
 ];
 /// Test programs that spend most of their time waiting for processes. By default, each of these
 /// programs runs two tests per CPU core at the same time.
-const WAITING: [&str; 3] = ["tests/tests/bad_input", "tests/tests/client", "tests/tests/console"];
+const WAITING: [&str; 5] = [
+    "crates/node/src/lib.rs",
+    "crates/node/tests/commands",
+    "tests/tests/bad_input",
+    "tests/tests/client",
+    "tests/tests/console",
+];
 /// The variable that tells a test program how many tests can run at the same time.
 const THREADS: &str = "RUST_TEST_THREADS";
 /// The time limit of each test program.

@@ -1,7 +1,5 @@
 //! Tests which consistency level the client asks for.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,9 +8,9 @@ use conclave_api::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use conclave_client::{Client, Config, Consistency, Get, Put, RequestIds, Revision, Txn};
-use tokio::net::TcpListener;
-use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, async_trait};
+
+use crate::serve;
 
 /// A server that records the consistency level of each request. Each write increases the revision.
 #[derive(Clone, Default)]
@@ -55,11 +53,8 @@ impl Kv for Recorder {
 
 #[tokio::test]
 async fn a_session_asks_for_the_newest_revision_that_it_has_seen() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = listener.local_addr().unwrap().to_string();
     let recorder = Recorder::default();
-    let router = Server::builder().add_service(KvServer::new(recorder.clone()));
-    let server = tokio::spawn(router.serve_with_incoming(TcpIncoming::from(listener)));
+    let (endpoint, server) = serve(KvServer::new(recorder.clone())).await;
     let config = Config { request_ids: RequestIds::Honoured, ..Config::of([endpoint]) };
     let client = Client::new(config).unwrap();
     client.put("k", "1").await.unwrap();

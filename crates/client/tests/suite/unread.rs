@@ -1,8 +1,6 @@
 //! Tests watches whose events stay unread for a while. The server sends each event in its own
 //! frame.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -12,10 +10,10 @@ use conclave_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use conclave_api::mvccpb::{Event, KeyValue};
 use conclave_client::{Client, Watch, Watcher};
 use futures::stream::{self, BoxStream, StreamExt};
-use tokio::net::TcpListener;
 use tokio::time::timeout;
-use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming, async_trait};
+
+use crate::serve;
 
 /// Number of events per watch. With values of [`VALUE_BYTES`], one watch fills the flow-control
 /// window of its stream. Three watches would fill the flow-control window of the whole connection,
@@ -64,11 +62,8 @@ async fn read_all(mut watcher: Watcher) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_watches_do_not_block_their_connection() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = listener.local_addr().unwrap().to_string();
     let sender = Sender::default();
-    let service = Server::builder().add_service(WatchServer::new(sender.clone()));
-    let server = tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+    let (endpoint, server) = serve(WatchServer::new(sender.clone())).await;
     let client = Client::connect([endpoint]).unwrap();
     let mut unread = Vec::new();
     for _ in 0..3 {

@@ -1,7 +1,5 @@
 //! Some servers recognize a repeated request by its id. Tests how the client detects such servers.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -11,10 +9,10 @@ use conclave_api::etcdserverpb::{
     PutRequest, PutResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use conclave_client::Client;
-use tokio::net::TcpListener;
 use tokio::sync::Notify;
-use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, async_trait};
+
+use crate::serve;
 
 /// A server that recognizes repeated requests. It refuses the client's first request with a "disk
 /// full" error. The answer to the second put is lost.
@@ -45,11 +43,8 @@ impl Kv for Recovering {
 
 #[tokio::test]
 async fn the_client_asks_again_after_a_temporary_refusal() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = listener.local_addr().unwrap().to_string();
     let service = Recovering::default();
-    let router = Server::builder().add_service(KvServer::new(service.clone()));
-    let server = tokio::spawn(router.serve_with_incoming(TcpIncoming::from(listener)));
+    let (endpoint, server) = serve(KvServer::new(service.clone())).await;
     let client = Client::connect([endpoint]).unwrap();
     client.put("k", "1").await.unwrap();
     client.put("k", "2").await.expect("the client repeats the request");
@@ -85,11 +80,8 @@ impl Kv for Stores {
 
 #[tokio::test]
 async fn stores_share_the_answer_but_do_not_wait_for_each_other() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = listener.local_addr().unwrap().to_string();
     let service = Stores::default();
-    let router = Server::builder().add_service(KvServer::new(service.clone()));
-    let server = tokio::spawn(router.serve_with_incoming(TcpIncoming::from(listener)));
+    let (endpoint, server) = serve(KvServer::new(service.clone())).await;
     let client = Client::connect([endpoint]).unwrap().with_timeout(Duration::from_secs(20));
     let stuck = client.in_store("stuck").unwrap();
     let waiting = tokio::spawn(async move { stuck.put("k", "v").await });

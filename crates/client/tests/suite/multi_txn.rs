@@ -1,8 +1,6 @@
 //! Tests transactions over several stores: their authentication tokens, their errors, and when the
 //! client repeats them.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
-
 use std::sync::{Arc, Mutex};
 
 use conclave_api::conclave::v1::{
@@ -14,10 +12,12 @@ use conclave_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, Resp
 use conclave_client::{
     Client, Compare, Error, EtcdError, MultiTxn, MultiTxnAnswer, MultiTxnError, Put, Txn,
 };
-use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
-use tonic::transport::server::{Server, TcpIncoming};
+use tonic::body::Body;
 use tonic::{Code, Request, Response, Status, async_trait};
+use tower::{Service as _, service_fn};
+
+use crate::serve;
 
 /// A server that answers the first transactions with the given errors, one error per transaction
 /// and in order. Later transactions succeed.
@@ -86,17 +86,21 @@ impl Drop for Fixture {
 impl Fixture {
     /// `errors` are the answers to the first transactions.
     async fn start<const COUNT: usize>(mut errors: [Status; COUNT]) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = listener.local_addr().unwrap().to_string();
         errors.reverse();
         let stores = Stores::default();
         stores.0.lock().unwrap().errors = errors.to_vec();
-        let router = Server::builder()
-            .add_service(TransactionsServer::new(stores.clone()))
-            .add_service(AuthServer::new(stores.clone()));
-        let serving = tokio::spawn(router.serve_with_incoming(TcpIncoming::from(listener)));
+        let auth = AuthServer::new(stores.clone());
+        let transactions = TransactionsServer::new(stores.clone());
+        let both = service_fn(move |request: http::Request<Body>| {
+            if request.uri().path().starts_with("/etcdserverpb.Auth/") {
+                auth.clone().call(request)
+            } else {
+                transactions.clone().call(request)
+            }
+        });
+        let (endpoint, server) = serve(both).await;
         let client = Client::connect([endpoint]).unwrap();
-        Self { stores, client, server: serving.abort_handle() }
+        Self { stores, client, server }
     }
 
     async fn transfer(&self) -> Result<MultiTxnAnswer, MultiTxnError> {
