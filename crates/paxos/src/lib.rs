@@ -87,7 +87,8 @@
 //!    to be chosen. These entries come from logs or from a snapshot. The new leader proposes
 //!    entries and serves reads only after that (PMMC 4). *Else* it proposes at decided slots, or
 //!    its reads are stale (`recovery::accepted_entries_are_reported_in_bounded_pages`,
-//!    `recovery::a_candidate_fetches_missing_chosen_entries_before_it_leads`, `wounds::a_new_leader_serves_no_read_before_it_knows_all_chosen_entries`).
+//!    `recovery::a_candidate_fetches_missing_chosen_entries_before_it_leads`,
+//!    `wounds::a_new_leader_serves_no_read_before_it_knows_all_chosen_entries`).
 //! 4. **An acknowledgement waits for the disk.** It travels in the field `then` of the `Persist`
 //!    effect that writes the entries. A leader counts its own acceptance only after its own disk
 //!    holds the entry. *Else* a crash loses acknowledged entries
@@ -118,8 +119,8 @@
 //!    sum of the two sizes is greater than the number of voters (*Flexible Paxos*). The sizes are
 //!    part of the configuration and are checked with each change. A read barrier and a lease need
 //!    answers from at least one replica of every elect quorum. *Else* two values are chosen, or
-//!    reads are stale
-//!    (`membership::with_small_commit_quorums_two_choose_and_four_elect`, `membership::quorum_sizes_that_do_not_intersect_are_refused`).
+//!    reads are stale (`membership::with_small_commit_quorums_two_choose_and_four_elect`,
+//!    `membership::quorum_sizes_that_do_not_intersect_are_refused`).
 //! 9. **Nothing is proposed beyond a stop.** A new leader ignores entries that it finds beyond a
 //!    stop. *Else* an old configuration decides slots of the new configuration
 //!    (`recovery::nothing_is_recovered_beyond_a_stop`,
@@ -132,8 +133,8 @@
 //!     quorum of the new configuration holds all entries of earlier configurations. This quorum
 //!     must also have recorded that the new configuration is in force. *Else* the only copy of an
 //!     entry can be lost with a removed replica, or the group waits for replicas that no longer
-//!     exist
-//!     (`membership::old_voters_stay_until_new_voters_hold_every_decision`, `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
+//!     exist (`membership::old_voters_stay_until_new_voters_hold_every_decision`,
+//!     `membership::a_removed_replica_stays_until_the_others_have_recorded_its_removal`).
 //! 12. **A read** waits for a round of heartbeats that begins after the read arrived. When the
 //!     round begins, the leader remembers its last chosen slot. The read is served at this slot, as
 //!     soon as at least one replica of every elect quorum has answered. If the operator has stated

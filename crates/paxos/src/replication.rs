@@ -39,9 +39,9 @@ use crate::{
     wire::{self, Accept, Accepted, Beat, BeatReply, Body, RUNS_MAX},
 };
 
-/// The factor by which a follower multiplies the leader's limits on undecided entries. The results
-/// limit how many slots the follower accepts beyond its first gap, and how many undecided bytes it
-/// holds.
+/// A follower's limits on undecided entries are this many times the leader's limits. The follower
+/// limits the number of slots that it accepts beyond its first gap, and the total size of its
+/// undecided entries.
 const WINDOW: u64 = 2;
 
 impl Paxos {

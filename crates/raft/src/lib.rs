@@ -167,7 +167,8 @@
 //!     answers** (thesis 4.1). The sender of a request uses its own configuration to decide whose
 //!     answers count. *Else* a group that added a voter might be unable to elect a leader, or a
 //!     non-member's vote counts.
-//!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`, `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
+//!     `membership::thesis_4_1_a_replica_votes_for_a_candidate_outside_its_configuration`,
+//!     `wounds::answers_of_non_members_and_misdirected_messages_are_refused`.
 //! 19. **Learners** receive every entry but belong to no quorum. A learner can become a voter as
 //!     soon as it holds nine tenths of the leader's log. If `promote_within_entries` is `Some(n)`,
 //!     the leader automatically promotes a learner to a voter as soon as the learner lacks at most
@@ -180,7 +181,9 @@
 //!     a shorter log has asked for its vote. A removed replica that does not know of its removal
 //!     disturbs no election (rules 2 and 3). *Else* the group has no leader if a removed leader or
 //!     a learner has the only complete log. `golden::leader_removed_from_its_group`,
-//!     `membership::thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed`, `membership::thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote`, `membership::a_removed_replica_that_missed_its_removal_disturbs_no_election`.
+//!     `membership::thesis_4_2_2_a_replica_may_run_for_election_until_its_removal_is_committed`,
+//!     `membership::thesis_4_2_2_a_learner_may_run_for_election_if_a_candidate_needs_its_vote`,
+//!     `membership::a_removed_replica_that_missed_its_removal_disturbs_no_election`.
 //! 21. **Each replica id is assigned only once**, even if the entry that assigns it is truncated.
 //!     Each id contains the term of the leader that assigns it, so two leaders never assign the
 //!     same id. *Else* two replicas can have the same id, and the vote of one replica counts as the

@@ -140,7 +140,8 @@
 //!     answer, the outcome is unknown. The participant stores each answer, even a refusal. *Else* a
 //!     repeated request is carried out a second time, or is carried out although a refusal was
 //!     reported. `coordinator::a_single_participant_decides_in_one_phase`,
-//!     `resource::a_single_participant_repeats_its_answer_after_a_crash`, `coordinator::a_single_silent_participant_leaves_the_outcome_unknown`.
+//!     `resource::a_single_participant_repeats_its_answer_after_a_crash`,
+//!     `coordinator::a_single_silent_participant_leaves_the_outcome_unknown`.
 //! 15. **The last agent needs only one write** (R\*, BHG 7.4). If the log has its own part, the log
 //!     checks this part. One write then carries out the part and records the decision. *Else* this
 //!     part costs one more round trip and one more record.

@@ -40,8 +40,8 @@ pub enum StmError {
         "each of {ATTEMPTS_MAX} attempts conflicted with other writes: let fewer clients write the same keys"
     )]
     Conflict,
-    /// The transaction reads or writes more than [`KEYS_MAX`] keys. By default, servers refuse a
-    /// transaction of this size.
+    /// The commit needs more than [`KEYS_MAX`] writes, or more than [`KEYS_MAX`] conditions for
+    /// keys and locks. By default, servers accept no larger transaction.
     #[error("the software transaction uses more than {KEYS_MAX} keys")]
     TooLarge,
     /// A lock that the transaction requires is no longer held.

@@ -28,8 +28,8 @@ fn answers_never_change() {
     assert_eq!(three, ["eda", "eca", "abc", "aec", "bde", "eab"]);
 }
 
-/// After any joins and removals, a ring equals a new ring of the same nodes. Both give the same
-/// answers as the plain `Ring`.
+/// After any joins and removals, a `HashRing` maps each key to the same node as a new `Ring` with
+/// the same nodes.
 #[test]
 fn the_history_of_a_ring_does_not_matter() {
     let mut rng = Rng(3);

@@ -343,6 +343,7 @@ impl Across {
     pub(super) fn vote(&mut self, txn: TxnId, vote: Result<Vote, Refusal>) -> Answer {
         if let (Ok(vote), Some(owner)) = (&vote, self.owner(txn)) {
             owner.vote = Some(vote.clone());
+            // The vote answers all waiting clients, so the list is no longer needed.
             owner.clients = Vec::new();
         }
         let refusal = vote.as_ref().err().cloned();

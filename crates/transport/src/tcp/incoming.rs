@@ -28,9 +28,9 @@ const READ_BYTES: usize = 64 << 10;
 /// Minimum free space in the read buffer before each read. If there is less free space, the buffer
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
-/// While a long frame arrives, the read buffer grows in steps of at most this many bytes. Once the
-/// buffer holds more bytes than this limit, each step may double the buffer. So a peer must send
-/// much data before this node allocates much memory.
+/// While a long frame arrives, the read buffer grows in steps. Each step adds at most this many
+/// bytes, or doubles the buffer if the buffer is already larger. So a peer must send much data
+/// before this node allocates much memory.
 const GROW_BYTES: usize = 1 << 20;
 
 /// Maximum time that a new connection waits for a permit. If no permit is free, the listener tells
