@@ -1,5 +1,5 @@
 //! `cargo xtask ci`: runs the *gate*, which is the set of checks that every change must pass. All
-//! stages use the same build profile, so they share one build. Only clippy compiles the code again.
+//! tests and programs come from one build, with the profile `test`.
 //!
 //! The tests with servers spend much of their time waiting. Meanwhile, the stages that only compile
 //! or compute run in the background, with the lowest priority. The output of these stages appears

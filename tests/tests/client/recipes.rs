@@ -24,7 +24,7 @@ async fn every_example_succeeds_twice() -> Result<()> {
         let mut example = Command::new(&program);
         let ran =
             tokio::task::block_in_place(|| command::run_within(example.args(&endpoints), LIMIT));
-        ran.with_context(|| format!("example {name}; `cargo build --examples` builds it"))?;
+        ran.with_context(|| format!("example {name}; `cargo xtask test` builds it"))?;
     }
     Ok(())
 }

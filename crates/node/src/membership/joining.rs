@@ -263,7 +263,8 @@ mod tests {
     use conclave_transport::{ClusterId, Plain};
 
     use super::*;
-    use crate::membership::testing::{FakeMember, free_port};
+    use crate::membership::testing::FakeMember;
+    use crate::ports::free_port;
 
     #[tokio::test]
     async fn a_joining_member_does_not_rely_on_one_lagging_member() {

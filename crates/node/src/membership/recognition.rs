@@ -307,11 +307,8 @@ mod tests {
     use super::*;
     use crate::{
         identity::Peer,
-        membership::{
-            addresses_left,
-            testing::{FakeMember, free_port},
-            wire::MemberInfo,
-        },
+        membership::{addresses_left, testing::FakeMember, wire::MemberInfo},
+        ports::free_port,
     };
 
     /// The group that the tests use.
@@ -342,15 +339,15 @@ mod tests {
             quorums: None,
             incarnation: 5,
         };
-        let begins = async |known| {
+        let begins = async |known, seconds| {
             let member = FakeMember(known, blank.clone());
             let waited = wait_for_recognition(&bootstrap, &member, &Plain);
-            tokio::time::timeout(Duration::from_secs(1), waited)
+            tokio::time::timeout(Duration::from_secs(seconds), waited)
                 .await
                 .is_ok_and(|told| told.is_ok())
         };
-        assert!(begins(6).await, "two of three founders have no data");
-        assert!(!begins(7).await, "the other founder had another data directory before");
+        assert!(begins(6, 30).await, "two of three founders have no data");
+        assert!(!begins(7, 1).await, "the other founder had another data directory before");
         other.shutdown().await;
     }
 

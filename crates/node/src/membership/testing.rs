@@ -55,7 +55,3 @@ impl FakeMember {
         transport
     }
 }
-
-pub(super) fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}

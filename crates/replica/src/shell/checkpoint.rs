@@ -32,9 +32,9 @@ pub(super) enum CheckpointEnd {
     Failed(GroupEnd),
 }
 
-/// Minimum interval at which the thread returns the allocator's unused memory to the operating
-/// system. Returning memory after every small checkpoint would be too expensive.
-const RELEASE_EVERY: Duration = Duration::from_secs(1);
+/// Time after a checkpoint at which the thread returns the allocator's unused memory to the
+/// operating system. Returning memory after every small checkpoint would be too expensive.
+const RELEASE_AFTER: Duration = Duration::from_secs(1);
 
 /// Writes checkpoints, one at a time.
 pub(super) fn run(shared: &Arc<Shared>) {
@@ -82,7 +82,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
                 if let Some(observer) = &shared.observer {
                     observer.checkpointed(group.id, clock::now().since(began));
                 }
-                release_at.get_or_insert(began.after(RELEASE_EVERY));
+                release_at.get_or_insert(began.after(RELEASE_AFTER));
             }
             shared.applies.push(ApplyJob::CheckpointEnded { group: group.id, end });
         } else if !is_open {

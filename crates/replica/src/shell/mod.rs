@@ -8,7 +8,8 @@
 //!   sync to the host's task, which sends them.
 //! - The thread `apply` waits for its mailbox. It applies chosen entries, answers clients, and
 //!   releases waiting reads.
-//! - The thread `checkpoint` waits for its mailbox and the disk. It writes checkpoints.
+//! - The thread `checkpoint` waits for its mailbox and the disk. It writes checkpoints, and returns
+//!   unused memory to the operating system.
 //! - The thread `catchup` waits for its mailbox and the disk. It reads the log, and stores and
 //!   serves snapshots.
 //!
