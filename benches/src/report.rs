@@ -100,7 +100,8 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
             let row = Row::medians(&measured);
             write!(
                 out,
-                "{what:<18}{clients:>8}  {subject:<15}{:>10.0}{:>10.2}{:>10.2}{:>12.1}{:>11.0}{:>12.1}",
+                "{what:<18}{clients:>8}  \
+                 {subject:<15}{:>10.0}{:>10.2}{:>10.2}{:>12.1}{:>11.0}{:>12.1}",
                 row.operations_per_second,
                 row.p50_ms,
                 row.p99_ms,

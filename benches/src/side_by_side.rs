@@ -108,7 +108,8 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
                 .with_context(|| format!("{workload} by {clients} clients"))?
             {
                 eprintln!(
-                    "  {what:<22}{clients:>4} clients {:>9.0}/s  p99 {:>7.2} ms  server CPU {:>6.1} us  own CPU {:>5.1} us  {}",
+                    "  {what:<22}{clients:>4} clients {:>9.0}/s  p99 {:>7.2} ms  server CPU \
+                     {:>6.1} us  own CPU {:>5.1} us  {}",
                     measured.operations_per_second,
                     measured.latencies_us.value_at_quantile(0.99) as f64 / 1000.0,
                     measured.server_cpu_us,

@@ -200,7 +200,8 @@ pub fn fenced_writes(seen: &Seen, name: &str) -> Result<usize> {
                 let owner = places.values().min().copied();
                 ensure!(
                     owner == Some(token),
-                    "at revision {revision} the owner with token {token} wrote, but {owner:?} owned {name}"
+                    "at revision {revision} the owner with token {token} wrote, but {owner:?} \
+                     owned {name}"
                 );
                 writes += 1;
             }

@@ -265,7 +265,8 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let others_than = |leader: usize| [(leader + 1) % 3, (leader + 2) % 3];
     let others = others_than(trial.leader().await?);
     let mut asked = ClusterClient::new(trial.channel(others[0], 10 * ELECTION)?);
-    let doubt = "--elect-quorum and --commit-quorum of this cluster do not fit the number of voters it would have";
+    let doubt = "--elect-quorum and --commit-quorum of this cluster do not fit the number of \
+                 voters it would have";
     let add =
         MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()], is_learner: false };
     let refused = asked.member_add(add.clone()).await.unwrap_err();

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn packages_below_the_root_are_named_once() {
-        let tree = "expect-test v1.5.1\nraft v0.1.0 (crates/raft)\nnode v0.1.0 (crates/node)\nraft v0.1.0 (crates/raft) (*)\n";
+        let tree = "expect-test v1.5.1\nraft v0.1.0 (crates/raft)\nnode v0.1.0 \
+                    (crates/node)\nraft v0.1.0 (crates/raft) (*)\n";
         assert_eq!(packages(tree), ["node", "raft"]);
     }
 }

@@ -27,17 +27,21 @@ const GUARDED_STORES: u64 = 25_000;
 /// a separate run. Without `--states-max`, the explorer visits every state within the bounds.
 const BOUNDS: &[&str] = &[
     "--engine paxos --replicas 2 --in-flight 2 --writes 1",
-    "--engine paxos --replicas 2 --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --proposals 0",
+    "--engine paxos --replicas 2 --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 \
+     --proposals 0",
     "--engine paxos --replicas 3 --in-flight 2 --writes 1 --crashes 0 --proposals 0",
-    "--engine paxos --replicas 3 --led 1 --in-flight 2 --writes 1 --crashes 0 --proposals 1 --states-max 40000000",
-    "--engine paxos --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --crashes 0 --proposals 0",
+    "--engine paxos --replicas 3 --led 1 --in-flight 2 --writes 1 --crashes 0 --proposals 1 \
+     --states-max 40000000",
+    "--engine paxos --spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --crashes 0 \
+     --proposals 0",
     "--replicas 2 --in-flight 3",
     "--replicas 3 --in-flight 2 --writes 1 --crashes 0",
     "--spare 1 --led 1 --changes 1 --in-flight 2 --writes 1 --crashes 0 --proposals 0",
     "--replicas 2 --spare 1 --led 1 --changes 2 --in-flight 2 --writes 1",
     "--replicas 3 --in-flight 2 --writes 1 --proposals 0 --states-max 40000000",
     "--replicas 3 --in-flight 4 --terms 2 --proposals 2 --repetitions 1 --states-max 40000000",
-    "--spare 1 --led 1 --changes 1 --terms 2 --in-flight 2 --writes 1 --proposals 0 --states-max 40000000",
+    "--spare 1 --led 1 --changes 1 --terms 2 --in-flight 2 --writes 1 --proposals 0 --states-max \
+     40000000",
 ];
 
 #[derive(clap::Subcommand)]

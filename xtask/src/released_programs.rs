@@ -37,7 +37,8 @@ pub(crate) fn run() -> Result<()> {
     let mut check = command::cargo(["check", "--examples", "--keep-going", "--manifest-path"]);
     check.arg(folder.join("Cargo.toml")).arg("--target-dir").arg(folder.join("target"));
     command::run(&mut check).context(
-        "a program for the first released version no longer compiles; keep the old names as deprecated names",
+        "a program for the first released version no longer compiles; keep the old names as \
+         deprecated names",
     )
 }
 
@@ -81,7 +82,8 @@ fn write_package(package: &Value, programs: &Path) -> Result<()> {
         targets += "\n[[example]]\nname = \"documented\"\npath = \"documented.rs\"\n";
     }
     let mut manifest = format!(
-        "[package]\nname = \"released-{name}\"\nedition = \"2024\"\nautoexamples = false\n\n[dependencies]\n"
+        "[package]\nname = \"released-{name}\"\nedition = \"2024\"\nautoexamples = \
+         false\n\n[dependencies]\n"
     );
     for (name, dependency) in dependencies(package) {
         writeln!(manifest, "{name} = {dependency}")?;
@@ -215,7 +217,8 @@ mod tests {
 
     #[test]
     fn examples_are_found_as_rustdoc_finds_them() {
-        let markdown = "Text.\n```\n# use a;\n#[b]\n```\n```text\nno\n```\n- ```rust,no_run\n  fn main() {}\n  ```\n";
+        let markdown = "Text.\n```\n# use a;\n#[b]\n```\n```text\nno\n```\n- ```rust,no_run\n  fn \
+                        main() {}\n  ```\n";
         let found = examples(markdown.lines().map(|line| line.trim_start_matches("- ")));
         assert_eq!(
             found,

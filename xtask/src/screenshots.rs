@@ -72,8 +72,8 @@ const HEALTHY: [Picture; 6] = [
         name: "now",
         view: "now",
         // Wait until the charts have data over their whole width.
-        ready: "pick('h1', 'All is well') && \
-                document.querySelector('.chart path').getAttribute('d')?.startsWith('M0')",
+        ready: "pick('h1', 'All is well') && document.querySelector('.chart \
+                path').getAttribute('d')?.startsWith('M0')",
         size: DESKTOP,
         is_dark: false,
     },

@@ -22,8 +22,10 @@ const SEEDS: &str = "0..2000";
 /// explorer runs all transactions to their end without further faults, and checks the result.
 const BOUNDS: &[&str] = &[
     "--explore all --crashes 1 --repetitions 1 --timeouts 1 --rest-every 50 --states-max 3000000",
-    "--explore participant --crashes 2 --repetitions 1 --timeouts 2 --sweeps 1 --rest-every 200 --states-max 10000000",
-    "--explore agent --crashes 0 --repetitions 1 --timeouts 1 --usurpers 1 --rest-every 50 --states-max 3000000",
+    "--explore participant --crashes 2 --repetitions 1 --timeouts 2 --sweeps 1 --rest-every 200 \
+     --states-max 10000000",
+    "--explore agent --crashes 0 --repetitions 1 --timeouts 1 --usurpers 1 --rest-every 50 \
+     --states-max 3000000",
 ];
 
 pub(crate) fn run(args: &Args) -> Result<()> {

@@ -89,7 +89,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let curl = [&["curl".to_owned()], &*proof].concat().join(" ");
         let url = cluster.servers()[0].endpoint();
         println!(
-            "try: {curl} -H 'conclave-store: store-1' -d '{{\"key\": \"aGVsbG8=\"}}' {url}/v3/kv/range"
+            "try: {curl} -H 'conclave-store: store-1' -d '{{\"key\": \"aGVsbG8=\"}}' \
+             {url}/v3/kv/range"
         );
     }
     println!("Ctrl-C ends all nodes.");

@@ -79,7 +79,8 @@ pub fn peer(name: &str) -> Result<PathBuf> {
         Some(found) => Ok(found),
         None => {
             bail!(
-                "no {name}: neither target/peers/{name} (made by `cargo xtask peers`) nor one on the PATH"
+                "no {name}: neither target/peers/{name} (made by `cargo xtask peers`) nor one on \
+                 the PATH"
             )
         }
     }

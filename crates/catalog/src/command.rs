@@ -156,12 +156,14 @@ pub enum Refusal {
     DomainInUse,
     /// The list of client names for the store is not valid.
     #[error(
-        "a store can list at most {NAMES_MAX} names of certificates, with 1 to {NAME_BYTES_MAX} bytes and without control characters"
+        "a store can list at most {NAMES_MAX} names of certificates, with 1 to {NAME_BYTES_MAX} \
+         bytes and without control characters"
     )]
     ClientNames,
     /// The number of replicas is not valid.
     #[error(
-        "a store can have 1, 3, 5 or 7 replicas: an even number tolerates no more failures than the odd number below it"
+        "a store can have 1, 3, 5 or 7 replicas: an even number tolerates no more failures than \
+         the odd number below it"
     )]
     ReplicaCount,
     /// The store does not exist, or is not in the state that the command needs.

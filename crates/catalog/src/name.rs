@@ -20,7 +20,8 @@ pub enum NameError {
     TooLong,
     /// The name contains a character that is not allowed, or has a hyphen at one end.
     #[error(
-        "the name of a store has only lower-case letters, digits and hyphens, with a letter or digit at both ends"
+        "the name of a store has only lower-case letters, digits and hyphens, with a letter or \
+         digit at both ends"
     )]
     Characters,
     /// The name is `default`.
@@ -28,7 +29,8 @@ pub enum NameError {
     Reserved,
     /// The DNS domain of the stores' host names is not valid.
     #[error(
-        "the domain of the stores must be a DNS name in lower case with at most {DOMAIN_BYTES_MAX} characters, without a dot at its ends"
+        "the domain of the stores must be a DNS name in lower case with at most \
+         {DOMAIN_BYTES_MAX} characters, without a dot at its ends"
     )]
     Domain,
 }

@@ -49,7 +49,8 @@ const TELLERS: u64 = 4;
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
-    CREATE TABLE IF NOT EXISTS accounts (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0));
+    CREATE TABLE IF NOT EXISTS accounts (id int PRIMARY KEY, balance bigint NOT NULL CHECK \
+                      (balance >= 0));
     CREATE TABLE IF NOT EXISTS transfers (id text PRIMARY KEY);
     INSERT INTO accounts SELECT id, 1000 FROM generate_series(0, 49) AS id
         WHERE NOT EXISTS (SELECT FROM accounts);

@@ -42,7 +42,8 @@ const TELLERS: u64 = 8;
 const TABLES: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(1);
-    CREATE TABLE IF NOT EXISTS accounts (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0));
+    CREATE TABLE IF NOT EXISTS accounts (id int PRIMARY KEY, balance bigint NOT NULL CHECK \
+                      (balance >= 0));
     CREATE TABLE IF NOT EXISTS transfers (id text PRIMARY KEY, amount bigint NOT NULL);
     INSERT INTO accounts SELECT id, 1000 FROM generate_series(0, 99) AS id
         WHERE NOT EXISTS (SELECT FROM accounts);

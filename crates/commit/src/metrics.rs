@@ -151,7 +151,8 @@ impl fmt::Display for MetricsSnapshot {
             ("adopted_total", "Commits taken over from the decision log.", self.adopted),
             (
                 "breaches_total",
-                "Participants that voted for a transaction but did not commit it. Repair their data by hand.",
+                "Participants that voted for a transaction but did not commit it. Repair their \
+                 data by hand.",
                 self.breaches,
             ),
             ("late_answers_total", "Answers that came late or twice.", self.late_answers),

@@ -305,7 +305,8 @@ mod tests {
         let apart = five.clone().with_quorums(Some(Quorums { elect: 3, commit: 2 })).unwrap_err();
         assert_eq!(
             apart.to_string(),
-            "elect quorums of 3 and commit quorums of 2 do not always share a voter: their sum must be more than 5"
+            "elect quorums of 3 and commit quorums of 2 do not always share a voter: their sum \
+             must be more than 5"
         );
         let fast = five.with_quorums(Some(Quorums { elect: 4, commit: 2 })).unwrap();
         let six = fast.changed(&[C::AddVoter(NodeId(60))], ReplicaId(0));

@@ -39,7 +39,8 @@ pub enum QuorumsError {
     /// The two kinds of quorums would not always intersect, so two entries could be chosen for one
     /// slot.
     #[error(
-        "elect quorums of {elect} and commit quorums of {commit} do not always share a voter: their sum must be more than {voters}"
+        "elect quorums of {elect} and commit quorums of {commit} do not always share a voter: \
+         their sum must be more than {voters}"
     )]
     Apart {
         /// The size of an elect quorum.

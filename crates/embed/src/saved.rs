@@ -43,8 +43,8 @@ impl Record {
 
 fn unreadable(why: SaveError) -> StateError {
     StateError::Damaged(format!(
-        "this program cannot restore the saved state ({why}); if the type of the state has changed, \
-         start the version of the program that saved it"
+        "this program cannot restore the saved state ({why}); if the type of the state has \
+         changed, start the version of the program that saved it"
     ))
 }
 

@@ -114,7 +114,8 @@ impl Host {
 
     fn report(&mut self, what: &str, puts: u64) {
         println!(
-            "{what:32} {:6.2} µs each, slowest batch of {BATCH} {:6.2} ms, {} checkpoints, {} MiB resident",
+            "{what:32} {:6.2} µs each, slowest batch of {BATCH} {:6.2} ms, {} checkpoints, {} MiB \
+             resident",
             self.applying.as_secs_f64() * 1e6 / puts as f64,
             self.slowest_batch.as_secs_f64() * 1e3,
             self.checkpoints,

@@ -323,7 +323,8 @@ pub enum KvError {
     /// The request was applied before, without an error, but its answer was larger than
     /// [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX) and was not kept.
     #[error(
-        "etcdserver: request was applied at revision {revision}, but its answer was too large to keep"
+        "etcdserver: request was applied at revision {revision}, but its answer was too large to \
+         keep"
     )]
     AnswerNotKept {
         /// The revision in the header of the answer that was not kept.

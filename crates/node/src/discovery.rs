@@ -36,7 +36,8 @@ pub(crate) enum DiscoveryError {
     Config(#[from] ConfigError),
     /// No record contains an address of this member.
     #[error(
-        "cannot find local etcd member {name:?} in SRV records: none of {found} is {advertised} (--initial-advertise-peer-urls)"
+        "cannot find local etcd member {name:?} in SRV records: none of {found} is {advertised} \
+         (--initial-advertise-peer-urls)"
     )]
     NotListed {
         /// The name of this member.

@@ -208,8 +208,8 @@ mod tests {
 
     #[test]
     fn names_come_from_the_hosts_file() {
-        let hosts = "127.0.0.1\tlocalhost # here\n10.0.0.1  db1.example db1\n#10.0.0.2 old\n\n\
-                     ::1 localhost\n10.0.0.1 db.example\n";
+        let hosts = "127.0.0.1\tlocalhost # here\n10.0.0.1  db1.example db1\n#10.0.0.2 old\n\n::1 \
+                     localhost\n10.0.0.1 db.example\n";
         let names = |ip: &str| names_in(hosts, ip.parse().unwrap());
         assert_eq!(names("10.0.0.1"), ["db1.example", "db1", "db.example"]);
         assert_eq!(names("::1"), ["localhost"]);

@@ -124,8 +124,10 @@ fn advice(refusal: &Refusal) -> &'static str {
             "start it with --rejoin on an empty data directory, so that it joins as a new replica"
         }
         _ => {
-            "if another member was started with --force-new-cluster by mistake, keep this data, stop that member and start this one again; \
-             otherwise start this one on an empty data directory: with --rejoin if a new replica took its place, or after `etcdctl member add`"
+            "if another member was started with --force-new-cluster by mistake, keep this data, \
+             stop that member and start this one again; otherwise start this one on an empty data \
+             directory: with --rejoin if a new replica took its place, or after `etcdctl member \
+             add`"
         }
     }
 }

@@ -74,7 +74,8 @@ async fn prepare_restart(
     if !must_leave_cluster {
         if config.force_new_cluster {
             tracing::warn!(
-                "--force-new-cluster has no effect, because it has already taken effect; start once without it to use it again"
+                "--force-new-cluster has no effect, because it has already taken effect; start \
+                 once without it to use it again"
             );
         }
         return Ok(bootstrap);

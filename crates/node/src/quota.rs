@@ -161,7 +161,8 @@ impl Enforcement {
                 tracing::warn!(
                     size_bytes,
                     quota_bytes,
-                    "the store has reached its quota: new data is refused until there is room; compact the history, delete keys, or raise --quota-backend-bytes"
+                    "the store has reached its quota: new data is refused until there is room; \
+                     compact the history, delete keys, or raise --quota-backend-bytes"
                 );
             }
             QuotaDuty::End => {
@@ -172,7 +173,8 @@ impl Enforcement {
             }
             QuotaDuty::Exempt => tracing::warn!(
                 size_bytes,
-                "the store is larger than the default quota, so it has no quota; set --quota-backend-bytes to limit it"
+                "the store is larger than the default quota, so it has no quota; set \
+                 --quota-backend-bytes to limit it"
             ),
         }
         true

@@ -60,7 +60,8 @@ pub(crate) async fn force_new_cluster(
         conclave_replica::force_sole_member(durable.wal.as_ref(), DATA, core.as_mut(), node)?;
         tracing::warn!(
             last = last.0,
-            "--force-new-cluster: this member is a cluster of one now; empty the data directories of all others before they start again"
+            "--force-new-cluster: this member is a cluster of one now; empty the data directories \
+             of all others before they start again"
         );
     }
     drop((core, data));

@@ -145,7 +145,8 @@ fn raise_open_file_limit() {
         tracing::warn!(
             limit,
             recommended = open_files::RECOMMENDED_LIMIT,
-            "few open files are allowed, so few clients can connect: raise the hard limit (LimitNOFILE= or ulimit -Hn)"
+            "few open files are allowed, so few clients can connect: raise the hard limit \
+             (LimitNOFILE= or ulimit -Hn)"
         );
     }
 }

@@ -51,7 +51,8 @@ pub enum BootError {
     /// An entry in the log has a higher ballot than the promised ballot. This can happen only if
     /// the disk has reordered or lost writes.
     #[error(
-        "the entry at slot {0} has a higher ballot than the record of promises: the disk reordered or lost writes"
+        "the entry at slot {0} has a higher ballot than the record of promises: the disk \
+         reordered or lost writes"
     )]
     PromiseBehindLog(Slot),
     /// The entries are not in slot order, or the first entry is not above the slot of

@@ -45,7 +45,8 @@ pub enum BootError {
     /// An entry in the log has a higher term than the durable record of term and vote. This can
     /// happen only if the disk has reordered or lost writes.
     #[error(
-        "the log has term {log}, but the record of term and vote has {meta}: the disk reordered or lost writes"
+        "the log has term {log}, but the record of term and vote has {meta}: the disk reordered \
+         or lost writes"
     )]
     TermBehindLog {
         /// The highest term in the log.

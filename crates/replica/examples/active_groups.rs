@@ -306,13 +306,15 @@ fn main() -> Result<(), Failure> {
     }
     let under_way = load.parse()?;
     println!(
-        "{NODES} nodes, {under_way} concurrent puts. Per put: CPU time in us on all nodes together (all, and"
+        "{NODES} nodes, {under_way} concurrent puts. Per put: CPU time in us on all nodes \
+         together (all, and"
     );
     println!(
         "'path' without checkpoints and segments), the same by thread, and numbers of operations."
     );
     println!(
-        "hosted | active |  puts/s |    all |   path | clients |     net |     log |   apply | frames |  syncs | packets | writes"
+        "hosted | active |  puts/s |    all |   path | clients |     net |     log |   apply | \
+         frames |  syncs | packets | writes"
     );
     for groups in groups {
         let (hosted, active) = groups.split_once(':').unwrap_or((&groups, &groups));

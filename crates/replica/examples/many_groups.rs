@@ -56,7 +56,8 @@ fn idle((name, engine): (&str, Engine), groups: u64, quiesce: bool) {
     let packets = (tally.alive + tally.other) / IDLE.as_secs();
     let led = (1..=groups).filter(|group| cluster.leader(GroupId(*group)).is_some()).count();
     println!(
-        "{name:>11} | {groups:>7} | {quiesce:>5} | {share:>11.4} % | {packets:>9} | {bytes:>13} | {led:>6}"
+        "{name:>11} | {groups:>7} | {quiesce:>5} | {share:>11.4} % | {packets:>9} | {bytes:>13} | \
+         {led:>6}"
     );
 }
 

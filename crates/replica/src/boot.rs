@@ -31,8 +31,8 @@ pub enum BootError {
     Log(#[from] LogError),
     /// The log belongs to another cluster or node.
     #[error(
-        "the log belongs to node {found_node:x} of cluster {found_cluster:x}, this is node {node:x} of cluster {cluster:x}; \
-         start with the data directory and the log of this node"
+        "the log belongs to node {found_node:x} of cluster {found_cluster:x}, this is node \
+         {node:x} of cluster {cluster:x}; start with the data directory and the log of this node"
     )]
     OtherNode {
         /// The cluster id in the log.
@@ -50,8 +50,9 @@ pub enum BootError {
     /// The log ends before the last slot of the state. So the log was lost, or an older copy has
     /// replaced it.
     #[error(
-        "the state of group {group} ends at slot {state}, but its log ends at slot {last}: the log was lost or replaced by an older copy, \
-         so this member may have forgotten its promises; restore both from one copy, or rejoin as a new member"
+        "the state of group {group} ends at slot {state}, but its log ends at slot {last}: the \
+         log was lost or replaced by an older copy, so this member may have forgotten its \
+         promises; restore both from one copy, or rejoin as a new member"
     )]
     LogBehind {
         /// The id of the group.
@@ -64,8 +65,8 @@ pub enum BootError {
     /// Entries are missing between the end of the state and the start of the log. This happens if
     /// state and log are restored from copies of different ages.
     #[error(
-        "the state of group {group} ends at slot {state}, but its log begins at slot {first}: \
-         the entries between them are lost; restore both from one copy, or rejoin as a new member"
+        "the state of group {group} ends at slot {state}, but its log begins at slot {first}: the \
+         entries between them are lost; restore both from one copy, or rejoin as a new member"
     )]
     Gap {
         /// The id of the group.

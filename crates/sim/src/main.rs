@@ -25,7 +25,8 @@ use conclave_sim::{
 const USAGE: &str = "\
 Runs a simulated cluster under faults for each seed, and checks everything that it did.
 
-Usage: conclave-sim --seeds A..B [--engine NAME] [--load NAME] [--locks N] [--hours N] [--handovers N] [--seconds N] [--once] [--threads N] [--mutant NAME] [--calm]
+Usage: conclave-sim --seeds A..B [--engine NAME] [--load NAME] [--locks N] [--hours N] \
+                     [--handovers N] [--seconds N] [--once] [--threads N] [--mutant NAME] [--calm]
                     [--lease-bound-ppm N] [--brief | --verbose]
 
   --seeds A..B    the seeds from A up to, not including, B; or a single seed
@@ -33,14 +34,19 @@ Usage: conclave-sim --seeds A..B [--engine NAME] [--load NAME] [--locks N] [--ho
   --load NAME     the clients: keys or sessions (default: both, each in a separate cluster)
   --locks N       number of locks for the sessions, at most 100 (default: the seed decides)
   --hours N       stop after N simulated hours, even if seeds are left
-  --handovers N   stop after N lock handovers; fail if there were fewer, or if no late write without a fencing token took effect
-  --seconds N     simulated seconds with faults for each seed (default 60), and a quarter of that with sessions
-  --calm          no faults; check only the answers to clients, which are correct even with a mutant
+  --handovers N   stop after N lock handovers; fail if there were fewer, or if no late write \
+                     without a fencing token took effect
+  --seconds N     simulated seconds with faults for each seed (default 60), and a quarter of that \
+                     with sessions
+  --calm          no faults; check only the answers to clients, which are correct even with a \
+                     mutant
   --lease-bound-ppm N
-                  leaders rely on leases and on clocks that drift by at most N parts in a million; the clocks drift by 100,000
+                  leaders rely on leases and on clocks that drift by at most N parts in a million; \
+                     the clocks drift by 100,000
   --once          run each seed once instead of twice
   --threads N     number of seeds that run at a time (default 1)
-  --mutant NAME   put a known bug back (in a build with the feature `mutants`), and stop at the first seed with a violation
+  --mutant NAME   put a known bug back (in a build with the feature `mutants`), and stop at the \
+                     first seed with a violation
   --mutants       list the known bugs in the engine and around it
   --brief         print only violations, and from time to time the totals
   --verbose       print the seed's options and every event
@@ -275,7 +281,8 @@ impl Total {
         let hours = self.simulated as f64 / SECOND as f64 / 3600.0;
         let speed = (self.simulated * times) as f64 / SECOND as f64 / took;
         println!(
-            "total: {seeds} seeds, {hours:.2} simulated hours, at {speed:.0} x real time, {failed} violated"
+            "total: {seeds} seeds, {hours:.2} simulated hours, at {speed:.0} x real time, \
+             {failed} violated"
         );
         println!("       {}", line(&self.counters));
         let density = self.counters.density();
@@ -299,10 +306,13 @@ impl Total {
 
 fn line(c: &Counters) -> String {
     format!(
-        "{} operations ({} answered, {} refused, {} unknown), {} puts refused by an alarm, {} entries, {} faults \
-         ({} crashes, {} of them inside a disk operation, {} blackouts, {} kills, {} partitions, {} pauses, {} jumps, {} transfers, \
-         {} disk faults), {} times little room, {} damaged logs found, {} nodes lost, {} elections, {} checkpoints ({} delays and {} waits for them), {} snapshots ({} transfers resumed, {} restarted), {} membership changes requested, {} configurations chosen, {} nodes wiped, {} groups that slept, \
-         {} lock handovers, {} paused owners, {} late writes without fencing tokens",
+        "{} operations ({} answered, {} refused, {} unknown), {} puts refused by an alarm, {} \
+         entries, {} faults ({} crashes, {} of them inside a disk operation, {} blackouts, {} \
+         kills, {} partitions, {} pauses, {} jumps, {} transfers, {} disk faults), {} times \
+         little room, {} damaged logs found, {} nodes lost, {} elections, {} checkpoints ({} \
+         delays and {} waits for them), {} snapshots ({} transfers resumed, {} restarted), {} \
+         membership changes requested, {} configurations chosen, {} nodes wiped, {} groups that \
+         slept, {} lock handovers, {} paused owners, {} late writes without fencing tokens",
         c.operations(),
         c.answered,
         c.refused,

@@ -146,7 +146,8 @@ impl Plan {
             self.lease_bound_ppm.map(|ppm| format!(" --lease-bound-ppm {ppm}")).unwrap_or_default();
         let (seed, engine) = (self.seed, self.engine.name());
         format!(
-            "cargo xtask sim --seeds {seed} -- --engine {engine} --seconds {seconds}{load}{locks}{mutant}{calm}{bound}"
+            "cargo xtask sim --seeds {seed} -- --engine {engine} --seconds \
+             {seconds}{load}{locks}{mutant}{calm}{bound}"
         )
     }
 }
@@ -361,7 +362,8 @@ fn scan_at(world: &World, node: u64, model: &Model, revision: i64) -> Result<(),
         |key| held.seen.iter().find(|s| s.key == key) != expected.iter().find(|s| s.key == key);
     let keys = held.seen.iter().chain(&expected).map(|seen| seen.key).filter(|key| differs(*key));
     let what = format!(
-        "node {node} ends at revision {} with {} keys at {revision}, the model at {} with {}; different: {:?}",
+        "node {node} ends at revision {} with {} keys at {revision}, the model at {} with {}; \
+         different: {:?}",
         held.revision,
         held.seen.len(),
         model.revision(),

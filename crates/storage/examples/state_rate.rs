@@ -85,7 +85,8 @@ fn overwrite(directory: &Path) -> Outcome<()> {
     }
     wait_for_merges(&store)?;
     println!(
-        "  all: {:.1} s, {:.1} s of CPU, live data {} MiB, {} MiB in files at most, {} MiB now, {} MiB resident",
+        "  all: {:.1} s, {:.1} s of CPU, live data {} MiB, {} MiB in files at most, {} MiB now, \
+         {} MiB resident",
         started.elapsed().as_secs_f64(),
         self::cpu()?.saturating_sub(cpu).as_secs_f64(),
         (keys * (32 + 256)) >> 20,

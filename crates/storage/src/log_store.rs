@@ -100,7 +100,8 @@ pub const HOST_GROUP: GroupId = GroupId(0);
 pub enum LogError {
     /// Data has changed or is missing, although it was synced.
     #[error(
-        "log segment {segment} is damaged at offset {offset}: {why}; restore this node from its peers"
+        "log segment {segment} is damaged at offset {offset}: {why}; restore this node from its \
+         peers"
     )]
     Damaged {
         /// The file's name.

@@ -195,8 +195,9 @@ impl Contents {
 
 /// The error text for an X.509 version 1 certificate. Callers put the certificate's name before
 /// this text.
-pub(crate) const VERSION_1: &str = "has X.509 version 1, which holds no host names: \
-    issue it again with version 3 (openssl x509 -req needs -extfile for that)";
+pub(crate) const VERSION_1: &str = "has X.509 version 1, which holds no host names: issue it \
+                                    again with version 3 (openssl x509 -req needs -extfile for \
+                                    that)";
 
 /// A warning if every user of this machine can read a key file.
 #[cfg(unix)]
@@ -207,7 +208,8 @@ pub fn open_key_warning(key: &Path) -> Option<String> {
     (mode & 0o004 != 0).then(|| {
         let path = key.display();
         format!(
-            "every user of this machine can read the key file {path} (mode {mode:o}): use chmod 600"
+            "every user of this machine can read the key file {path} (mode {mode:o}): use chmod \
+             600"
         )
     })
 }

@@ -118,7 +118,8 @@ impl Protocol {
     /// The cryptographic functions for the TLS library, with only the allowed cipher suites.
     #[allow(
         deprecated,
-        reason = "ring lacks post-quantum key exchange, but its alternative needs minutes to compile"
+        reason = "ring lacks post-quantum key exchange, but its alternative needs minutes to \
+                  compile"
     )]
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = ring::default_provider();

@@ -69,7 +69,8 @@ const SNAPSHOT_PIECE: u8 = 8;
 /// The packet is too long for a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a packet of {length} bytes with a head of {head_len} bytes exceeds the limits of a frame ({max} and {HEAD_BYTES_MAX})"
+    "a packet of {length} bytes with a head of {head_len} bytes exceeds the limits of a frame \
+     ({max} and {HEAD_BYTES_MAX})"
 )]
 pub struct TooLong {
     /// The length of the frame after its header. Each entry, proposal or id counts as at least

@@ -130,7 +130,8 @@ impl World {
                         self.log.decide(txn, decision, proposal.listeners, proposal.floor)?.answer;
                     if std::mem::take(&mut self.fatal) {
                         println!(
-                            "recorded: {:?}; the coordinator stops before it informs the participants",
+                            "recorded: {:?}; the coordinator stops before it informs the \
+                             participants",
                             decision.outcome
                         );
                         self.coordinator = coordinator(self.now);

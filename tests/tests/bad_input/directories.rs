@@ -177,8 +177,8 @@ fn a_directory_of_etcd_is_refused_with_the_command_that_copies_its_data() -> Res
     let before = contents(directory.path())?;
     let refusal = start_on(directory.path(), &[])?;
     let told = format!(
-        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with `conclave snapshot restore {path}`, \
-         and start conclave on the new directory",
+        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with \
+         `conclave snapshot restore {path}`, and start conclave on the new directory",
         path = directory.path().display()
     );
     ensure!(refusal == Refusal { code: 1, line: told }, "{refusal:?}");

@@ -77,7 +77,8 @@ fn contradictory_member_flags_are_refused() -> Result<()> {
         &["--name=n1", "--initial-cluster=n2=http://127.0.0.1:2380"],
         &[],
         1,
-        "couldn't find local name \"n1\" in the initial cluster configuration: correct --name, or add the name to --initial-cluster",
+        "couldn't find local name \"n1\" in the initial cluster configuration: correct --name, or \
+         add the name to --initial-cluster",
     )?;
     check(
         &["--listen-client-urls=http://127.0.0.1:0"],

@@ -144,7 +144,8 @@ async fn a_missing_log_is_reported() -> Result<()> {
     fs::rename(&log, &aside)?;
     let mut refused = || -> Result<()> {
         let refusal = killed.solo.restart_refused()?;
-        let told = "holds no log, but this member has run: mount its disk, or give the --wal-dir where the log is; ";
+        let told = "holds no log, but this member has run: mount its disk, or give the --wal-dir \
+                    where the log is; ";
         ensure!(refusal.code == 1 && refusal.line.contains(told), "{refusal:?}");
         Ok(())
     };

@@ -14,7 +14,8 @@ use xtask::skipped;
 use crate::start_with_two_segments;
 
 /// If a node's disk is read-only, the node's error message ends with this text.
-const REASON: &str = "Read-only file system (os error 30); check the disk, mount it with write access, and start the node again";
+const REASON: &str = "Read-only file system (os error 30); check the disk, mount it with write \
+                      access, and start the node again";
 
 /// A mounted file system. The file system is unmounted when this value is dropped.
 struct Mounted(PathBuf);

@@ -96,7 +96,8 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
         trial.restart_ended()?;
     }
     println!(
-        "{KILLS} kills, {under_way} writes in progress: the last was answered {longest:?} after the kill"
+        "{KILLS} kills, {under_way} writes in progress: the last was answered {longest:?} after \
+         the kill"
     );
     ensure!(under_way > KILLS, "hardly any write was in progress, so the trial proves nothing");
     ensure!(all_split_votes <= SPLIT_VOTES_MAX, "{all_split_votes} elections had no winner");

@@ -20,7 +20,8 @@ const LEFT: ParticipantId = ParticipantId(1);
 const RIGHT: ParticipantId = ParticipantId(2);
 /// A table with a deferred constraint. PostgreSQL checks such a constraint only at `PREPARE` or
 /// `COMMIT`. Tests violate the constraint to make `PREPARE` fail.
-const TABLE: &str = "CREATE TABLE seen (id int PRIMARY KEY, other int REFERENCES seen DEFERRABLE INITIALLY DEFERRED)";
+const TABLE: &str = "CREATE TABLE seen (id int PRIMARY KEY, other int REFERENCES seen DEFERRABLE \
+                     INITIALLY DEFERRED)";
 
 struct Databases {
     server: Server,
@@ -246,10 +247,12 @@ async fn transactions_in_doubt_are_listed(databases: &Databases) -> Result<()> {
 async fn a_branch_with_a_changed_role_can_be_finished(databases: &Databases) -> Result<()> {
     databases.look[0]
         .batch_execute(
-            "CREATE ROLE bank LOGIN; CREATE ROLE tenant; GRANT tenant TO bank; CREATE TABLE owners (name text);
+            "CREATE ROLE bank LOGIN; CREATE ROLE tenant; GRANT tenant TO bank; CREATE TABLE \
+             owners (name text);
              GRANT INSERT ON owners TO tenant;
              CREATE FUNCTION name_owner() RETURNS trigger LANGUAGE plpgsql AS
-                 'BEGIN IF current_user <> ''tenant'' THEN RAISE ''as %'', current_user; END IF; RETURN NULL; END';
+                 'BEGIN IF current_user <> ''tenant'' THEN RAISE ''as %'', current_user; END IF; \
+             RETURN NULL; END';
              CREATE CONSTRAINT TRIGGER late AFTER INSERT ON owners DEFERRABLE INITIALLY DEFERRED
                  FOR EACH ROW EXECUTE FUNCTION name_owner()",
         )
@@ -607,15 +610,16 @@ async fn initial_settings_of_a_connection_stay(databases: &Databases) -> Result<
 
 async fn custom_settings_and_users_of_a_connection_stay(databases: &Databases) -> Result<()> {
     databases.look[0].batch_execute("CREATE ROLE \"App 1\"").await?;
-    let show =
-        "SELECT concat_ws(', ', session_user, current_user, current_setting('app.tenant', true),
+    let show = "SELECT concat_ws(', ', session_user, current_user, current_setting('app.tenant', \
+                true),
                                  current_setting('log_min_duration_statement'))";
     // Each case has three fields: the user that logs in, the statements that set up the new
     // connection, and what each branch sees. Only a superuser can set `log_min_duration_statement`.
     let cases = [
         (
             "postgres",
-            "SET app.tenant = 'one'; SET log_min_duration_statement = '50s'; SET SESSION AUTHORIZATION \"App 1\"",
+            "SET app.tenant = 'one'; SET log_min_duration_statement = '50s'; SET SESSION \
+             AUTHORIZATION \"App 1\"",
             "App 1, App 1, one, 50s",
         ),
         ("bank", "SET app.tenant = 'one'; SET ROLE tenant", "bank, tenant, one, -1"),

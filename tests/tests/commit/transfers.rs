@@ -40,8 +40,10 @@ const TELLERS: [&str; 2] = ["teller-1", "teller-2"];
 /// The total of 200 accounts. Each account starts with 1,000.
 const SUM: i64 = 200_000;
 /// The age of the oldest prepared transaction.
-const OLDEST: &str = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - prepared)), 0)::float8 FROM pg_prepared_xacts";
-const AGE: &str = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time()))), 0)::float8 FROM pg_prepared_xacts";
+const OLDEST: &str = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - prepared)), \
+                      0)::float8 FROM pg_prepared_xacts";
+const AGE: &str = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - greatest(prepared, \
+                   pg_postmaster_start_time()))), 0)::float8 FROM pg_prepared_xacts";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_total_stays_the_same_whichever_process_is_killed() -> Result<()> {

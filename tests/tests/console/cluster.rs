@@ -77,9 +77,8 @@ fn a_node_is_added_after_a_preview_and_only_once() -> Result<()> {
     ensure!(member_count(&site)? == 3, "added without a confirmation");
     site.intercept(
         "cluster/member/add",
-        "window.isRepeated ||= window.isAdded; const answer = await send(); \
-         if (!answer.ok) return answer; \
-         window.isAdded = true; throw new TypeError('the connection is lost');",
+        "window.isRepeated ||= window.isAdded; const answer = await send(); if (!answer.ok) \
+         return answer; window.isAdded = true; throw new TypeError('the connection is lost');",
     )?;
     site.page.click("dialog button", "Add")?;
     site.page.until(&format!("text('.command')?.includes('new={url}')"))?;
@@ -115,11 +114,9 @@ fn the_picture_shows_replicas_that_arrive_and_leave() -> Result<()> {
     // polls again.
     site.intercept(
         "console/placement",
-        "const answer = await (await send()).json(); const [store] = answer.stores; \
-         const [stays, arrives, leaves] = store.nodes; \
-         Object.assign(store, { \
-           nodes: [stays], leader_id: stays, arriving: [arrives], leaving: [leaves] }); \
-         return Response.json(answer);",
+        "const answer = await (await send()).json(); const [store] = answer.stores; const [stays, \
+         arrives, leaves] = store.nodes; Object.assign(store, { nodes: [stays], leader_id: stays, \
+         arriving: [arrives], leaving: [leaves] }); return Response.json(answer);",
     )?;
     site.page.until("pick('.picture .arrives', '→') && pick('.picture .leaves', '←')")?;
     let copied = site.copy(".panel:has(.picture)")?;
@@ -159,8 +156,8 @@ fn a_transaction_that_waits_is_shown_until_it_ends() -> Result<()> {
     // Retry in a loop. The paused node may also lead other groups, so an attempt can fail before
     // the transaction is prepared.
     site.page.run(&format!(
-        "void (async () => {{ while (!window.isSeen) await fetch('/v3/transactions/txn', \
-         {{ method: 'POST', body: JSON.stringify({txn}) }}); }})()"
+        "void (async () => {{ while (!window.isSeen) await fetch('/v3/transactions/txn', {{ \
+         method: 'POST', body: JSON.stringify({txn}) }}); }})()"
     ))?;
     site.page.until(&format!(
         r#"pick('td[data-title="Decided by"]', '{deciding}') && pick('td', '<locked>')"#

@@ -109,8 +109,8 @@ fn a_value_of_a_megabyte_can_be_edited() -> Result<()> {
     site.open("keys?key=large/edited&edit=1")?;
     site.page.until("pick('textarea')")?;
     site.page.run(
-        "const area = pick('textarea'); area.setRangeText('START', 0, 1); \
-         area.dispatchEvent(new Event('input'))",
+        "const area = pick('textarea'); area.setRangeText('START', 0, 1); area.dispatchEvent(new \
+         Event('input'))",
     )?;
     site.page.click("button", REVIEW)?;
     site.page.until("text('dialog .change.added mark') === 'START'")?;

@@ -65,23 +65,17 @@ fn put_numbered(site: &Site, prefix: &str, numbers: Range<u32>) -> Result<()> {
 /// rows, and that the DOM holds only about one screen of rows.
 fn check_scrolling(site: &Site, from: u32) -> Result<()> {
     let counts = site.page.run(&format!(
-        "const list = pick('.rows'); const height = pick('.row').offsetHeight; \
-         const go = async (row) => {{ \
-           list.scrollTop = row * height; \
-           const first = () => Math.min(...[...list.querySelectorAll('.row')].map( \
-             (shown) => shown.dataset.index)); \
-           while (first() !== row - {MARGIN}) await new Promise(requestAnimationFrame); }}; \
-         await go({from}); \
-         let [created, most, steps] = [0, 0, new Set()]; \
-         const count = (changes) => changes.forEach((of) => {{ created += of.addedNodes.length; }}); \
-         const observer = new MutationObserver(count); \
-         observer.observe(list, {{ childList: true, subtree: true }}); \
-         for (let step = 1; step <= 20; step += 1) {{ \
-           await go({from} + 3 * step); count(observer.takeRecords()); \
-           steps.add(created); created = 0; \
-           most = Math.max(most, list.querySelectorAll('.row').length); }} \
-         observer.disconnect(); \
-         return {{ created: [...steps], most }};"
+        "const list = pick('.rows'); const height = pick('.row').offsetHeight; const go = async \
+         (row) => {{ list.scrollTop = row * height; const first = () => \
+         Math.min(...[...list.querySelectorAll('.row')].map( (shown) => shown.dataset.index)); \
+         while (first() !== row - {MARGIN}) await new Promise(requestAnimationFrame); }}; await \
+         go({from}); let [created, most, steps] = [0, 0, new Set()]; const count = (changes) => \
+         changes.forEach((of) => {{ created += of.addedNodes.length; }}); const observer = new \
+         MutationObserver(count); observer.observe(list, {{ childList: true, subtree: true }}); \
+         for (let step = 1; step <= 20; step += 1) {{ await go({from} + 3 * step); \
+         count(observer.takeRecords()); steps.add(created); created = 0; most = Math.max(most, \
+         list.querySelectorAll('.row').length); }} observer.disconnect(); return {{ created: \
+         [...steps], most }};"
     ))?;
     ensure!(counts["created"] == json!([3]) && counts["most"].as_u64() < Some(50), "{counts}");
     Ok(())
@@ -115,8 +109,8 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     // Count only successful answers, because the console retries a failed request.
     site.intercept(
         "console/keys",
-        "const answer = await send(); window.pages = (window.pages ?? 0) + answer.ok; \
-         return answer;",
+        "const answer = await send(); window.pages = (window.pages ?? 0) + answer.ok; return \
+         answer;",
     )?;
     site.open("keys?prefix=many/")?;
     site.page.until("text('.count') === '100,000 keys'")?;
@@ -249,8 +243,8 @@ fn the_history_shows_what_each_revision_changed() -> Result<()> {
     ensure!(site.text(".change.added mark")? == "2");
     // Any two revisions can be compared.
     site.page.run(
-        "const select = pick('#against'); select.selectedIndex = 0; \
-         select.dispatchEvent(new Event('change'))",
+        "const select = pick('#against'); select.selectedIndex = 0; select.dispatchEvent(new \
+         Event('change'))",
     )?;
     site.page.until("text('.change.removed')?.includes('\"limit\": 3,')")?;
     site.check()

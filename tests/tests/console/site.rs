@@ -113,12 +113,10 @@ impl Site {
     /// - `refuse(code, message)`, which makes an error with a gRPC code.
     pub(crate) fn intercept(&self, method: &str, script: &str) -> Result<()> {
         self.page.run(&format!(
-            "const original = window.fetch; let count = 0; \
-             const refuse = (code, message) => Response.json({{ code, message }}, {{ status: 400 }}); \
-             window.fetch = async (url, request) => {{ \
-               const send = () => original(url, request); \
-               if (url !== '/v3/{method}') return send(); \
-               count += 1; {script} }}"
+            "const original = window.fetch; let count = 0; const refuse = (code, message) => \
+             Response.json({{ code, message }}, {{ status: 400 }}); window.fetch = async (url, \
+             request) => {{ const send = () => original(url, request); if (url !== \
+             '/v3/{method}') return send(); count += 1; {script} }}"
         ))?;
         Ok(())
     }
@@ -126,8 +124,8 @@ impl Site {
     /// Clicks the button "Copy as text" in an element, and returns the copied text.
     pub(crate) fn copy(&self, selector: &str) -> Result<String> {
         self.page.run(
-            "window.copied = null; \
-             navigator.clipboard.writeText = async (text) => { window.copied = text; }",
+            "window.copied = null; navigator.clipboard.writeText = async (text) => { \
+             window.copied = text; }",
         )?;
         self.page.click(&format!("{selector} button"), "Copy as text")?;
         self.page.until("window.copied")?;

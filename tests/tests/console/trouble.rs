@@ -32,11 +32,9 @@ fn a_write_whose_answer_is_lost_happens_once() -> Result<()> {
     site.open("keys?key=lost/answer&edit=1")?;
     site.page.fill("textarea", "new")?;
     site.page.run(
-        "const send = window.fetch; let isLost = false; \
-         window.fetch = async (url, request) => { \
-           const answer = await send(url, request); \
-           if (isLost || !url.endsWith('kv/txn')) return answer; \
-           isLost = true; throw new TypeError('the connection is lost'); }",
+        "const send = window.fetch; let isLost = false; window.fetch = async (url, request) => { \
+         const answer = await send(url, request); if (isLost || !url.endsWith('kv/txn')) return \
+         answer; isLost = true; throw new TypeError('the connection is lost'); }",
     )?;
     site.page.click("button", "Review the change")?;
     site.page.click("dialog button", "Write")?;
@@ -86,8 +84,8 @@ fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Re
         site.intercept(
             "kv/txn",
             &format!(
-                "if (count > 1) return refuse(8, 'too many requests'); \
-                 {first_attempt} throw new TypeError('the connection is lost');"
+                "if (count > 1) return refuse(8, 'too many requests'); {first_attempt} throw new \
+                 TypeError('the connection is lost');"
             ),
         )?;
         site.page.click("button", "Review the change")?;

@@ -31,8 +31,8 @@ fn now_shows_each_member_and_its_load() -> Result<()> {
 fn busy_names_prefixes_clients_and_stores() -> Result<()> {
     let Some(site) = Site::shared()? else { return Ok(()) };
     site.open("busy")?;
-    let asked = "for (let i = 0; i < 20; i += 1) await fetch('/v3/kv/range', \
-                 { method: 'POST', body: JSON.stringify({ key: btoa('busy/<i>/' + i) }) });";
+    let asked = "for (let i = 0; i < 20; i += 1) await fetch('/v3/kv/range', { method: 'POST', \
+                 body: JSON.stringify({ key: btoa('busy/<i>/' + i) }) });";
     site.page.until("pick('h1')")?;
     site.page.run(asked)?;
     site.page.until("pick('td a', 'busy/<i>/') || pick('td a', 'busy/')")?;
@@ -59,9 +59,8 @@ fn the_owners_of_leases_locks_and_watches_are_visible() -> Result<()> {
     let waits = json!({"name": name, "lease": leases[1]});
     let watches = json!({"create_request": {"key": base64("held/"), "range_end": base64("held0")}});
     site.page.run(&format!(
-        "const ask = (method, body) => void fetch(`/v3/${{method}}`, \
-         {{ method: 'POST', body: JSON.stringify(body) }}); \
-         ask('lock/lock', {waits}); ask('watch', {watches});"
+        "const ask = (method, body) => void fetch(`/v3/${{method}}`, {{ method: 'POST', body: \
+         JSON.stringify(body) }}); ask('lock/lock', {waits}); ask('watch', {watches});"
     ))?;
     site.page.until("pick('td', 'held/<lock>') && pick('td li', '127.0.0.1:')")?;
     site.page.until(r#"pick('td[data-title="Held by"]', '127.0.0.1:')"#)?;
@@ -98,7 +97,8 @@ fn a_table_can_be_copied_as_text() -> Result<()> {
     site.page.until("text('tbody')?.includes('n3')")?;
     site.page.run(
         "Object.defineProperty(navigator, 'clipboard', { value: undefined }); \
-         document.addEventListener('copy', () => { window.copied = document.activeElement.value; })",
+         document.addEventListener('copy', () => { window.copied = document.activeElement.value; \
+         })",
     )?;
     site.page.click("button", "Copy as text")?;
     site.page.until("window.copied?.startsWith('Member\\tRole\\tBehind\\t')")?;

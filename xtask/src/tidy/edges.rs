@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn an_indirect_edge_is_shown_as_a_chain() {
-        let tree = "0 conclave-raft v0.1.0\n1 bytes v1.0.0\n1 helper v1.0.0\n2 libc v0.2.0\n2 tokio v1.0.0 (*)\n";
+        let tree = "0 conclave-raft v0.1.0\n1 bytes v1.0.0\n1 helper v1.0.0\n2 libc v0.2.0\n2 \
+                    tokio v1.0.0 (*)\n";
         assert_eq!(chain(tree, "tokio"), Some(vec!["conclave-raft", "helper", "tokio"]));
         assert_eq!(chain(tree, "conclave-storage"), None);
         assert_eq!(chain(tree, "conclave-raft"), None, "a package is no dependency of itself");

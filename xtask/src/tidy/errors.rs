@@ -19,8 +19,8 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
         };
         findings.extend(sources(&text).into_iter().map(|line| {
             format!(
-                "{file}:{line}: `source()` returns a cause; put the cause into the text, and use neither #[source] nor \
-                 #[from], and `r#source` instead of `source`"
+                "{file}:{line}: `source()` returns a cause; put the cause into the text, and use \
+                 neither #[source] nor #[from], and `r#source` instead of `source`"
             )
         }));
     }

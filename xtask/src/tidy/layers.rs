@@ -105,12 +105,13 @@ mod tests {
 
     #[test]
     fn a_module_uses_only_those_listed_after_it() {
-        let root = "//! # Modules\n//! Some words.\n//! ```text\n//! top, side   one thing\n\
-                    //! low         another\n//! ```\n";
+        let root = "//! # Modules\n//! Some words.\n//! ```text\n//! top, side   one thing\n//! \
+                    low         another\n//! ```\n";
         let layers = layers(root);
         assert_eq!(layers, ["top", "side", "low"]);
-        let source = "use crate::{\n    low::{self, top},\n    side, // crate::top\n    top::Thing,\n};\n\
-                      fn f() { crate::top::g() }\n#[cfg(test)]\nmod tests {\n    use crate::top;\n}\n";
+        let source = "use crate::{\n    low::{self, top},\n    side, // crate::top\n    \
+                      top::Thing,\n};\nfn f() { crate::top::g() }\n#[cfg(test)]\nmod tests {\n    \
+                      use crate::top;\n}\n";
         assert_eq!(upward("a.rs", source, &layers), [""; 0]);
         let found =
             ["a.rs:1: `top` is not in a lower layer", "a.rs:6: `top` is not in a lower layer"];

@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn the_allow_list_is_read_from_its_section() {
-        let text = "[bans]\nallow = [\"x\"]\n[licenses]\n# why\nallow = [\n  \"MIT\", # plain\n  \"ISC\",\n]\n";
+        let text = "[bans]\nallow = [\"x\"]\n[licenses]\n# why\nallow = [\n  \"MIT\", # plain\n  \
+                    \"ISC\",\n]\n";
         assert_eq!(allow_list(text), Some(BTreeSet::from(["MIT", "ISC"])));
     }
 

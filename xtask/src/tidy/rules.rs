@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn rules_without_a_reason_or_a_test_are_found() {
-        let docs = "//! # The rules\n//! ## Some\n//! 1. **A**: *Else* b.\n//!     `c::d`.\n//! 2. **E** `f::g`.\n//! 4. **H** *Else* i.\n\
-                    //! # More\n//! 5. **J**\n";
+        let docs = "//! # The rules\n//! ## Some\n//! 1. **A**: *Else* b.\n//!     `c::d`.\n//! \
+                    2. **E** `f::g`.\n//! 4. **H** *Else* i.\n//! # More\n//! 5. **J**\n";
         let expected = [
             "rule 2 does not say what breaks without it",
             "rule 2 names no test",

@@ -84,7 +84,8 @@ pub enum LockError {
     /// Another client has configured the semaphore with a different number of permits. All clients
     /// must use the same number.
     #[error(
-        "this client gives the semaphore {ours} permits, and another client {theirs}: use the same number"
+        "this client gives the semaphore {ours} permits, and another client {theirs}: use the \
+         same number"
     )]
     Capacity {
         /// This client's number of permits.

@@ -37,7 +37,8 @@ pub enum StmError {
     /// Each run of the body conflicted with writes of other clients. Reduce the number of clients
     /// that write the same keys.
     #[error(
-        "each of {ATTEMPTS_MAX} attempts conflicted with other writes: let fewer clients write the same keys"
+        "each of {ATTEMPTS_MAX} attempts conflicted with other writes: let fewer clients write \
+         the same keys"
     )]
     Conflict,
     /// The commit needs more than [`KEYS_MAX`] writes, or more than [`KEYS_MAX`] conditions for

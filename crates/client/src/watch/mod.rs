@@ -156,7 +156,8 @@ pub enum WatchError {
     /// Events are missing, because the server has compacted them. Read the current state, and watch
     /// from its revision.
     #[error(
-        "the history before revision {revision} was compacted: read the current data, and watch from its revision"
+        "the history before revision {revision} was compacted: read the current data, and watch \
+         from its revision"
     )]
     Compacted {
         /// The earliest revision that can still be watched.

@@ -133,7 +133,8 @@ pub enum PostgresError {
     Postgres(tokio_postgres::Error),
     /// The database is not set up for two-phase commit.
     #[error(
-        "the database cannot prepare transactions: set max_prepared_transactions above zero and restart it"
+        "the database cannot prepare transactions: set max_prepared_transactions above zero and \
+         restart it"
     )]
     Disabled,
     /// The argument `domain` is not valid. The domain identifies the decision log, and becomes part

@@ -25,8 +25,8 @@ use super::{
 
 /// Commits an empty transaction. With synchronous replication, this commit waits until the standby
 /// has everything that the server wrote before this commit.
-const REPLICATED: &str = "SELECT pg_logical_emit_message(true, 'conclave', '') \
-                          WHERE current_setting('synchronous_standby_names') <> ''";
+const REPLICATED: &str = "SELECT pg_logical_emit_message(true, 'conclave', '') WHERE \
+                          current_setting('synchronous_standby_names') <> ''";
 /// Time between two attempts to find out how a branch ended.
 const POLL: Duration = Duration::from_millis(50);
 /// Maximum time to find out how a branch ended. After that, the result of the branch is reported as
@@ -176,7 +176,8 @@ impl Shared {
 
     async fn status(&self, gid: &str, xid: Xid) -> Result<Status, PostgresError> {
         let ask = format!(
-            "SELECT EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = '{gid}'), pg_xact_status('{}')",
+            "SELECT EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = '{gid}'), \
+             pg_xact_status('{}')",
             xid.0
         );
         let rows = match self.query(&ask).await {
@@ -267,9 +268,10 @@ impl Shared {
         // Drop old results, because their callers gave up long ago.
         self.endings.lock().retain(|_, (began, _)| began.elapsed() < ENDING_KEPT);
         let ask = format!(
-            "SELECT gid, transaction::text, pg_snapshot_xmax(pg_current_snapshot())::text FROM pg_prepared_xacts \
-             WHERE database = current_database() AND starts_with(gid, '{}') \
-             AND prepared <= clock_timestamp() - make_interval(secs => {}) ORDER BY prepared LIMIT {limit}",
+            "SELECT gid, transaction::text, pg_snapshot_xmax(pg_current_snapshot())::text FROM \
+             pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, '{}') AND \
+             prepared <= clock_timestamp() - make_interval(secs => {}) ORDER BY prepared LIMIT \
+             {limit}",
             self.naming.prefix(),
             prepared_for.as_secs_f64(),
         );

@@ -32,14 +32,16 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// - The query reads the session user and the role separately, because `pg_settings` does not list
 ///   them.
 /// - Custom settings are not restored, because `pg_settings` does not list them either.
-const READ_SETTINGS: &str = "SELECT concat(string_agg(format('SELECT set_config(%L, %L, false); ', name, current_setting(name)), ''), \
-                             format('SET SESSION AUTHORIZATION %I; SET ROLE %I; ', session_user, current_setting('role'))) \
-                             FROM pg_settings WHERE source = 'session'";
+const READ_SETTINGS: &str = "SELECT concat(string_agg(format('SELECT set_config(%L, %L, false); \
+                             ', name, current_setting(name)), ''), format('SET SESSION \
+                             AUTHORIZATION %I; SET ROLE %I; ', session_user, \
+                             current_setting('role'))) FROM pg_settings WHERE source = 'session'";
 /// Rolls back a transaction block that is still open, and then resets the session. This has the
 /// same effect as `DISCARD ALL`, except that prepared statements stay, because the `tokio-postgres`
 /// client itself uses some of them.
-const RESET: &str = "ROLLBACK; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *; DISCARD TEMP; \
-                     DISCARD SEQUENCES; SELECT pg_advisory_unlock_all(); ";
+const RESET: &str = "ROLLBACK; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; CLOSE \
+                     ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES; SELECT \
+                     pg_advisory_unlock_all(); ";
 /// Counts the statements that a branch created with SQL's `PREPARE` and did not deallocate.
 const STATEMENTS_LEFT: &str = "SELECT count(*) FROM pg_prepared_statements WHERE from_sql";
 /// The default `keepalives_idle` of a [`Config`]: two hours.

@@ -79,8 +79,8 @@ impl fmt::Display for PlanError {
             ),
             Self::Pin { slot, .. } => write!(
                 f,
-                "slot {slot} cannot be pinned: the slot or the node does not exist, or the node is \
-                 draining; `Cluster::explain` says which"
+                "slot {slot} cannot be pinned: the slot or the node does not exist, or the node \
+                 is draining; `Cluster::explain` says which"
             ),
             Self::PinsCollide(slot) => write!(
                 f,

@@ -206,7 +206,8 @@ fn carry_out(
             let had = loads_before.get(&id).copied().unwrap_or(0);
             assert!(
                 load <= most.max(had) + 1,
-                "{context}: after a step, node {id} has {load} slots, more than {most} and the earlier {had}"
+                "{context}: after a step, node {id} has {load} slots, more than {most} and the \
+                 earlier {had}"
             );
         }
         last = after;

@@ -96,7 +96,8 @@ use crate::{
     validate::{Limits, validate_txn},
 };
 
-const READS_THE_PAST: &str = "a transaction across stores reads only the newest revision: set the revision of the range to 0";
+const READS_THE_PAST: &str = "a transaction across stores reads only the newest revision: set the \
+                              revision of the range to 0";
 
 /// Checks a part of a transaction across stores.
 ///

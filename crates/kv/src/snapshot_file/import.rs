@@ -64,8 +64,8 @@ pub enum ImportError {
     },
     /// A key of etcd is longer than this store allows.
     #[error(
-        "the key that starts with {start:?} has {length} bytes, and conclave stores keys of at most {KEY_BYTES_MAX}: \
-         delete it from etcd and compact the history first"
+        "the key that starts with {start:?} has {length} bytes, and conclave stores keys of at \
+         most {KEY_BYTES_MAX}: delete it from etcd and compact the history first"
     )]
     KeyTooLong {
         /// The start of the key.

@@ -85,8 +85,8 @@ pub enum LogError {
     /// The database lacks an entry of the log, and this entry writes a key that is too long for
     /// this store.
     #[error(
-        "the database lacks the entry {index} of its log: the key that starts with {start:?} has {length} bytes, \
-         and conclave stores keys of at most {KEY_BYTES_MAX}"
+        "the database lacks the entry {index} of its log: the key that starts with {start:?} has \
+         {length} bytes, and conclave stores keys of at most {KEY_BYTES_MAX}"
     )]
     KeyTooLong {
         /// The index of the entry.

@@ -30,7 +30,8 @@ pub enum FeatureError {
     NoAnswer(String),
     /// The first released version cannot read the data of some members.
     #[error(
-        "etcdserver: cannot downgrade: the older version cannot read the data of these members: {0}"
+        "etcdserver: cannot downgrade: the older version cannot read the data of these members: \
+         {0}"
     )]
     NotReadable(String),
     /// Some members did not answer when the downgrade was cancelled. On these members, the

@@ -304,7 +304,8 @@ pub enum StoreError {
     /// A store cannot be created from a snapshot while an operator has stopped the moves of
     /// replicas. The new store would begin with one replica and could not get more.
     #[error(
-        "etcdserver: while the moves are stopped, the store would have only one replica: first run `conclave node resume-moves`"
+        "etcdserver: while the moves are stopped, the store would have only one replica: first \
+         run `conclave node resume-moves`"
     )]
     MovesStopped,
     /// The snapshot for a new store cannot be used.

@@ -31,7 +31,8 @@ pub(super) const FLAGS: &[Flag] = &[
     Flag::new(
         "password",
         "PASSWORD",
-        "The user's password. The variable ETCDCTL_PASSWORD hides it from other users of this machine.",
+        "The user's password. The variable ETCDCTL_PASSWORD hides it from other users of this \
+         machine.",
     ),
 ];
 

@@ -158,7 +158,8 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
     let answer = status(connection, member.client_ur_ls.clone()).await?;
     match answer.1.header.as_ref().map(|header| header.member_id) {
         Some(id) if id != member.id => Err(format!(
-            "another member, {id:x}, answers at its client URLs: correct its --advertise-client-urls"
+            "another member, {id:x}, answers at its client URLs: correct its \
+             --advertise-client-urls"
         )),
         _ => Ok(answer),
     }

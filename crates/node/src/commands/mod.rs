@@ -164,7 +164,8 @@ impl Command {
             }
         }
         text.push_str(
-            "\nAs for etcdctl, variables set the flags for output and connection: ETCDCTL_ENDPOINTS sets --endpoints.\n",
+            "\nAs for etcdctl, variables set the flags for output and connection: \
+             ETCDCTL_ENDPOINTS sets --endpoints.\n",
         );
         text
     }

@@ -30,7 +30,8 @@ pub(super) const LIST: Command = Command {
 pub(super) const DRAIN: Command = Command {
     name: "node drain",
     operands: &["NODE"],
-    summary: "Move all replicas of stores away from a node. NODE is the name or the id of a member.",
+    summary: "Move all replicas of stores away from a node. NODE is the name or the id of a \
+              member.",
     connects: true,
     flags: &[PREVIEW],
     run: drain,
@@ -181,7 +182,8 @@ fn warn_of_reduced(stores: u32) {
         _ => format!("{stores} stores"),
     };
     notice(&format!(
-        "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a member, or run: conclave node undrain NODE"
+        "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a \
+         member, or run: conclave node undrain NODE"
     ));
 }
 

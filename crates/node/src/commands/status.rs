@@ -16,7 +16,8 @@ use crate::utc;
 pub(super) const COMMAND: Command = Command {
     name: "status",
     operands: &[],
-    summary: "Show all members of a cluster, and say what is wrong and what to do. The exit code is 0 if all is well.",
+    summary: "Show all members of a cluster, and say what is wrong and what to do. The exit code \
+              is 0 if all is well.",
     connects: true,
     flags: &[],
     run,

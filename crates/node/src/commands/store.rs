@@ -35,7 +35,8 @@ const CLIENTS: &str = "client-cert-name";
 const CLIENTS_FLAG: Flag = Flag::new(
     CLIENTS,
     "NAME,...",
-    "Serve only clients whose certificate has one of these common names or DNS names. These clients cannot use other stores.",
+    "Serve only clients whose certificate has one of these common names or DNS names. These \
+     clients cannot use other stores.",
 );
 
 const REPLICAS: &str = "replicas";

@@ -16,7 +16,8 @@ use super::{Command, Failure};
 pub(super) const LIST: Command = Command {
     name: "txn list",
     operands: &[],
-    summary: "List the parts of transactions that stores have prepared. Their keys are locked until the outcome is known.",
+    summary: "List the parts of transactions that stores have prepared. Their keys are locked \
+              until the outcome is known.",
     connects: true,
     flags: &[],
     run: list,

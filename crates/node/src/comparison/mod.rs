@@ -314,13 +314,15 @@ impl Comparison {
         if alarm.fences {
             tracing::error!(
                 member,
-                "this member has wrong data and stops: start it again with --rejoin, which replaces its data"
+                "this member has wrong data and stops: start it again with --rejoin, which \
+                 replaces its data"
             );
         } else {
             tracing::error!(
                 member,
-                "this member has other data than the leader, and too few members agree to show which is right: compare the answers of \
-                 `etcdctl get --consistency=s` at each member, then remove the wrong one and add it again"
+                "this member has other data than the leader, and too few members agree to show \
+                 which is right: compare the answers of `etcdctl get --consistency=s` at each \
+                 member, then remove the wrong one and add it again"
             );
         }
     }

@@ -13,7 +13,8 @@ use super::error::ConfigError;
 pub(crate) enum Conflict {
     /// The configuration contains both a list of members and a discovery domain.
     #[error(
-        "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\", \"discovery-endpoints\" or \"discovery-srv\""
+        "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+         \"discovery\", \"discovery-endpoints\" or \"discovery-srv\""
     )]
     TwoSourcesOfMembers,
     /// The node cannot find the first members of the cluster in the discovery domain.
@@ -29,7 +30,8 @@ pub(crate) enum Conflict {
     /// `--peer-auto-tls` is combined with a flag that checks the certificates of members. The check
     /// is impossible, because with `--peer-auto-tls` each member signs its own certificate.
     #[error(
-        "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
+        "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed \
+         them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
     )]
     UncheckedMembers(&'static str),
     /// One flag restricts the common names in certificates, and another flag restricts the host
@@ -51,8 +53,9 @@ pub(crate) enum Conflict {
     /// A host name does not resolve, so the node cannot compare this member's addresses in
     /// `--initial-cluster` with those in `--initial-advertise-peer-urls`.
     #[error(
-        "cannot resolve {host:?}, so the addresses in --initial-cluster and --initial-advertise-peer-urls cannot be compared: \
-         {source}; correct the name, or give the address in the same form in both flags"
+        "cannot resolve {host:?}, so the addresses in --initial-cluster and \
+         --initial-advertise-peer-urls cannot be compared: {source}; correct the name, or give \
+         the address in the same form in both flags"
     )]
     Unresolved { host: String, r#source: io::Error },
 }

@@ -125,7 +125,8 @@ pub enum ConfigError {
     },
     /// The election timeout is shorter than five heartbeats.
     #[error(
-        "--election-timeout[{election_ms}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat_ms}ms]"
+        "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+         --heartbeat-interval[{heartbeat_ms}ms]"
     )]
     ElectionTooShort {
         /// The configured election timeout in milliseconds.
@@ -155,7 +156,8 @@ pub enum ConfigError {
     Name(String),
     /// The list of members does not contain this member.
     #[error(
-        "couldn't find local name {0:?} in the initial cluster configuration: correct --name, or add the name to --initial-cluster"
+        "couldn't find local name {0:?} in the initial cluster configuration: correct --name, or \
+         add the name to --initial-cluster"
     )]
     NotAMember(String),
     /// The list of members contains an address twice. Either one member repeats the address, or two
@@ -164,7 +166,8 @@ pub enum ConfigError {
     DuplicateUrl(String),
     /// This member's addresses in the list of members differ from the addresses that it advertises.
     #[error(
-        "--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}: use the same urls in both"
+        "--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}: \
+         use the same urls in both"
     )]
     AdvertiseMismatch {
         /// The name of this member.
@@ -201,7 +204,8 @@ pub enum ConfigError {
     Quorums(QuorumsError),
     /// Quorum sizes are set for a member that joins a running cluster.
     #[error(
-        "--elect-quorum and --commit-quorum are only for new clusters: remove them to join a running one"
+        "--elect-quorum and --commit-quorum are only for new clusters: remove them to join a \
+         running one"
     )]
     QuorumsOfExisting,
     /// A number is below the minimum or above the maximum of its flag.

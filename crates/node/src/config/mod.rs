@@ -296,13 +296,15 @@ pub fn parse(
             let data_dir = settings.data_dir();
             if config.data_dir != data_dir {
                 settings.notices.push(format!(
-                    "the data directory is still {:?}, as named by an earlier release: stop the node and rename the directory to {data_dir:?}",
+                    "the data directory is still {:?}, as named by an earlier release: stop the \
+                     node and rename the directory to {data_dir:?}",
                     config.data_dir
                 ));
             }
             if config.name == "default" && config.initial_cluster.len() > 1 {
                 settings.notices.push(
-                    "this member is named 'default': set --name, because each member needs its own name"
+                    "this member is named 'default': set --name, because each member needs its \
+                     own name"
                         .to_owned(),
                 );
             }

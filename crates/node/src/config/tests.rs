@@ -267,7 +267,10 @@ fn unsupported_and_contradictory_settings_are_refused_with_a_remedy() {
 #[test]
 fn variables_are_checked_like_flags() {
     let shown = |name, value| run(&[], &[(name, value)]).expect_err(name).to_string();
-    expect!["environment variable ETCD_MEMORY_MLOCK needs locked memory, which conclave does not support yet: remove it"]
+    expect![
+        "environment variable ETCD_MEMORY_MLOCK needs locked memory, which conclave does not \
+         support yet: remove it"
+    ]
     .assert_eq(&shown("ETCD_MEMORY_MLOCK", "true"));
     expect![[r#"invalid value "x" for environment variable CONCLAVE_MAX_TXN_OPS: expected a whole number that is not negative"#]]
         .assert_eq(&shown("CONCLAVE_MAX_TXN_OPS", "x"));
@@ -288,12 +291,15 @@ fn a_configuration_file_of_etcd_is_accepted() {
 name: 'm1'
 data-dir: /var/lib/m1
 snapshot-count: 5000
-heartbeat-interval: 50
+heartbeat-interval: \
+                50
 quota-backend-bytes: 0
 listen-peer-urls: http://127.0.0.1:7001
-listen-client-urls: http://127.0.0.1:7000
+listen-client-urls: \
+                http://127.0.0.1:7000
 initial-advertise-peer-urls: http://127.0.0.1:7001
-advertise-client-urls: http://127.0.0.1:7000
+advertise-client-urls: \
+                http://127.0.0.1:7000
 initial-cluster:
 initial-cluster-state: 'new'
 grpc-keepalive-interval: 3000000000

@@ -182,11 +182,16 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let missing = if !clients.is_served() {
         let urls = [&*config.listen_client_urls, &*config.listen_client_http_urls].concat();
         let url = first_secure(&urls).map(|url| {
-            format!("TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme")
+            format!(
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} \
+                 with HTTPS scheme"
+            )
         });
         url.or_else(|| {
             first_secure(&config.listen_metrics_urls).map(|_| {
-                "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".to_owned()
+                "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure \
+                 url"
+                .to_owned()
             })
         })
     } else {
@@ -195,7 +200,8 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let missing = missing.or_else(|| {
         let url = first_secure(&config.listen_peer_urls).filter(|_| !peers.is_served())?;
         Some(format!(
-            "cannot listen on TLS for {}: KeyFile and CertFile are not presented (--peer-cert-file, --peer-key-file)",
+            "cannot listen on TLS for {}: KeyFile and CertFile are not presented \
+             (--peer-cert-file, --peer-key-file)",
             url.listen_address()
         ))
     });

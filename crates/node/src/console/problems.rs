@@ -111,14 +111,18 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
         (
             "The members that answer have no leader, so they accept no writes.",
             format!(
-                "Start at least {missing} of these members: {}. If they already run, repair the network. Only if their data is lost, see \"Recover from a lost quorum\" in docs/operations.md.",
+                "Start at least {missing} of these members: {}. If they already run, repair the \
+                 network. Only if their data is lost, see \"Recover from a lost quorum\" in \
+                 docs/operations.md.",
                 names.join(", ")
             ),
         )
     } else {
         (
             "There is no leader, so the cluster accepts no writes.",
-            "Wait a few seconds for an election. If there is still no leader, check that the members reach each other's peer URLs.".to_owned(),
+            "Wait a few seconds for an election. If there is still no leader, check that the \
+             members reach each other's peer URLs."
+                .to_owned(),
         )
     };
     findings.add(CRITICAL, what, remedy);
@@ -129,7 +133,11 @@ fn silent(name: &str, member: &pb::MemberNow, findings: &mut Findings) {
         return findings.add(
             WARNING,
             format!("{name} was added, but has not started yet."),
-            format!("Start it with --initial-cluster-state=existing, or remove it: etcdctl member remove {:x}", member.id),
+            format!(
+                "Start it with --initial-cluster-state=existing, or remove it: etcdctl member \
+                 remove {:x}",
+                member.id
+            ),
         );
     }
     if member.error.ends_with(UNREPORTED) {
@@ -163,7 +171,8 @@ fn of_data(
         findings.add(
             CRITICAL,
             format!("{name} has no leader, but other members do."),
-            "Check that it reaches the peer URLs of the others, and that they accept its certificate.",
+            "Check that it reaches the peer URLs of the others, and that they accept its \
+             certificate.",
         );
     }
     if state.lag > LAG_MAX {
@@ -217,7 +226,8 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
         findings.add(
             WARNING,
             format!("{name} has a clock that is {:.1} s {direction}.", ahead.as_secs_f64()),
-            "Synchronize the clocks of all members, for example with chrony. Tokens and certificates depend on them.",
+            "Synchronize the clocks of all members, for example with chrony. Tokens and \
+             certificates depend on them.",
         );
     }
     let expires = state.certificate_expires_ms;
@@ -228,7 +238,8 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
         findings.add(
             severity,
             format!("{name} has a certificate that {verb} on {}.", &at[..10]),
-            "Replace the files of the certificate and its key. The member reads them again without a restart.",
+            "Replace the files of the certificate and its key. The member reads them again \
+             without a restart.",
         );
     }
     if let Some(backups) = state.backups.filter(|backups| backups.overdue) {
@@ -239,7 +250,8 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
         findings.add(
             WARNING,
             format!("{name} {last}, and {} back-ups have failed.", backups.failed),
-            "See its log for the reason. Often the directory of --backup-dir is full or not writable.",
+            "See its log for the reason. Often the directory of --backup-dir is full or not \
+             writable.",
         );
     }
 }
@@ -249,14 +261,17 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
         "NOSPACE" => findings.add(
             CRITICAL,
             format!(
-                "{name} has used up its space (alarm NOSPACE), so the cluster accepts only deletions."
+                "{name} has used up its space (alarm NOSPACE), so the cluster accepts only \
+                 deletions."
             ),
-            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all members. If the alarm stays: etcdctl alarm disarm",
+            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all \
+             members. If the alarm stays: etcdctl alarm disarm",
         ),
         "CORRUPT" => findings.add(
             CRITICAL,
             format!("{name} has other data than the other members (alarm CORRUPT)."),
-            "If it has stopped, start it with its usual flags and --rejoin. If it still runs, see \"Compare the data of members\" in docs/operations.md.",
+            "If it has stopped, start it with its usual flags and --rejoin. If it still runs, see \
+             \"Compare the data of members\" in docs/operations.md.",
         ),
         _ => findings.add(WARNING, format!("{name} has the alarm {alarm}."), "See its log."),
     }
@@ -275,25 +290,29 @@ fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
             most(|of| of.without_leader),
             CRITICAL,
             "no leader",
-            "Start the members that have their replicas. The view of the stores names these stores.",
+            "Start the members that have their replicas. The view of the stores names these \
+             stores.",
         ),
         (
             most(|of| of.with_alarm),
             CRITICAL,
             "an alarm",
-            "List the alarms of a store with `etcdctl alarm list` and the metadata `conclave-store`.",
+            "List the alarms of a store with `etcdctl alarm list` and the metadata \
+             `conclave-store`.",
         ),
         (
             most(|of| of.incomplete),
             WARNING,
             "too few replicas",
-            "Start the members that are down. If a member is lost, remove it, and the cluster replaces its replicas.",
+            "Start the members that are down. If a member is lost, remove it, and the cluster \
+             replaces its replicas.",
         ),
         (
             most(|of| of.almost_full),
             WARNING,
             "used more than 80 % of their quota",
-            "Delete keys and compact old revisions, or raise the quota: conclave store set NAME --quota-bytes=BYTES",
+            "Delete keys and compact old revisions, or raise the quota: conclave store set NAME \
+             --quota-bytes=BYTES",
         ),
     ] {
         if number > 0 {
@@ -307,7 +326,8 @@ fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
         findings.add(
             WARNING,
             format!(
-                "{parts} parts of transactions across stores wait for their outcome, the oldest for {} s. Other requests for their keys wait too.",
+                "{parts} parts of transactions across stores wait for their outcome, the oldest \
+                 for {} s. Other requests for their keys wait too.",
                 oldest / 1_000
             ),
             "Make sure that all stores have a leader. `conclave txn list` shows the parts.",

@@ -154,27 +154,32 @@ pub(crate) enum Unusable {
     TwoLogs(PathBuf),
     /// The log's directory is missing or empty.
     #[error(
-        "it holds no log, but this member has run: mount its disk, or give the --wal-dir where the log is; \
-         if the log was lost, restore log and state from one copy, or empty the data directory and start with --rejoin"
+        "it holds no log, but this member has run: mount its disk, or give the --wal-dir where \
+         the log is; if the log was lost, restore log and state from one copy, or empty the data \
+         directory and start with --rejoin"
     )]
     LogGone,
     /// Another node runs on a copy of this member's data.
     #[error(
-        "member {member:x} is already running at {address} on a copy of this data directory; stop that node first, or start this one on an empty directory"
+        "member {member:x} is already running at {address} on a copy of this data directory; stop \
+         that node first, or start this one on an empty directory"
     )]
     RunsElsewhere { member: u64, address: String },
     /// The other members have proved that this member's data is wrong.
     #[error(
-        "the data of this member is wrong, because it differs from that of the other members (alarm CORRUPT): start this member with its usual flags \
-         and --rejoin, which replaces the data"
+        "the data of this member is wrong, because it differs from that of the other members \
+         (alarm CORRUPT): start this member with its usual flags and --rejoin, which replaces the \
+         data"
     )]
     WrongData,
     /// This member's data differs from the majority's, and `--rejoin` was set before the difference
     /// was found. In this case, the flag does not delete the data. An operator must decide, because
     /// the majority could be wrong.
     #[error(
-        "the data of this member is wrong, because it differs from that of the other members (alarm CORRUPT); --rejoin was already set, so it does not \
-         replace the data: copy the data if you want to check it later, empty the data directory, and start this member again with --rejoin"
+        "the data of this member is wrong, because it differs from that of the other members \
+         (alarm CORRUPT); --rejoin was already set, so it does not replace the data: copy the \
+         data if you want to check it later, empty the data directory, and start this member \
+         again with --rejoin"
     )]
     WrongDataKept,
 }
@@ -195,7 +200,8 @@ impl Unusable {
 /// Advice for the operator if a directory has no identity file.
 fn remedy(found: &str) -> &'static str {
     if found == UNFINISHED_RESTORE {
-        ": a restore was interrupted or still runs; if it was interrupted, empty this directory and that of --wal-dir, and restore again"
+        ": a restore was interrupted or still runs; if it was interrupted, empty this directory \
+         and that of --wal-dir, and restore again"
     } else {
         ""
     }

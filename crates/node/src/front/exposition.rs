@@ -58,7 +58,8 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
     out.sample("etcd_cluster_version", &[("cluster_version", &cluster)], 1);
     out.gauge(
         "conclave_feature_level",
-        "The feature level of the store. 1 until the cluster first uses a feature that the first released version does not know.",
+        "The feature level of the store. 1 until the cluster first uses a feature that the first \
+         released version does not know.",
         serving.backend.reader().feature_level(),
     );
     out.family(
@@ -117,7 +118,12 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
         ];
         out.sample(name, &labels, 1);
     }
-    out.counter("etcd_server_slow_read_indexes_total", "The total number of pending read indexes not in sync with leader's or timed out read index requests.", serving.metrics.slow_read_barriers.value());
+    out.counter(
+        "etcd_server_slow_read_indexes_total",
+        "The total number of pending read indexes not in sync with leader's or timed out read \
+         index requests.",
+        serving.metrics.slow_read_barriers.value(),
+    );
     out.counter(
         "etcd_server_read_indexes_failed_total",
         "The total number of failed read indexes seen.",
@@ -187,7 +193,8 @@ fn disk(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
     );
     out.gauge(
         "conclave_disk_full",
-        "Whether the disk of this member is almost full, so that it refuses new data. 1 if it is, 0 otherwise.",
+        "Whether the disk of this member is almost full, so that it refuses new data. 1 if it is, \
+         0 otherwise.",
         u8::from(serving.backend.room() != Room::Enough),
     );
     out.gauge(
@@ -217,7 +224,8 @@ fn backups(out: &mut Exposition, newer: &NewerMetrics) {
     );
     out.gauge(
         "conclave_backup_last_success_timestamp_seconds",
-        "When the last successful back-up began, in seconds since 1970. 0 if there is none since the start.",
+        "When the last successful back-up began, in seconds since 1970. 0 if there is none since \
+         the start.",
         backups.saved_at,
     );
 }

@@ -147,8 +147,8 @@ impl Members {
         {
             tracing::warn!(
                 known = known.join(","),
-                "--initial-advertise-peer-urls is ignored after the first start; to change where new members look for this one: \
-                 etcdctl member update {id:x} --peer-urls={}",
+                "--initial-advertise-peer-urls is ignored after the first start; to change where \
+                 new members look for this one: etcdctl member update {id:x} --peer-urls={}",
                 url::join(&self.settings.advertised)
             );
         }

@@ -156,7 +156,8 @@ impl Introductions {
                     member = format_args!("{other:x}"),
                     name = said.name,
                     difference,
-                    "the clock of another member differs: synchronize the clocks, because tokens and certificates depend on them"
+                    "the clock of another member differs: synchronize the clocks, because tokens \
+                     and certificates depend on them"
                 );
             }
             self.store(other, said);

@@ -32,8 +32,8 @@ pub(super) const PAUSE: Duration = Duration::from_millis(200);
 pub enum JoinError {
     /// The flags name no other member to ask.
     #[error(
-        "--initial-cluster-state=existing joins a running cluster, but --initial-cluster names no other member: list them all, as \
-         `etcdctl member add` printed them"
+        "--initial-cluster-state=existing joins a running cluster, but --initial-cluster names no \
+         other member: list them all, as `etcdctl member add` printed them"
     )]
     Alone,
     /// No member answers.
@@ -43,13 +43,14 @@ pub enum JoinError {
     Nobody(HandshakeError),
     /// The cluster has no member with this node's peer addresses.
     #[error(
-        "cannot join: the running cluster has no member with the peer URLs {0}; add it first, with `etcdctl member add`, or correct \
-         --initial-advertise-peer-urls"
+        "cannot join: the running cluster has no member with the peer URLs {0}; add it first, \
+         with `etcdctl member add`, or correct --initial-advertise-peer-urls"
     )]
     NotAMember(String),
     /// The cluster uses another engine.
     #[error(
-        "cannot join: the running cluster runs on {found}, not on {configured}: give --engine {found}"
+        "cannot join: the running cluster runs on {found}, not on {configured}: give --engine \
+         {found}"
     )]
     OtherEngine {
         /// The name of the engine that the cluster uses.
@@ -59,7 +60,8 @@ pub enum JoinError {
     },
     /// The members in the flags differ from the members of the running cluster.
     #[error(
-        "cannot join: error validating peerURLs: --initial-cluster lists {listed}, the running cluster has {found}"
+        "cannot join: error validating peerURLs: --initial-cluster lists {listed}, the running \
+         cluster has {found}"
     )]
     Unequal {
         /// The members in the flags.
@@ -69,12 +71,14 @@ pub enum JoinError {
     },
     /// The member has lost its disk and wants to rejoin, but the flags name no other member.
     #[error(
-        "cannot rejoin: --initial-cluster names no other member; list the running members, or, if there are none, put the disk back, because no other member has the data"
+        "cannot rejoin: --initial-cluster names no other member; list the running members, or, if \
+         there are none, put the disk back, because no other member has the data"
     )]
     NobodyElse,
     /// The member with this node's peer addresses has a different name than this node.
     #[error(
-        "cannot rejoin: the member with the peer URLs {urls} is {found:?}, not {configured:?}: correct --name or --initial-advertise-peer-urls"
+        "cannot rejoin: the member with the peer URLs {urls} is {found:?}, not {configured:?}: \
+         correct --name or --initial-advertise-peer-urls"
     )]
     OtherName {
         /// The peer addresses of this node.
@@ -86,12 +90,14 @@ pub enum JoinError {
     },
     /// The member to be replaced is still in contact with the leader.
     #[error(
-        "cannot rejoin: the member with the peer URLs {0} is running; stop it, or give this one another name and other URLs"
+        "cannot rejoin: the member with the peer URLs {0} is running; stop it, or give this one \
+         another name and other URLs"
     )]
     Runs(String),
     /// Too few members are running to commit the replacement, or to form a quorum after it.
     #[error(
-        "cannot rejoin: too few members are running to replace this one ({0}); start the others, and if their disks are lost too, put one back"
+        "cannot rejoin: too few members are running to replace this one ({0}); start the others, \
+         and if their disks are lost too, put one back"
     )]
     TooFew(EtcdError),
 }

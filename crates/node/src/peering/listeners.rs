@@ -102,7 +102,8 @@ impl PeerListeners {
             );
         } else if self.reachable().next().is_some() && !tls.asks_for_certificates() {
             tracing::warn!(
-                "other members connect with TLS but prove nothing: use --peer-trusted-ca-file and --peer-client-cert-auth"
+                "other members connect with TLS but prove nothing: use --peer-trusted-ca-file and \
+                 --peer-client-cert-auth"
             );
         }
     }

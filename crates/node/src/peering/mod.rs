@@ -334,7 +334,8 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     let found = { hosts }.find(|ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified());
     if found.is_none() {
         tracing::warn!(
-            "--initial-advertise-peer-urls has no IP address to connect from: the system chooses one"
+            "--initial-advertise-peer-urls has no IP address to connect from: the system chooses \
+             one"
         );
     }
     found

@@ -98,10 +98,12 @@ pub enum RestoreError {
 fn remedy(error: &LogError) -> &'static str {
     match error {
         LogError::NotApplicable { .. } | LogError::Gap { .. } | LogError::TooLong => {
-            ": start this etcd once more, wait until it serves, stop it with SIGTERM, and restore again"
+            ": start this etcd once more, wait until it serves, stop it with SIGTERM, and restore \
+             again"
         }
         LogError::KeyTooLong { .. } => {
-            ": start this etcd once more, delete the key, compact the history, stop it with SIGTERM, and restore again"
+            ": start this etcd once more, delete the key, compact the history, stop it with \
+             SIGTERM, and restore again"
         }
         _ => "",
     }

@@ -17,7 +17,8 @@ const CONSISTENCY: &str = "conclave-consistency";
 const FRESH_WITHIN: &str = "conclave-fresh-within";
 
 /// The error if the metadata does not name a valid consistency level.
-const LEVELS: &str = "unknown level: use linearizable, session=REVISION, bounded=DURATION (above zero, for example 500ms) or stale";
+const LEVELS: &str = "unknown level: use linearizable, session=REVISION, bounded=DURATION (above \
+                      zero, for example 500ms) or stale";
 
 /// Which writes the answer to a read must contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +66,8 @@ impl Consistency {
 /// The error for a session with a revision that the store has never had.
 pub(super) fn unknown_revision(asked: i64, newest: i64) -> Status {
     Status::out_of_range(format!(
-        "{CONSISTENCY}: the newest revision is {newest}, not {asked}: a session needs a revision from an answer of the same store"
+        "{CONSISTENCY}: the newest revision is {newest}, not {asked}: a session needs a revision \
+         from an answer of the same store"
     ))
 }
 

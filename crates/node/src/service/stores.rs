@@ -128,7 +128,8 @@ impl StoresService {
         for url in urls.filter_map(|url| Url::parse(url).ok()) {
             if store_below(domain, url.host()).is_some() {
                 return Err(Status::failed_precondition(format!(
-                    "the client URL {url} of a member is below the domain {domain}: use a domain that has only stores"
+                    "the client URL {url} of a member is below the domain {domain}: use a domain \
+                     that has only stores"
                 )));
             }
         }
@@ -167,7 +168,8 @@ fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<Strin
     let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);
     match names.iter().find(|name| own.contains(name)) {
         Some(name) => Err(Status::failed_precondition(format!(
-            "the certificate of this client has the name {name:?}: with this change, the client could no longer administer the cluster"
+            "the certificate of this client has the name {name:?}: with this change, the client \
+             could no longer administer the cluster"
         ))),
         None => Ok(names),
     }

@@ -161,7 +161,8 @@ impl NodeStores {
         tracing::error!(
             store,
             member,
-            "a replica of a store has wrong data: the cluster replaces it; check the disk and the memory of its member"
+            "a replica of a store has wrong data: the cluster replaces it; check the disk and the \
+             memory of its member"
         );
         let patience = self.node.config.request_timeout();
         if let Ok(Ok(())) = timeout(patience, hosted.group.reconfigure(&changes)).await {

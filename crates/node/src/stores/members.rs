@@ -211,7 +211,8 @@ impl NodeStores {
             Ok(Err(_)) | Err(_) => {
                 tracing::warn!(
                     store = store.name,
-                    "the data of a deleted store stays, because the store does not answer: start the members with its replicas"
+                    "the data of a deleted store stays, because the store does not answer: start \
+                     the members with its replicas"
                 );
                 false
             }

@@ -135,7 +135,8 @@ async fn watch(
             tracing::error!(
                 group = group.0,
                 error,
-                "a replica of a store has failed; the node serves all other stores, and starts this replica again when the node restarts"
+                "a replica of a store has failed; the node serves all other stores, and starts \
+                 this replica again when the node restarts"
             );
         }
     }

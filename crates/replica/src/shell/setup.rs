@@ -30,7 +30,8 @@ pub enum SetupError {
     Twice(GroupId),
     /// The core was not booted from [`GroupSetup::state`].
     #[error(
-        "the core of group {group} begins after slot {core}, but its state ends at slot {state}; boot the core from that state"
+        "the core of group {group} begins after slot {core}, but its state ends at slot {state}; \
+         boot the core from that state"
     )]
     Core {
         /// The id of the group.
@@ -42,7 +43,8 @@ pub enum SetupError {
     },
     /// The core was not booted with the membership of [`GroupSetup::state`].
     #[error(
-        "the core of group {group} begins with the members {core:?}, but its state has {state:?}; boot the core from that state"
+        "the core of group {group} begins with the members {core:?}, but its state has {state:?}; \
+         boot the core from that state"
     )]
     Membership {
         /// The id of the group.
@@ -55,7 +57,8 @@ pub enum SetupError {
     /// The state machine was opened on a state other than [`GroupSetup::state`], for example on an
     /// older state or on the state of another group.
     #[error(
-        "the state machine of group {group} ends at slot {machine}, but its state at slot {state}; open the machine on the store of that state"
+        "the state machine of group {group} ends at slot {machine}, but its state at slot \
+         {state}; open the machine on the store of that state"
     )]
     Machine {
         /// The id of the group.
@@ -68,7 +71,8 @@ pub enum SetupError {
     /// According to the membership, the replica is on another node. The other replicas would
     /// therefore ignore messages from this node.
     #[error(
-        "according to the membership, replica {replica} of group {group} is on node {named}, but this is node {node}"
+        "according to the membership, replica {replica} of group {group} is on node {named}, but \
+         this is node {node}"
     )]
     Node {
         /// The id of the group.

@@ -87,7 +87,8 @@ async fn an_inconsistent_setup_is_refused_with_both_values() {
     assert_eq!(refusal(vec![later]), expected);
     assert_eq!(
         expected.to_string(),
-        "the core of group 1 begins after slot 0, but its state ends at slot 7; boot the core from that state"
+        "the core of group 1 begins after slot 0, but its state ends at slot 7; boot the core \
+         from that state"
     );
 
     let others = GroupSetup { state: state(0, members([1, 4])), ..group() };

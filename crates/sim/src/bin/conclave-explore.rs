@@ -14,8 +14,10 @@ use conclave_sim::{
 const USAGE: &str = "\
 Explores every schedule of a small group of cores within bounds, and checks every state.
 
-Usage: conclave-explore [--engine NAME] [--replicas N] [--terms N] [--searches N] [--proposals N] [--in-flight N] [--writes N] [--crashes N]
-                        [--repetitions N] [--changes N] [--spare 1] [--led 1] [--states-max N] [--bug NAME] [--mutant NAME]
+Usage: conclave-explore [--engine NAME] [--replicas N] [--terms N] [--searches N] [--proposals N] \
+                     [--in-flight N] [--writes N] [--crashes N]
+                        [--repetitions N] [--changes N] [--spare 1] [--led 1] [--states-max N] \
+                     [--bug NAME] [--mutant NAME]
 
   --engine NAME  raft (the default) or paxos
   --searches N   maximum searches for a leader by a replica between two restarts, in Multi-Paxos

@@ -15,7 +15,8 @@ use conclave_sim::{
 };
 
 const USAGE: &str = "\
-Cuts links or stops the leader of five simulated nodes and prints after how many election timeouts the next write is acknowledged.
+Cuts links or stops the leader of five simulated nodes and prints after how many election timeouts \
+                     the next write is acknowledged.
 
 Usage: conclave-recovery [--seeds N] [--svg FILE]
 

@@ -21,22 +21,27 @@ use conclave_sim::{
 };
 
 const USAGE: &str = "\
-Runs a simulated cluster whose stores are created, moved and deleted under faults, and checks that no data is lost.
+Runs a simulated cluster whose stores are created, moved and deleted under faults, and checks that \
+                     no data is lost.
 
-Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [--threads N] [--once] [--calm]
+Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [--threads N] \
+                     [--once] [--calm]
                        [--transactions N [--committed N]] [--mutant NAME] [--brief | --verbose]
        conclave-stores [--transactions N] --mutants
 
   --seeds A..B    the seeds from A up to, not including, B; or a single seed
-  --engine NAME   the engine of the catalog: raft or paxos (default: the seed decides); each store has a random engine
+  --engine NAME   the engine of the catalog: raft or paxos (default: the seed decides); each store \
+                     has a random engine
   --seconds N     simulated seconds with faults for each seed (default 30)
   --hours N       stop after N simulated hours, even if seeds are left
   --threads N     number of seeds that run at a time (default 1)
   --once          run each seed once instead of twice
   --calm          no faults, and no store is deleted
-  --transactions N  N teams of about 15 clients run transactions over several stores; each team has its own keys
+  --transactions N  N teams of about 15 clients run transactions over several stores; each team \
+                     has its own keys
   --committed N   stop after N transactions over several stores, even if seeds are left
-  --mutant NAME   put a known bug back (in a build with the feature `mutants`), and stop at the first seed with a violation
+  --mutant NAME   put a known bug back (in a build with the feature `mutants`), and stop at the \
+                     first seed with a violation
   --mutants       list the known bugs
   --brief         print only violations and totals
   --verbose       print the seed's options and every event
@@ -256,8 +261,9 @@ impl Total {
 
 fn transactions(c: &Counters) -> String {
     format!(
-        "{} transactions over several stores, {} attempts and {} requests repeated, {} reads waited, \
-         {} parts and {} outcomes finished for lost coordinators, which kept keys locked for up to {} ms",
+        "{} transactions over several stores, {} attempts and {} requests repeated, {} reads \
+         waited, {} parts and {} outcomes finished for lost coordinators, which kept keys locked \
+         for up to {} ms",
         c.transactions,
         c.attempts,
         c.repeated,
@@ -270,8 +276,8 @@ fn transactions(c: &Counters) -> String {
 
 fn line(c: &Counters) -> String {
     format!(
-        "{} stores created, {} moved, {} removed, {} writes ({} refused, {} unknown), {} crashes, {} lost disks, \
-         {} pauses, {} partitions, {} transfers, {} checkpoints, {} snapshots",
+        "{} stores created, {} moved, {} removed, {} writes ({} refused, {} unknown), {} crashes, \
+         {} lost disks, {} pauses, {} partitions, {} transfers, {} checkpoints, {} snapshots",
         c.stores,
         c.moves,
         c.purges,

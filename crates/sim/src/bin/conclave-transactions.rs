@@ -19,10 +19,13 @@ use conclave_sim::{
 };
 
 const USAGE: &str = "\
-Runs transactions over simulated participants under faults, or explores every schedule of a few transactions.
+Runs transactions over simulated participants under faults, or explores every schedule of a few \
+                     transactions.
 
-Usage: conclave-transactions --seeds A..B [--transactions N] [--threads N] [--once] [--calm] [--mutant NAME]
-       conclave-transactions --explore CASE [--crashes N] [--repetitions N] [--timeouts N] [--sweeps N]
+Usage: conclave-transactions --seeds A..B [--transactions N] [--threads N] [--once] [--calm] \
+                     [--mutant NAME]
+       conclave-transactions --explore CASE [--crashes N] [--repetitions N] [--timeouts N] \
+                     [--sweeps N]
                              [--usurpers N] [--rest-every N] [--states-max N] [--mutant NAME]
        conclave-transactions --mutants [--seeds A..B]
 
@@ -150,8 +153,8 @@ fn simulate(arguments: &Arguments) -> bool {
     });
     let (seeds, violated, all) = total.into_inner().expect("no thread panics while it adds");
     println!(
-        "total: {seeds} seeds, {} transactions, {} of them committed, {} crashes, {} packets lost, doubled or late, \
-         {:.1} simulated hours, {:.1} s, {violated} violated",
+        "total: {seeds} seeds, {} transactions, {} of them committed, {} crashes, {} packets \
+         lost, doubled or late, {:.1} simulated hours, {:.1} s, {violated} violated",
         all.begun,
         all.committed,
         all.crashes,

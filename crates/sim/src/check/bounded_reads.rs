@@ -32,7 +32,8 @@ impl BoundedRead {
             return Ok(());
         }
         let what = format!(
-            "node {node} answered with revision {revision}, but a client had seen {floor} more than {age:?} before"
+            "node {node} answered with revision {revision}, but a client had seen {floor} more \
+             than {age:?} before"
         );
         Err(Violation::new("bounded reads", what))
     }

@@ -35,7 +35,8 @@ pub(super) fn check_committed_read(
         return Ok(());
     }
     let what = format!(
-        "operation {index}, {:?}, got {answer:?}, the model is compacted to {} and says {expected:?}",
+        "operation {index}, {:?}, got {answer:?}, the model is compacted to {} and says \
+         {expected:?}",
         operation.action,
         model.compacted()
     );

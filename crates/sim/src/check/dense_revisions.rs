@@ -49,7 +49,8 @@ pub fn check_dense_revisions(
     let missing = last - 1 - owners.len() as i64;
     if missing > unknown {
         let what = format!(
-            "{missing} revisions up to {last} belong to no acknowledged operation, and only {unknown} are unknown"
+            "{missing} revisions up to {last} belong to no acknowledged operation, and only \
+             {unknown} are unknown"
         );
         return Err(Violation::new(NAME, what));
     }

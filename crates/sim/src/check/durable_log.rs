@@ -203,7 +203,8 @@ impl DurableLog {
         let holders: Vec<ReplicaId> =
             membership.members().filter(|replica| holds(*replica)).collect();
         let what = format!(
-            "slot {slot} counts as chosen, and only replicas {holders:?} of {membership:?} hold it durably"
+            "slot {slot} counts as chosen, and only replicas {holders:?} of {membership:?} hold \
+             it durably"
         );
         Err(Violation::new(NAME, what))
     }

@@ -37,8 +37,8 @@ impl LeaderCompleteness {
                 return Err(Violation::new(
                     "leader completeness",
                     format!(
-                        "node {node} leads in {ballot:?} and holds {held:?} at slot {slot}, \
-                         where {entry:?} was committed in {seen_in:?} or before"
+                        "node {node} leads in {ballot:?} and holds {held:?} at slot {slot}, where \
+                         {entry:?} was committed in {seen_in:?} or before"
                     ),
                 ));
             }

@@ -75,7 +75,8 @@ impl Leases {
             if passed + passed * self.drift_ppm / 1_000_000 + jumps < ttl {
                 let (ttl, passed) = (ttl / 1_000_000, passed / 1_000_000);
                 let what = format!(
-                    "lease {lease} of {ttl} ms was ended by node {node} {passed} ms after its renewal"
+                    "lease {lease} of {ttl} ms was ended by node {node} {passed} ms after its \
+                     renewal"
                 );
                 return Err(Violation::new("lease never early", what));
             }

@@ -110,7 +110,8 @@ impl LogMatching {
         Err(Violation::new(
             "log matching",
             format!(
-                "node {node} writes slot {} of term {} as {kept:?} after {before:?}; elsewhere it is {known:?}",
+                "node {node} writes slot {} of term {} as {kept:?} after {before:?}; elsewhere it \
+                 is {known:?}",
                 entry.slot, entry.ballot.round
             ),
         ))

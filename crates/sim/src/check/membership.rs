@@ -147,7 +147,8 @@ impl MembershipRules {
         match self.chosen.get(&Slot(0)) {
             Some(founding) if found.as_ref() != Some(founding) => {
                 let what = format!(
-                    "node {node} begins its log with {found:?}, but the group began with {founding:?}"
+                    "node {node} begins its log with {found:?}, but the group began with \
+                     {founding:?}"
                 );
                 Err(Violation::new(NAME, what))
             }
@@ -165,7 +166,8 @@ impl MembershipRules {
         };
         let Some((at, _)) = log.find(ends) else { return Ok(()) };
         let what = format!(
-            "node {node} appends slot {slot} in a ballot whose configuration ends at slot {at} with number {ended}"
+            "node {node} appends slot {slot} in a ballot whose configuration ends at slot {at} \
+             with number {ended}"
         );
         Err(Violation::new(NAME, what))
     }
@@ -234,7 +236,8 @@ impl MembershipRules {
         match self.chosen.range(..=slot).next_back() {
             Some((at, chosen)) if slot > Slot(0) && chosen != membership => {
                 let what = format!(
-                    "node {node} has a state of slot {slot} with {membership:?}; chosen at slot {at}: {chosen:?}"
+                    "node {node} has a state of slot {slot} with {membership:?}; chosen at slot \
+                     {at}: {chosen:?}"
                 );
                 Err(Violation::new(NAME, what))
             }

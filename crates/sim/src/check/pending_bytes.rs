@@ -20,8 +20,8 @@ pub fn check_pending_bytes(node: u64, pending: usize, due: usize) -> Result<(), 
         return Ok(());
     }
     let what = format!(
-        "node {node} applies entries while {pending} bytes wait for the running checkpoint, \
-         which is due at {due}"
+        "node {node} applies entries while {pending} bytes wait for the running checkpoint, which \
+         is due at {due}"
     );
     Err(Violation::new("pending bytes", what))
 }

@@ -81,7 +81,8 @@ pub fn check_replay(
             None => {
                 if operation.returned().is_some_and(|returned| returned < latest) {
                     let what = format!(
-                        "operation {index} was answered before a request that precedes it at slot {slot}: {operation:?}"
+                        "operation {index} was answered before a request that precedes it at slot \
+                         {slot}: {operation:?}"
                     );
                     return Err(Violation::new(NAME, what));
                 }
@@ -94,7 +95,8 @@ pub fn check_replay(
         }
         if let Some(answer) = operation.answer().filter(|answer| **answer != expected) {
             let what = format!(
-                "operation {index} at slot {slot}, {:?}, was answered {answer:?}, the model says {expected:?}",
+                "operation {index} at slot {slot}, {:?}, was answered {answer:?}, the model says \
+                 {expected:?}",
                 operation.action
             );
             return Err(Violation::new(NAME, what));

@@ -34,7 +34,8 @@ impl SessionReads {
             return Ok(());
         }
         let what = format!(
-            "node {node} answered with revision {revision}, but the session had already seen {floor}"
+            "node {node} answered with revision {revision}, but the session had already seen \
+             {floor}"
         );
         Err(Violation::new("session reads", what))
     }

@@ -202,7 +202,8 @@ impl Account<'_> {
                 }
                 if *oldest > compacted {
                     let what = format!(
-                        "ended as compacted at {oldest}, next was {next:?}, and the store is at {compacted}"
+                        "ended as compacted at {oldest}, next was {next:?}, and the store is at \
+                         {compacted}"
                     );
                     return Err(Violation::new("watch reliability", what));
                 }
@@ -325,7 +326,8 @@ impl Account<'_> {
         if revision < 1 || revision > last || self.open.is_some() || !has_begun {
             let Self { from, open, .. } = self;
             let what = format!(
-                "to {revision}, of a watch from {from}; incomplete revision: {open:?}, last revision: {last}"
+                "to {revision}, of a watch from {from}; incomplete revision: {open:?}, last \
+                 revision: {last}"
             );
             return Err(Violation::new("watch progress", what));
         }

@@ -133,7 +133,8 @@ impl fmt::Display for Report {
         let Self { states, steps, depth, rested, .. } = self;
         write!(
             f,
-            "{states} distinct states, {steps} steps, depth {depth}, {rested} also checked after all work had finished: {extent}"
+            "{states} distinct states, {steps} steps, depth {depth}, {rested} also checked after \
+             all work had finished: {extent}"
         )?;
         if let Some((violation, steps)) = &self.violation {
             write!(f, "\nVIOLATION {violation}")?;

@@ -171,7 +171,8 @@ mod tests {
     fn write_numbers_become_relative_and_marks_are_removed() {
         let text = |written: u64| {
             format!(
-                "voted_in: {}, Mark {{ ballot: Ballot {{ round: 1 }}, sequence: {written} }}, upto: 3, durable: {}",
+                "voted_in: {}, Mark {{ ballot: Ballot {{ round: 1 }}, sequence: {written} }}, \
+                 upto: 3, durable: {}",
                 written + 2,
                 written
             )

@@ -113,7 +113,8 @@ impl Facts {
             for other in &views[number + 1..] {
                 logs_match(&one.log, &other.log, engine.matches_logs()).map_err(|slot| {
                     let what = format!(
-                        "the logs of replicas {} and {} have the same ballot at slot {slot}, but differ",
+                        "the logs of replicas {} and {} have the same ballot at slot {slot}, but \
+                         differ",
                         one.id, other.id
                     );
                     violation("log matching", what)

@@ -224,7 +224,8 @@ impl fmt::Display for Report {
             if self.complete { "the whole space within the bounds" } else { "a part of the space" };
         write!(
             f,
-            "{} distinct states, {} steps, depth {}: {extent} ({} states of single replicas, {} messages, {} leaders, {} memberships, at most {} chosen)",
+            "{} distinct states, {} steps, depth {}: {extent} ({} states of single replicas, {} \
+             messages, {} leaders, {} memberships, at most {} chosen)",
             self.states,
             self.steps,
             self.depth,

@@ -335,9 +335,9 @@ impl Node {
     pub(super) fn describe(&self) -> String {
         let Some(life) = &self.life else { return format!("node {} is down", self.id) };
         format!(
-            "node {}: applied {}, log {:?} syncs {:?}, apply {:?} busy {} delayed {:?}, \
-             catch-up {:?} busy {}, checkpoint {}, waits {}, barriers {}, ready {:?}, \
-             host due {:?} at {:?}, {:?}",
+            "node {}: applied {}, log {:?} syncs {:?}, apply {:?} busy {} delayed {:?}, catch-up \
+             {:?} busy {}, checkpoint {}, waits {}, barriers {}, ready {:?}, host due {:?} at \
+             {:?}, {:?}",
             self.id,
             life.applier.applied(),
             life.logs,

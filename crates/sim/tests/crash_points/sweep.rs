@@ -154,7 +154,8 @@ fn sweep(extent: &Extent) -> u64 {
         }
     }
     println!(
-        "crash points: {states} states from {cuts} of {operations} operations in segments of {} bytes, {:.1} s",
+        "crash points: {states} states from {cuts} of {operations} operations in segments of {} \
+         bytes, {:.1} s",
         extent.segment_bytes,
         started.elapsed().as_secs_f64()
     );

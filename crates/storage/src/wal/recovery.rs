@@ -365,7 +365,8 @@ impl Replay {
                 segment = segments[end.segment].name(),
                 offset = end.offset,
                 bytes = tail_bytes_cut,
-                "removed an incomplete write at the end of the log: this is normal only after a power cut"
+                "removed an incomplete write at the end of the log: this is normal only after a \
+                 power cut"
             );
         }
         let active = Arc::clone(&segments[end.segment]);

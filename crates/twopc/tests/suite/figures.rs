@@ -10,7 +10,8 @@ const README: &str = include_str!("../../README.md");
 #[test]
 fn the_readme_table_matches_the_code() {
     let mut table = String::from(
-        "| transaction | messages | durable writes | messages in a row | writes in a row |\n|---|---|---|---|---|\n",
+        "| transaction | messages | durable writes | messages in a row | writes in a row \
+         |\n|---|---|---|---|---|\n",
     );
     for (name, participants, read_only, own) in [
         ("one participant", 1, false, false),

@@ -18,7 +18,8 @@ use super::{Command, Failure};
 pub(super) const COMMAND: Command = Command {
     name: "check",
     operands: &["DATA-DIR"],
-    summary: "Measure disk, limits, clock and network before a node starts on this machine. --endpoints names members of its cluster. The exit code is 0 if all is well.",
+    summary: "Measure disk, limits, clock and network before a node starts on this machine. \
+              --endpoints names members of its cluster. The exit code is 0 if all is well.",
     connects: true,
     flags: &[],
     run,

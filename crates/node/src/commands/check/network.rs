@@ -70,7 +70,8 @@ async fn client_port(connection: &Connection, member: &Member) -> Vec<Finding> {
                 check.clone(),
                 round_trip <= ROUND_TRIP_MAX,
                 format!("round trip {round_trip:.1?}"),
-                "Set --heartbeat-interval above the round trip and --election-timeout to ten times as much, on all members.",
+                "Set --heartbeat-interval above the round trip and --election-timeout to ten \
+                 times as much, on all members.",
             )];
             found.extend(clock.map(|clock| of_clock(member, &clock)));
             found
@@ -85,7 +86,8 @@ fn of_clock(member: &Member, clock: &Clock) -> Finding {
         format!("clock of {}", member.shown_name()),
         clock.difference <= CLOCK_DIFFERENCE_MAX,
         format!("this machine is {:.1?} {direction}", clock.difference),
-        "Synchronize the clocks of both machines, for example with chrony. Tokens and certificates depend on them.",
+        "Synchronize the clocks of both machines, for example with chrony. Tokens and \
+         certificates depend on them.",
     )
 }
 

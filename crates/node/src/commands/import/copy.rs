@@ -71,7 +71,8 @@ impl Import {
         }
         if !self.target.is_empty().await? {
             return Err(Stop::Final(format!(
-                "{text}, but the target has: check --from and --prefix, or delete the target's keys yourself"
+                "{text}, but the target has: check --from and --prefix, or delete the target's \
+                 keys yourself"
             )));
         }
         notice(&text);

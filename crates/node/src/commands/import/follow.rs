@@ -48,7 +48,8 @@ impl Import {
                 }
                 if self.interrupt.peek().is_some() {
                     return Err(Stop::Final(format!(
-                        "interrupted, but the source still changes: stop its clients, and {CONTINUE}"
+                        "interrupted, but the source still changes: stop its clients, and \
+                         {CONTINUE}"
                     )));
                 }
                 end = None;

@@ -73,12 +73,15 @@ pub(super) const SOURCE_FLAGS: &[Flag] = &[
 pub(super) const COMMAND: Command = Command {
     name: "import",
     operands: &[],
-    summary: "Copy all keys and leases of a running etcd or Conclave (--from) to a running Conclave (--endpoints). Users and roles are not copied: for them, use `conclave snapshot restore`.",
+    summary: "Copy all keys and leases of a running etcd or Conclave (--from) to a running \
+              Conclave (--endpoints). Users and roles are not copied: for them, use `conclave \
+              snapshot restore`.",
     connects: true,
     flags: &[
         Flag::switch(
             "follow",
-            "Then apply all changes of the source, until Ctrl-C. Stop the clients of the source first, and wait for lag 0.",
+            "Then apply all changes of the source, until Ctrl-C. Stop the clients of the source \
+             first, and wait for lag 0.",
         ),
         Flag::new(
             "until-idle",
@@ -88,7 +91,8 @@ pub(super) const COMMAND: Command = Command {
         Flag::new("prefix", "PREFIX", "Copy only keys with this prefix."),
         Flag::switch(
             "overwrite",
-            "Accept a target with other data. Its keys (with --prefix: those with the prefix) that the source does not have are deleted.",
+            "Accept a target with other data. Its keys (with --prefix: those with the prefix) \
+             that the source does not have are deleted.",
         ),
     ],
     run,

@@ -125,7 +125,8 @@ impl Progress {
         });
         self.show(&if follows {
             format!(
-                "complete: the target has all changes up to revision {position}; point the clients to it"
+                "complete: the target has all changes up to revision {position}; point the \
+                 clients to it"
             )
         } else {
             format!("complete: the target has revision {position} of the source")
@@ -179,7 +180,8 @@ impl Line {
         }
         match (self.state, self.source_revision, self.lag) {
             (State::Following, Some(source), Some(lag)) => format!(
-                "following: lag {lag}, source at revision {source}, target at revision {target_revision}, {leases} leases"
+                "following: lag {lag}, source at revision {source}, target at revision \
+                 {target_revision}, {leases} leases"
             ),
             (State::Starting, ..) => "starting: comparing the target with the source".to_owned(),
             _ => format!("copying: {remaining_keys} keys left, {changed_keys} changed"),

@@ -37,7 +37,8 @@ impl Import {
                 }
                 Some(_) if overwrites => self.copy_or_follow(None).await,
                 Some(difference) => Err(Stop::Final(format!(
-                    "the target already has data{difference}: use an empty cluster, or --overwrite to make it equal to the source"
+                    "the target already has data{difference}: use an empty cluster, or \
+                     --overwrite to make it equal to the source"
                 ))),
             };
         };
@@ -46,7 +47,8 @@ impl Import {
                 return self.copy_or_follow(None).await;
             }
             return Err(Stop::Final(format!(
-                "the target has an unfinished import of cluster {} with prefix {:?}: continue that one, or use --overwrite",
+                "the target has an unfinished import of cluster {} with prefix {:?}: continue \
+                 that one, or use --overwrite",
                 record.source, record.prefix
             )));
         }
@@ -58,14 +60,17 @@ impl Import {
             };
             if is_other && !overwrites {
                 return Err(Stop::Final(
-                    "the target has an unfinished import of another source: check --from, or use --overwrite to make the target equal to this source".to_owned(),
+                    "the target has an unfinished import of another source: check --from, or use \
+                     --overwrite to make the target equal to this source"
+                        .to_owned(),
                 ));
             }
             return self.copy_or_follow(position.filter(|_| !is_other)).await;
         }
         if !overwrites && let Some(key) = self.target.foreign_key(record, *written).await? {
             return Err(Stop::Final(format!(
-                "a client has written to the target during the import, for example the key {}: use --overwrite to make the target equal to the source",
+                "a client has written to the target during the import, for example the key {}: \
+                 use --overwrite to make the target equal to the source",
                 shown(&key)
             )));
         }
@@ -105,7 +110,9 @@ impl Import {
         let has_gap = self.has_gap.replace(false);
         if has_gap && self.target.is_twin() {
             return Err(Stop::Final(
-                "the source has compacted changes that the target lacks: restore a newer snapshot, or use an empty cluster".to_owned(),
+                "the source has compacted changes that the target lacks: restore a newer \
+                 snapshot, or use an empty cluster"
+                    .to_owned(),
             ));
         }
         self.leases.adopt().await?;

@@ -32,10 +32,9 @@ impl Stop {
             Error::Refused(EtcdError::LeaseNotFound | EtcdError::Compacted) => {
                 return Self::Again(format!("the {cluster} refuses a request: {cause}"));
             }
-            Error::Refused(EtcdError::NoSpace) => {
-                ": raise --quota-backend-bytes of its members, and run the same command again"
-                    .to_owned()
-            }
+            Error::Refused(EtcdError::NoSpace) => ": raise --quota-backend-bytes of its members, \
+                                                   and run the same command again"
+                .to_owned(),
             Error::Refused(EtcdError::TooManyOps | EtcdError::RequestTooLarge) => {
                 ": raise --max-txn-ops and --max-request-bytes of its members".to_owned()
             }

@@ -63,7 +63,8 @@ impl Import {
         let revision = position.unwrap_or_default();
         if !is_written {
             return Err(Stop::Final(format!(
-                "revision {revision} of the source changes {} keys, more than the target accepts at once: raise --max-txn-ops and --max-request-bytes of its members",
+                "revision {revision} of the source changes {} keys, more than the target accepts \
+                 at once: raise --max-txn-ops and --max-request-bytes of its members",
                 changes.len()
             )));
         }
@@ -155,7 +156,8 @@ impl Import {
         let parts = changes.parts();
         if let (Some(revision), 2..) = (position, parts.len()) {
             notice(&format!(
-                "revision {revision} of the source changes {count} keys, more than the target accepts at once: for a moment, its clients see only a part of them"
+                "revision {revision} of the source changes {count} keys, more than the target \
+                 accepts at once: for a moment, its clients see only a part of them"
             ));
         }
         // First clear the source revision in the import's position record. Until all parts are
@@ -170,7 +172,8 @@ impl Import {
             if !self.target.write_alone(part.operations(), &part).await? {
                 let key = part.puts().next().map(|kv| shown(&kv.key)).unwrap_or_default();
                 return Err(Stop::Final(format!(
-                    "the target refuses the key {key}, because the key or its value is too long: raise --max-request-bytes of its members, or delete the key at the source"
+                    "the target refuses the key {key}, because the key or its value is too long: \
+                     raise --max-request-bytes of its members, or delete the key at the source"
                 )));
             }
         }

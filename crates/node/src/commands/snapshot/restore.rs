@@ -56,7 +56,8 @@ const FLAGS: &[Flag] = &[
 pub(in crate::commands) const COMMAND: Command = Command {
     name: "snapshot restore",
     operands: &["FILE"],
-    summary: "Create the data directory of a new cluster from a snapshot, or from the data directory of a stopped etcd.",
+    summary: "Create the data directory of a new cluster from a snapshot, or from the data \
+              directory of a stopped etcd.",
     connects: false,
     flags: FLAGS,
     run,

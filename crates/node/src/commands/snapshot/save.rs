@@ -17,7 +17,8 @@ use crate::snapshot_file;
 pub(in crate::commands) const COMMAND: Command = Command {
     name: "snapshot save",
     operands: &["FILE"],
-    summary: "Save all data of a member to a file. The file has etcd's format, and is checked before it gets its name.",
+    summary: "Save all data of a member to a file. The file has etcd's format, and is checked \
+              before it gets its name.",
     connects: true,
     flags: &[],
     run,

@@ -28,7 +28,8 @@ use crate::gateway::json::MessageType;
 pub(super) const COMMAND: Command = Command {
     name: "top",
     operands: &[],
-    summary: "Show the problems, the members and the load of a cluster. In a terminal, the view refreshes until you press q.",
+    summary: "Show the problems, the members and the load of a cluster. In a terminal, the view \
+              refreshes until you press q.",
     connects: true,
     flags: &[],
     run,

@@ -39,7 +39,8 @@ fn a_text_setting_keeps_its_exact_text() {
         let name = text.trim_start_matches("!!str ");
         let members = format!("{name}=http://localhost:2380");
         let (config, _) = from_file(format!(
-            "name: {text}\ninitial-cluster: '{members}'\ninitial-cluster-token: {text}\ndata-dir: {text}\n"
+            "name: {text}\ninitial-cluster: '{members}'\ninitial-cluster-token: {text}\ndata-dir: \
+             {text}\n"
         ));
         assert_eq!(config.name, name);
         assert_eq!(config.initial_cluster_token, name);

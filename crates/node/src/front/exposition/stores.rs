@@ -63,7 +63,8 @@ pub(super) fn expose(out: &mut Exposition, stores: &StoresMetrics) {
         );
         out.gauge(
             "conclave_stores_saved_until_timestamp_seconds",
-            "The time up to which the back-ups contain all stores except default, in seconds since 1970. 0 if a store has no back-up.",
+            "The time up to which the back-ups contain all stores except default, in seconds \
+             since 1970. 0 if a store has no back-up.",
             backups.saved_at,
         );
     }

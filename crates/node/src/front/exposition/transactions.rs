@@ -26,7 +26,8 @@ pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedP
     }
     out.counter(
         "conclave_transactions_repeated_total",
-        "The total number of repeated attempts, usually because another transaction held the locks.",
+        "The total number of repeated attempts, usually because another transaction held the \
+         locks.",
         metrics.repeated.value(),
     );
     out.counter(

@@ -96,7 +96,8 @@ impl Calls {
         out.family(
             handling,
             "histogram",
-            "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.",
+            "Histogram of response latency (seconds) of gRPC that had been application-level \
+             handled by the server.",
         );
         for (method, calls) in &methods {
             if calls.started.load(Relaxed) > 0 {

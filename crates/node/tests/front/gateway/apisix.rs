@@ -64,8 +64,8 @@ async fn apisix_creates_its_directories() {
         let mut http = Http::connect(running.front.client_addr()).await;
         let length = body.len();
         http.send(format!(
-            "{request} HTTP/1.1\r\nhost: 127.0.0.1:2379\r\nconnection: close, TE\r\n\
-             te: trailers\r\nuser-agent: LuaSocket 3.0.0\r\ncontent-length: {length}\r\n\r\n{body}"
+            "{request} HTTP/1.1\r\nhost: 127.0.0.1:2379\r\nconnection: close, TE\r\nte: \
+             trailers\r\nuser-agent: LuaSocket 3.0.0\r\ncontent-length: {length}\r\n\r\n{body}"
         ))
         .await;
         let mut answer = String::new();

@@ -33,8 +33,11 @@ async fn a_request_that_is_too_large_is_refused() {
     .assert_eq(&told);
     // With `expect: 100-continue`, a client sends the body only after the server agrees. So if the
     // body is too large, the server can refuse the request before the client sends the body.
-    http.send("POST /v3/kv/put HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: 9000000\r\n\r\n")
-        .await;
+    http.send(
+        "POST /v3/kv/put HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: \
+         9000000\r\n\r\n",
+    )
+    .await;
     assert_eq!(http.head().await.status, 429);
     let mut http = Http::connect(running.front.client_addr()).await;
     http.send(

@@ -59,7 +59,8 @@ impl Http {
     pub(crate) async fn request(&mut self, method: &str, path: &str, headers: &str, body: &str) {
         let length = body.len();
         self.send(format!(
-            "{method} {path} HTTP/1.1\r\nhost: h:1\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+            "{method} {path} HTTP/1.1\r\nhost: h:1\r\ncontent-length: \
+             {length}\r\n{headers}\r\n{body}"
         ))
         .await;
     }

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::{Http, base64};
 use crate::backend::{Running, start};
 
-const HEADERS: &str = "accept-encoding: identity\r\ncontent-type: application/json\r\n\
-    user-agent: Patroni/4.0.4 Python/3.11.2 Linux\r\n";
+const HEADERS: &str = "accept-encoding: identity\r\ncontent-type: application/json\r\nuser-agent: \
+                       Patroni/4.0.4 Python/3.11.2 Linux\r\n";
 
 /// The keys of the Patroni cluster `pg` lie in the range `DIRECTORY..DIRECTORY_END`.
 const DIRECTORY: &str = "/service/pg/";

@@ -172,7 +172,8 @@ async fn read_by_gateway(address: SocketAddr, host: &str, headers: &str) -> (u16
     let mut http = Http::connect(address).await;
     let body = r#"{"key": "aw=="}"#;
     http.send(format!(
-        "POST /v3/kv/range HTTP/1.1\r\nhost: {host}:2379\r\ncontent-length: {}\r\n{headers}\r\n{body}",
+        "POST /v3/kv/range HTTP/1.1\r\nhost: {host}:2379\r\ncontent-length: \
+         {}\r\n{headers}\r\n{body}",
         body.len()
     ))
     .await;
