@@ -94,7 +94,10 @@ impl Ports {
         all.iter()
             .flat_map(|p| [p.client, p.peer])
             .filter(|port| {
-                matches!(TcpListener::bind(loopback(*port)), Err(e) if e.kind() == io::ErrorKind::AddrInUse)
+                matches!(
+                    TcpListener::bind(loopback(*port)),
+                    Err(e) if e.kind() == io::ErrorKind::AddrInUse
+                )
             })
             .collect()
     }

@@ -83,14 +83,14 @@ pub async fn run(program: PathBuf, engine: Engine) -> Result<()> {
 }
 
 /// Shows the progress until the time `started + until`.
-async fn watch(bar: &ProgressBar, ledger: &Ledger, started: Instant, until: Duration, who: &str) {
+async fn watch(bar: &ProgressBar, ledger: &Ledger, started: Instant, until: Duration, label: &str) {
     let mut last = (started.elapsed(), ledger.count());
     while started.elapsed() < until {
         tokio::time::sleep(TICK).await;
         let now = (started.elapsed(), ledger.count());
         let rate = (now.1 - last.1) as f64 / (now.0 - last.0).as_secs_f64();
         bar.set_position(now.0.as_millis() as u64);
-        bar.set_message(format!("{who}: {} writes acknowledged, {rate:.0}/s", now.1));
+        bar.set_message(format!("{label}: {} writes acknowledged, {rate:.0}/s", now.1));
         last = now;
     }
 }

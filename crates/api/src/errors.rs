@@ -89,11 +89,13 @@ errors! {
     WatchCanceled = 15, Canceled, "etcdserver: watch canceled";
     MemberExist = 16, FailedPrecondition, "etcdserver: member ID already exist";
     PeerUrlExist = 17, FailedPrecondition, "etcdserver: Peer URLs already exists";
-    MemberNotEnoughStarted = 18, FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members";
+    MemberNotEnoughStarted = 18, FailedPrecondition,
+        "etcdserver: re-configuration failed due to not enough started members";
     MemberBadUrls = 19, InvalidArgument, "etcdserver: given member URLs are invalid";
     MemberNotFound = 20, NotFound, "etcdserver: member not found";
     MemberNotLearner = 21, FailedPrecondition, "etcdserver: can only promote a learner member";
-    LearnerNotReady = 22, FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
+    LearnerNotReady = 22, FailedPrecondition,
+        "etcdserver: can only promote a learner member which is in sync with leader";
     TooManyLearners = 23, FailedPrecondition, "etcdserver: too many learner members in cluster";
     ClusterIdMismatch = 24, FailedPrecondition, "etcdserver: cluster ID mismatch";
     RequestTooLarge = 25, InvalidArgument, "etcdserver: request is too large";
@@ -106,11 +108,13 @@ errors! {
     RoleAlreadyExist = 32, FailedPrecondition, "etcdserver: role name already exists";
     RoleNotFound = 33, FailedPrecondition, "etcdserver: role name not found";
     RoleEmpty = 34, InvalidArgument, "etcdserver: role name is empty";
-    AuthFailed = 35, InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
+    AuthFailed = 35, InvalidArgument,
+        "etcdserver: authentication failed, invalid user ID or password";
     PermissionNotGiven = 36, InvalidArgument, "etcdserver: permission not given";
     PermissionDenied = 37, PermissionDenied, "etcdserver: permission denied";
     RoleNotGranted = 38, FailedPrecondition, "etcdserver: role is not granted to the user";
-    PermissionNotGranted = 39, FailedPrecondition, "etcdserver: permission is not granted to the role";
+    PermissionNotGranted = 39, FailedPrecondition,
+        "etcdserver: permission is not granted to the role";
     AuthNotEnabled = 40, FailedPrecondition, "etcdserver: authentication is not enabled";
     InvalidAuthToken = 41, Unauthenticated, "etcdserver: invalid auth token";
     InvalidAuthMgmt = 42, InvalidArgument, "etcdserver: invalid auth management";
@@ -121,21 +125,30 @@ errors! {
     NotCapable = 47, FailedPrecondition, "etcdserver: not capable";
     Stopped = 48, Unavailable, "etcdserver: server stopped";
     Timeout = 49, Unavailable, "etcdserver: request timed out";
-    TimeoutDueToLeaderFail = 50, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
-    TimeoutDueToConnectionLost = 51, Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    TimeoutWaitAppliedIndex = 52, Unavailable, "etcdserver: request timed out, waiting for the applied index took too long";
+    TimeoutDueToLeaderFail = 50, Unavailable,
+        "etcdserver: request timed out, possibly due to previous leader failure";
+    TimeoutDueToConnectionLost = 51, Unavailable,
+        "etcdserver: request timed out, possibly due to connection lost";
+    TimeoutWaitAppliedIndex = 52, Unavailable,
+        "etcdserver: request timed out, waiting for the applied index took too long";
     Unhealthy = 53, Unavailable, "etcdserver: unhealthy cluster";
     Corrupt = 54, DataLoss, "etcdserver: corrupt cluster";
     NotSupportedForLearner = 55, FailedPrecondition, "etcdserver: rpc not supported for learner";
     BadLeaderTransferee = 56, FailedPrecondition, "etcdserver: bad leader transferee";
-    WrongDowngradeVersionFormat = 57, InvalidArgument, "etcdserver: wrong downgrade target version format";
-    InvalidDowngradeTargetVersion = 58, InvalidArgument, "etcdserver: invalid downgrade target version";
-    ClusterVersionUnavailable = 59, FailedPrecondition, "etcdserver: cluster version not found during downgrade";
-    DowngradeInProcess = 60, FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
+    WrongDowngradeVersionFormat = 57, InvalidArgument,
+        "etcdserver: wrong downgrade target version format";
+    InvalidDowngradeTargetVersion = 58, InvalidArgument,
+        "etcdserver: invalid downgrade target version";
+    ClusterVersionUnavailable = 59, FailedPrecondition,
+        "etcdserver: cluster version not found during downgrade";
+    DowngradeInProcess = 60, FailedPrecondition,
+        "etcdserver: cluster has a downgrade job in progress";
     NoInflightDowngrade = 61, FailedPrecondition, "etcdserver: no inflight downgrade job";
     Canceled = 62, Canceled, "etcdserver: request canceled";
     DeadlineExceeded = 63, DeadlineExceeded, "etcdserver: context deadline exceeded";
-    QuorumsDoNotFit = 64, FailedPrecondition, "etcdserver: re-configuration failed: --elect-quorum and --commit-quorum of this cluster do not fit the number of voters it would have";
+    QuorumsDoNotFit = 64, FailedPrecondition,
+        "etcdserver: re-configuration failed: --elect-quorum and --commit-quorum of this cluster \
+         do not fit the number of voters it would have";
 }
 
 impl EtcdError {

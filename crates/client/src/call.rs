@@ -172,7 +172,11 @@ impl Shared {
     }
 
     pub(crate) fn failed(&self, attempt: &Attempt, why: &dyn fmt::Display) {
-        tracing::debug!(endpoint = self.config.endpoints.get(attempt.endpoint), %why, "an attempt failed");
+        tracing::debug!(
+            endpoint = self.config.endpoints.get(attempt.endpoint),
+            %why,
+            "an attempt failed"
+        );
         self.endpoints.lock().failed(attempt.endpoint, attempt.asked, Moment::now());
     }
 

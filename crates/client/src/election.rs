@@ -1,4 +1,4 @@
-//! Leader elections: one of the candidates leads, and observers learn who the current leader is.
+//! Leader elections: one of the candidates leads, and observers learn the current leader.
 //!
 //! An election is a [`Mutex`](crate::Mutex) whose holder is the leader. The leader publishes a
 //! value under its key. This value is called the *proclamation*.
@@ -225,7 +225,7 @@ struct Following {
 
 impl Following {
     /// Updates the known leader with the events in `batch`. Returns `false` if there may be a new
-    /// leader. In that case, the caller must ask the server who leads.
+    /// leader. In that case, the caller must ask the server which candidate leads.
     fn take(&mut self, batch: Batch) -> bool {
         // There was no leader, so these events mean that a candidate has arrived.
         let Some(leader) = &mut self.leader else { return false };

@@ -41,7 +41,10 @@ pub enum Error {
     },
     /// It is unknown whether the servers have applied the request, or will still apply it. Read the
     /// affected data before you send anything again.
-    #[error("it is not known whether the request was applied{}; read the data before you try again", because(.last))]
+    #[error(
+        "it is not known whether the request was applied{}; read the data before you try again",
+        because(.last)
+    )]
     OutcomeUnknown {
         /// The last endpoint's error.
         last: Option<Box<Status>>,

@@ -175,7 +175,9 @@ mod tests {
         /// Simulates a server that applies requests in any order and keeps 64 outcomes per client
         /// id. An unfinished request must never be too old for this server.
         #[test]
-        fn no_unfinished_request_is_too_old_for_the_server(choices in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..600)) {
+        fn no_unfinished_request_is_too_old_for_the_server(
+            choices in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..600),
+        ) {
             let mut lanes = Lanes::new(u128::MAX - 1);
             let mut under_way: Vec<RequestId> = Vec::new();
             let mut kept: BTreeMap<u128, BTreeSet<u64>> = BTreeMap::new();
@@ -186,7 +188,8 @@ mod tests {
                 }
                 let id = under_way.swap_remove(which.index(under_way.len()));
                 let kept = kept.entry(id.client).or_default();
-                let too_old = kept.len() as u64 == OUTCOMES_KEPT && kept.first().is_some_and(|lowest| id.sequence < *lowest);
+                let too_old = kept.len() as u64 == OUTCOMES_KEPT
+                    && kept.first().is_some_and(|lowest| id.sequence < *lowest);
                 prop_assert!(!too_old, "{id}");
                 prop_assert!(kept.insert(id.sequence), "{} was issued twice", id);
                 if kept.len() as u64 > OUTCOMES_KEPT {

@@ -138,7 +138,11 @@ impl Dispatcher {
         match effect {
             Effect::Ask { to: from, txn, request } => {
                 let Some(participant) = self.participant(from) else {
-                    tracing::warn!(%txn, participant = %from, "waiting for a participant that is not registered");
+                    tracing::warn!(
+                        %txn,
+                        participant = %from,
+                        "waiting for a participant that is not registered"
+                    );
                     return Some(Box::pin(ready(Input::Reply {
                         from,
                         txn,

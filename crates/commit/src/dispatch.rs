@@ -355,7 +355,12 @@ impl Dispatcher {
                 }
                 Effect::Breach { txn, by } => {
                     self.metrics.breaches.increment();
-                    tracing::error!(%txn, participant = %by, "a participant voted for a transaction but did not commit it: repair its data by hand");
+                    tracing::error!(
+                        %txn,
+                        participant = %by,
+                        "a participant voted for a transaction but did not commit it: repair its \
+                         data by hand"
+                    );
                     continue;
                 }
                 Effect::OpenEpoch => {

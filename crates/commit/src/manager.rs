@@ -251,7 +251,10 @@ impl TransactionManager {
         if let Some(epoch) = dispatcher.status().epoch
             && !matches!(timeout(patience, dispatcher.log.end(epoch)).await, Ok(Ok(())))
         {
-            tracing::warn!(%epoch, "the epoch has not ended; the next manager with this name will end it");
+            tracing::warn!(
+                %epoch,
+                "the epoch has not ended; the next manager with this name will end it"
+            );
         }
     }
 }

@@ -89,7 +89,10 @@ pub(crate) async fn resolve_in_doubt(
         rounds.tick().await;
         let round = AssertUnwindSafe(resolve_once(&dispatcher, id, &*participant));
         if round.catch_unwind().await.is_err() {
-            tracing::error!(participant = %id, "a participant panicked while its transactions in doubt were resolved");
+            tracing::error!(
+                participant = %id,
+                "a participant panicked while its transactions in doubt were resolved"
+            );
         }
     }
 }
@@ -101,13 +104,21 @@ async fn resolve_once(dispatcher: &Dispatcher, id: ParticipantId, participant: &
     let txns = match in_doubt.await {
         Ok(Ok(txns)) => dispatcher.without_undecided(txns),
         Ok(Err(error)) => {
-            return tracing::debug!(participant = %id, %error, "a participant did not list its transactions in doubt");
+            return tracing::debug!(
+                participant = %id,
+                %error,
+                "a participant did not list its transactions in doubt"
+            );
         }
         Err(_) => return,
     };
     let resolved = stream::iter(txns).for_each_concurrent(AT_ONCE, async |txn| {
         if timeout(options.call_timeout, resolve(dispatcher, id, participant, txn)).await.is_err() {
-            tracing::debug!(participant = %id, %txn, "no answer while resolving a transaction in doubt");
+            tracing::debug!(
+                participant = %id,
+                %txn,
+                "no answer while resolving a transaction in doubt"
+            );
         }
     });
     resolved.await;
@@ -122,7 +133,12 @@ async fn resolve(
     let outcome = match dispatcher.log.resolve(txn).await {
         Ok(decision) => decision.outcome,
         Err(error) => {
-            return tracing::warn!(participant = %id, %txn, %error, "cannot resolve a transaction in doubt: the decision log does not answer");
+            return tracing::warn!(
+                participant = %id,
+                %txn,
+                %error,
+                "cannot resolve a transaction in doubt: the decision log does not answer"
+            );
         }
     };
     match participant.finish(txn, outcome.clone(), Bytes::new()).await {
@@ -131,7 +147,12 @@ async fn resolve(
             dispatcher.metrics.resolved(&outcome);
         }
         Err(error) => {
-            tracing::warn!(participant = %id, %txn, %error, "cannot resolve a transaction in doubt: the participant did not accept the outcome")
+            tracing::warn!(
+                participant = %id,
+                %txn,
+                %error,
+                "cannot resolve a transaction in doubt: the participant did not accept the outcome"
+            )
         }
     }
 }

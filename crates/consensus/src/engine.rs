@@ -327,7 +327,7 @@ pub enum StepError {
         why: &'static str,
     },
     /// Only the leader can handle this input. Forward the request to the leader.
-    #[error("this replica is not the leader{}", whom_to_ask(.leader))]
+    #[error("this replica is not the leader{}", leader_hint(.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<ReplicaId>,
@@ -375,7 +375,7 @@ pub enum StepError {
 }
 
 /// Says which replica can handle the request, if that is known.
-fn whom_to_ask(leader: &Option<ReplicaId>) -> String {
+fn leader_hint(leader: &Option<ReplicaId>) -> String {
     leader.map_or_else(String::new, |leader| format!(": send the request to replica {leader}"))
 }
 

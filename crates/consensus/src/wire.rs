@@ -335,7 +335,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_decode_as_encoded(messages in vec(message(), 1..4), cut in any::<prop::sample::Index>()) {
+        fn messages_decode_as_encoded(
+            messages in vec(message(), 1..4),
+            cut in any::<prop::sample::Index>(),
+        ) {
             let mut bytes = Vec::new();
             messages.iter().for_each(|message| message.encode(&mut bytes));
             let mut rest = &bytes[..];
@@ -344,7 +347,10 @@ mod tests {
             }
             prop_assert!(rest.is_empty());
             let mut rest = &bytes[..cut.index(bytes.len())];
-            prop_assert!((0..messages.len()).any(|_| Message::decode(&mut rest).is_err()), "the message is truncated");
+            prop_assert!(
+                (0..messages.len()).any(|_| Message::decode(&mut rest).is_err()),
+                "the message is truncated"
+            );
         }
 
         #[test]

@@ -98,13 +98,25 @@ proptest! {
     #[test]
     fn every_set_that_contains_a_quorum_is_a_quorum(config in config(), has in subset()) {
         let contains = |quorums: Vec<Set>| quorums.iter().any(|quorum| quorum.is_subset(&has));
-        prop_assert_eq!(config.is_elect_quorum(|id| has.contains(&id)), contains(elect_quorums(&config)));
-        prop_assert_eq!(config.is_commit_quorum(|id| has.contains(&id)), contains(commit_quorums(&config)));
+        prop_assert_eq!(
+            config.is_elect_quorum(|id| has.contains(&id)),
+            contains(elect_quorums(&config))
+        );
+        prop_assert_eq!(
+            config.is_commit_quorum(|id| has.contains(&id)),
+            contains(commit_quorums(&config))
+        );
     }
 
     #[test]
-    fn every_elect_quorum_meets_every_commit_quorum(config in config(), one in subset(), other in subset()) {
-        if config.is_elect_quorum(|id| one.contains(&id)) && config.is_commit_quorum(|id| other.contains(&id)) {
+    fn every_elect_quorum_meets_every_commit_quorum(
+        config in config(),
+        one in subset(),
+        other in subset(),
+    ) {
+        if config.is_elect_quorum(|id| one.contains(&id))
+            && config.is_commit_quorum(|id| other.contains(&id))
+        {
             prop_assert!(!one.is_disjoint(&other));
         }
     }
@@ -113,7 +125,10 @@ proptest! {
     /// confirm a read, because the implementation may require more answers than necessary. For
     /// example, two of four voters already intersect every majority, but a read needs three.
     #[test]
-    fn a_set_that_confirms_a_read_intersects_every_elect_quorum(config in config(), has in subset()) {
+    fn a_set_that_confirms_a_read_intersects_every_elect_quorum(
+        config in config(),
+        has in subset(),
+    ) {
         if config.meets_every_elect_quorum(|id| has.contains(&id)) {
             prop_assert!(elect_quorums(&config).iter().all(|quorum| !quorum.is_disjoint(&has)));
         }
@@ -132,7 +147,9 @@ proptest! {
 
     #[test]
     fn learners_alone_are_no_quorum(config in config()) {
-        prop_assert!(!config.is_elect_quorum(|id| config.learners.contains(&id) && !config.is_voter(id)));
+        prop_assert!(
+            !config.is_elect_quorum(|id| config.learners.contains(&id) && !config.is_voter(id))
+        );
     }
 
     #[test]
@@ -141,14 +158,24 @@ proptest! {
     }
 
     #[test]
-    fn decoding_accepts_only_what_encoding_writes(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    fn decoding_accepts_only_what_encoding_writes(
+        bytes in prop::collection::vec(any::<u8>(), 0..80),
+    ) {
         if let Ok(config) = Membership::decode(&bytes) {
-            prop_assert_eq!(&config.encode()[..], &bytes[..], "only what encode writes is accepted");
+            prop_assert_eq!(
+                &config.encode()[..],
+                &bytes[..],
+                "only what encode writes is accepted"
+            );
         }
     }
 
     #[test]
-    fn a_changed_byte_never_decodes_to_the_same_configuration(config in config(), place: prop::sample::Index, flip in 1..=255_u8) {
+    fn a_changed_byte_never_decodes_to_the_same_configuration(
+        config in config(),
+        place: prop::sample::Index,
+        flip in 1..=255_u8
+    ) {
         let mut bytes = config.encode().to_vec();
         let place = place.index(bytes.len());
         bytes[place] ^= flip;

@@ -110,10 +110,16 @@ pub enum StartError {
         engine: Engine,
     },
     /// The directory has files of another program.
-    #[error("{} has other files; use an empty directory, or the directory of this node", .0.display())]
+    #[error(
+        "{} has other files; use an empty directory, or the directory of this node",
+        .0.display()
+    )]
     Foreign(PathBuf),
     /// Another node uses the directory.
-    #[error("{} is in use by a running node; stop that node, or use another directory", .0.display())]
+    #[error(
+        "{} is in use by a running node; stop that node, or use another directory",
+        .0.display()
+    )]
     InUse(PathBuf),
     /// The log is missing, but the directory was used before.
     #[error(

@@ -54,7 +54,7 @@ mod tests {
         }
 
         fn changed(&self, _: &[Box<[u8]>]) {
-            unreachable!("nobody waits");
+            unreachable!("no request waits");
         }
 
         fn replaced(&self) {}

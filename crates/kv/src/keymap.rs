@@ -445,11 +445,17 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn the_map_behaves_like_a_btree_map(
-            steps in vec((0..4_u8, vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..12), any::<u32>()), 1..600),
+            steps in vec(
+                (0..4_u8, vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..12), any::<u32>()),
+                1..600
+            ),
             bounds in vec((vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..6), 0..3_u8), 2),
         ) {
             let (mut map, mut twin) = (KeyMap::new(), BTreeMap::new());

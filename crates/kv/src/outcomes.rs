@@ -410,7 +410,8 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            20 => (0..5_u128, 0..8_u64).prop_map(|(client, sequence)| Step::Request(client, sequence)),
+            20 => (0..5_u128, 0..8_u64)
+                .prop_map(|(client, sequence)| Step::Request(client, sequence)),
             2 => Just(Step::Freeze),
             1 => Just(Step::Write),
             2 => Just(Step::Thaw),

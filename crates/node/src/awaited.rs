@@ -190,7 +190,7 @@ mod tests {
                 && !keys.awaits(b"a")
                 && !keys.awaits(b"b/")
         );
-        keys.changed(&[b"a/b/c".as_slice().into(), b"nobody".as_slice().into()]);
+        keys.changed(&[b"a/b/c".as_slice().into(), b"unused".as_slice().into()]);
         let woken: Vec<bool> = all.iter_mut().map(is_woken).collect();
         assert_eq!(woken, [true, false, true, true, false]);
         assert!(!all.iter_mut().any(is_woken), "one change wakes each wait only once");

@@ -188,8 +188,8 @@ mod tests {
         let why = founders(&config("http://127.0.0.1:2"), "example.com", &servers).await;
         assert_eq!(
             why.unwrap_err().to_string(),
-            "cannot find local etcd member \"me\" in SRV records: none of http://localhost:1 is http://127.0.0.1:2 \
-             (--initial-advertise-peer-urls)"
+            "cannot find local etcd member \"me\" in SRV records: none of http://localhost:1 is \
+             http://127.0.0.1:2 (--initial-advertise-peer-urls)"
         );
         assert!(founders(&config("http://127.0.0.1:1"), "example.org", &servers).await.is_err());
     }

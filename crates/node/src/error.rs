@@ -50,8 +50,9 @@ pub enum NodeError {
     Log(#[from] conclave_storage::LogError),
     /// The member has run before, but its write-ahead log is missing.
     #[error(
-        "the data directory {} was used before, but the log was lost, and with it the votes and entries of this member; \
-         restore log and state from one copy, or empty the directory and start with --rejoin",
+        "the data directory {} was used before, but the log was lost, and with it the votes and \
+         entries of this member; restore log and state from one copy, or empty the directory and \
+         start with --rejoin",
         .0.display()
     )]
     LogMissing(PathBuf),

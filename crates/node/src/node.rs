@@ -153,7 +153,10 @@ impl Node {
             // member without data. The member lost its disk, and an earlier start without
             // `--rejoin` created this directory.
             Err(NodeError::Dismissed(refusal)) if config.rejoin => {
-                tracing::info!(%refusal, "this member has lost its data and rejoins as a new replica");
+                tracing::info!(
+                    %refusal,
+                    "this member has lost its data and rejoins as a new replica"
+                );
                 DataDir::claim(&config.data_dir)?.clear()?;
                 Self::begin(&config).await
             }

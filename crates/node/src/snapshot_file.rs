@@ -224,7 +224,8 @@ pub enum SnapshotFileError {
     },
     /// The file has no checksum.
     #[error(
-        "{} has no SHA-256 at its end, so it may be incomplete: if it was copied from a data directory of a stopped etcd, add --skip-hash-check",
+        "{} has no SHA-256 at its end, so it may be incomplete: if it was copied from a data \
+         directory of a stopped etcd, add --skip-hash-check",
         .path.display()
     )]
     NoHash {

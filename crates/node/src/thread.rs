@@ -73,6 +73,6 @@ impl Thread {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> T {
-        self.runtime.spawn(work).await.expect("the work does not panic, and nobody aborts it")
+        self.runtime.spawn(work).await.expect("the work does not panic, and no task aborts it")
     }
 }

@@ -3,8 +3,8 @@
 //! A leader brings its followers up to date by itself, so catch-up is needed only while there is no
 //! leader. During an election or a search for a leader, a replica can notice that a peer knows more
 //! chosen entries. The replica requests the missing entries from the peer, page by page. A chosen
-//! entry never changes, so an answer is valid no matter who sends it or when it arrives. If the
-//! peer no longer has the entries in memory, it reads them from its log without blocking.
+//! entry never changes, so an answer is valid no matter which peer sends it or when it arrives. If
+//! the peer no longer has the entries in memory, it reads them from its log without blocking.
 //!
 //! # Invariants
 //!

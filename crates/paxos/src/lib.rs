@@ -191,9 +191,9 @@
 //!   replica was unreachable for longer, it learns of its removal at its next search for a leader.
 //! * If a `Transfer` fails, the engine reports `Lost` with the id of the transfer. `Dropped` means
 //!   that this replica continues to lead. `Unknown` means that this replica no longer leads, and
-//!   the effect `Role` says who leads. After a successful transfer, the engine also reports `Role`,
-//!   and `Lost` with the outcome `Unknown`. The reason is that the old leader cannot know which
-//!   replica wins the election.
+//!   the effect `Role` names the leader. After a successful transfer, the engine also reports
+//!   `Role`, and `Lost` with the outcome `Unknown`. The reason is that the old leader cannot know
+//!   which replica wins the election.
 //!
 //! # Deviations from the papers
 //!

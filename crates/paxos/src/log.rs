@@ -463,21 +463,36 @@ mod tests {
                             let accepted = Entry { ballot: ballot(round), ..entry.clone() };
                             before.extend(plain.slots.insert(entry.slot.0, (accepted, written)));
                         }
-                        let before: Vec<Entry> = before.into_iter().map(|(entry, _)| entry).collect();
-                        assert_eq!(log.put(run.into(), ballot(round), written), without_ballots(&before));
+                        let before: Vec<Entry> =
+                            before.into_iter().map(|(entry, _)| entry).collect();
+                        assert_eq!(
+                            log.put(run.into(), ballot(round), written),
+                            without_ballots(&before)
+                        );
                     }
                     2 => {
-                        let goes = |slot: u64, entry: &Entry| slot > plain.base + at && entry.ballot == ballot(round);
-                        let gone: Vec<u64> =
-                            plain.slots.iter().filter(|(slot, (entry, _))| goes(**slot, entry)).map(|(slot, _)| *slot).collect();
-                        let forgotten = log.forget_above(Slot(plain.base + at), |accepted_in| accepted_in == ballot(round));
+                        let goes = |slot: u64, entry: &Entry| {
+                            slot > plain.base + at && entry.ballot == ballot(round)
+                        };
+                        let gone: Vec<u64> = plain
+                            .slots
+                            .iter()
+                            .filter(|(slot, (entry, _))| goes(**slot, entry))
+                            .map(|(slot, _)| *slot)
+                            .collect();
+                        let forgotten = log.forget_above(Slot(plain.base + at), |accepted_in| {
+                            accepted_in == ballot(round)
+                        });
                         assert_eq!(slots(&forgotten), gone);
                         gone.iter().for_each(|slot| drop(plain.slots.remove(slot)));
                     }
                     3 => {
                         for _ in 0..count {
                             let front: Vec<u64> = log.front().map_or(Vec::new(), |run| slots(run));
-                            assert_eq!(front.first().copied(), plain.slots.get(&(plain.base + 1)).map(|(entry, _)| entry.slot.0));
+                            assert_eq!(
+                                front.first().copied(),
+                                plain.slots.get(&(plain.base + 1)).map(|(entry, _)| entry.slot.0)
+                            );
                             log.release_front();
                             for slot in front {
                                 plain.base = slot;
@@ -491,25 +506,48 @@ mod tests {
                         plain.slots = plain.slots.split_off(&(plain.base + 1));
                     }
                 }
-                let all: Vec<Entry> = plain.slots.values().map(|(entry, _)| entry.clone()).collect();
-                assert_eq!((log.last(), log.cached_from()), (Slot(plain.last()), Slot(plain.base + 1)));
+                let all: Vec<Entry> =
+                    plain.slots.values().map(|(entry, _)| entry.clone()).collect();
+                assert_eq!(
+                    (log.last(), log.cached_from()),
+                    (Slot(plain.last()), Slot(plain.base + 1))
+                );
                 assert_eq!(log.bytes(), all.iter().map(Entry::size_bytes).sum::<usize>());
                 assert_eq!(log.accepted(Slot(0), Slot(u64::MAX)).collect::<Vec<_>>(), all);
-                assert_eq!(log.entries(Slot(0), Slot(u64::MAX)).cloned().collect::<Vec<_>>(), without_ballots(&all));
+                assert_eq!(
+                    log.entries(Slot(0), Slot(u64::MAX)).cloned().collect::<Vec<_>>(),
+                    without_ballots(&all)
+                );
                 for slot in plain.base + 1..=plain.last() + 1 {
                     let known = plain.slots.get(&slot).map(|(entry, _)| entry);
                     assert_eq!(log.ballot_at(Slot(slot)), known.map(|entry| entry.ballot));
-                    assert_eq!(log.get(Slot(slot)).map(|entry| entry.slot), known.map(|entry| entry.slot));
+                    assert_eq!(
+                        log.get(Slot(slot)).map(|entry| entry.slot),
+                        known.map(|entry| entry.slot)
+                    );
                     let of_round = |(entry, _): &(Entry, u64)| entry.ballot == ballot(round);
-                    assert_eq!(log.accepted_to(Slot(slot), ballot(round)), plain.reach(slot, of_round));
-                    assert_eq!(log.durable_to(Slot(slot), written / 2), plain.reach(slot, |(_, at)| *at <= written / 2));
+                    assert_eq!(
+                        log.accepted_to(Slot(slot), ballot(round)),
+                        plain.reach(slot, of_round)
+                    );
+                    assert_eq!(
+                        log.durable_to(Slot(slot), written / 2),
+                        plain.reach(slot, |(_, at)| *at <= written / 2)
+                    );
                     let (to, bytes_max) = (Slot(slot + count), 3 * entry(1).size_bytes());
                     let end = plain.reach(slot, |_| true).min(to);
                     let run: Vec<Entry> = (slot..=end.0).map(entry).collect();
                     assert_eq!(log.run(Slot(slot), to, usize::MAX)[..], run[..]);
                     assert_eq!(log.run(Slot(slot), to, bytes_max)[..], run[..run.len().min(3)]);
-                    let between: Vec<Entry> = plain.slots.range(slot..=to.0).map(|(_, (entry, _))| entry.clone()).collect();
-                    assert_eq!(log.page(Slot(slot), to, bytes_max), between[..between.len().min(3)]);
+                    let between: Vec<Entry> = plain
+                        .slots
+                        .range(slot..=to.0)
+                        .map(|(_, (entry, _))| entry.clone())
+                        .collect();
+                    assert_eq!(
+                        log.page(Slot(slot), to, bytes_max),
+                        between[..between.len().min(3)]
+                    );
                     let sum = between.iter().map(Entry::size_bytes).sum::<usize>();
                     assert_eq!(log.size_bytes(Slot(slot), to), sum);
                 }

@@ -365,7 +365,8 @@ mod tests {
         fn the_log_behaves_like_a_list_of_entries(
             steps in prop::collection::vec((0..4_u8, 0..9_u64, 0..3_u64), 1..40),
         ) {
-            let (mut log, mut plain) = (Log::new(Slot(1), &SnapshotMeta::default()), Plain::default());
+            let (mut log, mut plain) =
+                (Log::new(Slot(1), &SnapshotMeta::default()), Plain::default());
             for (step, number, raise) in steps {
                 let last = plain.last();
                 match step {
@@ -383,13 +384,17 @@ mod tests {
                         assert_eq!(log.truncate_from(Slot(slot)), plain.entries.split_off(keep));
                     }
                     _ => {
-                        for gone in plain.entries.drain(..plain.entries.len().min(number as usize)) {
+                        for gone in plain.entries.drain(..plain.entries.len().min(number as usize))
+                        {
                             plain.base = (gone.slot.0, gone.ballot.round);
                             log.release_front();
                         }
                     }
                 }
-                assert_eq!((log.last(), log.cached_from()), (Slot(plain.last()), Slot(plain.base.0 + 1)));
+                assert_eq!(
+                    (log.last(), log.cached_from()),
+                    (Slot(plain.last()), Slot(plain.base.0 + 1))
+                );
                 assert_eq!(Some(log.last_ballot()), plain.ballot_at(plain.last()));
                 assert_eq!(log.bytes(), plain.entries.iter().map(Entry::size_bytes).sum::<usize>());
                 assert_eq!(log.front(), plain.entries.first());
@@ -398,7 +403,8 @@ mod tests {
                     let found = log.last_at_most(Slot(slot), Ballot::term(number));
                     assert_eq!(found, plain.last_at_most(slot, number), "slot {slot}");
                 }
-                let runs = plain.entries.iter().enumerate().map(|(place, entry)| (place, entry.slot));
+                let runs =
+                    plain.entries.iter().enumerate().map(|(place, entry)| (place, entry.slot));
                 for ((from, first), width) in runs.zip([1, 2, 7, 30].into_iter().cycle()) {
                     let to = plain.entries.len().min(from + width);
                     let upto = Slot(first.0 + width as u64 - 1);

@@ -9,7 +9,7 @@ use crate::ProposeError;
 pub enum ReconfigureError {
     /// This node does not lead the group, and nodes do not forward membership changes. The request
     /// had no effect.
-    #[error("this node does not lead the group{}", whom_to_ask(.leader))]
+    #[error("this node does not lead the group{}", leader_hint(.leader))]
     NotLeader {
         /// The leader's node, if known.
         leader: Option<NodeId>,
@@ -47,7 +47,7 @@ pub enum ReconfigureError {
 }
 
 /// Names the node that can handle the request, if the leader is known.
-fn whom_to_ask(leader: &Option<NodeId>) -> String {
+fn leader_hint(leader: &Option<NodeId>) -> String {
     leader.map_or_else(String::new, |leader| format!(": send the request to node {leader}"))
 }
 

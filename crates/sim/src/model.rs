@@ -128,8 +128,10 @@ impl Model {
                 if self.cells.get(key).map_or(0, |cell| cell.created) != *created {
                     answer.done = false;
                     answer.seen = self.read(*key, key + 1);
-                } else if matches!(then, Then::Hold { lease, .. } if !self.leases.contains_key(lease))
-                {
+                } else if matches!(
+                    then,
+                    Then::Hold { lease, .. } if !self.leases.contains_key(lease)
+                ) {
                     is_refused = true;
                 } else {
                     self.revision += 1;

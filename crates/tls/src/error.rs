@@ -31,7 +31,11 @@ pub enum TlsError {
         reason: String,
     },
     /// The private key belongs to another certificate.
-    #[error("the key in {} does not belong to the certificate in {}", .key.display(), .certificate.display())]
+    #[error(
+        "the key in {} does not belong to the certificate in {}",
+        .key.display(),
+        .certificate.display()
+    )]
     KeyMismatch {
         /// The file of the key.
         key: PathBuf,

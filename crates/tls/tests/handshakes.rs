@@ -113,7 +113,7 @@ async fn refusal(server: ServerSettings, client: ClientSettings) -> String {
 }
 
 #[tokio::test]
-async fn both_sides_prove_who_they_are() {
+async fn both_sides_prove_their_identity() {
     let office = Office::open();
     let (server, client) = (office.server(), office.client(&office.issue("alice")));
     assert_eq!(meet(server.clone(), client.clone()).await, Ok(Some("alice".to_owned())));
@@ -329,7 +329,7 @@ fn each_unusable_file_has_its_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_finish_the_handshake_is_given_up() {
+async fn an_unfinished_handshake_times_out() {
     let server = Server::new(Office::open().server(), &[]).unwrap();
     let (near, mut far) = tokio::io::duplex(1024);
     far.write_all(b"\x16\x03\x01\x02\x00\x01").await.unwrap();

@@ -99,9 +99,9 @@ pub struct Proposal {
     /// The participants that must carry out a commit before the log can remove it. Read-only
     /// participants are not included.
     ///
-    /// If the list is empty and the log has no part of its own, nobody has anything to write. Then
-    /// the log does not have to record the commit. But if the log has already recorded an abort, it
-    /// must report that abort.
+    /// If the list is empty and the log has no part of its own, no participant has anything to
+    /// write. Then the log does not have to record the commit. But if the log has already recorded
+    /// an abort, it must report that abort.
     pub listeners: Vec<Listener>,
     /// The decision, or the data from which the log itself makes the decision.
     pub verdict: Verdict,

@@ -45,7 +45,7 @@ auth:
   # The port for other members. If it uses a certificate, each member needs one.
   peer:
     secureTransport: false
-    # Connections are encrypted, but members do not prove who they are.
+    # Connections are encrypted, but members do not prove their identity.
     useAutoTLS: false
     existingSecret: ""
     certFilename: cert.pem

@@ -142,7 +142,8 @@ async fn locks(channel: &Channel) -> Result<Told> {
 
 async fn elections(channel: &Channel) -> Result<Told> {
     let mut elections = ElectionClient::new(channel.clone());
-    let nobody = || Some(LeaderKey { name: "e".into(), key: "e/7".into(), rev: 1, lease: 7 });
+    let unknown_leader =
+        || Some(LeaderKey { name: "e".into(), key: "e/7".into(), rev: 1, lease: 7 });
     let campaign = CampaignRequest { name: "e".into(), lease: 77, value: "v".into() };
     let no_field = "Unknown: \"leader\" field must be provided";
     Ok(vec![
@@ -153,11 +154,15 @@ async fn elections(channel: &Channel) -> Result<Told> {
         ),
         (told(elections.proclaim(ProclaimRequest::default()).await), no_field),
         (
-            told(elections.proclaim(ProclaimRequest { leader: nobody(), value: "v".into() }).await),
+            told(
+                elections
+                    .proclaim(ProclaimRequest { leader: unknown_leader(), value: "v".into() })
+                    .await,
+            ),
             "Unknown: election: not leader",
         ),
         (told(elections.resign(ResignRequest::default()).await), no_field),
-        (told(elections.resign(ResignRequest { leader: nobody() }).await), "accepted"),
+        (told(elections.resign(ResignRequest { leader: unknown_leader() }).await), "accepted"),
     ])
 }
 

@@ -42,7 +42,7 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     let (members, engine) = (trial.members(), [trial.engine.flag()]);
     let lost = (leader + 1) % 3;
     let (name, url) = (format!("n{}", lost + 1), Trial::peer_url(trial.ports()[lost]));
-    let (renamed, nobody) = (members.replace(&name, "n9"), "http://127.0.0.1:9");
+    let (renamed, unknown_url) = (members.replace(&name, "n9"), "http://127.0.0.1:9");
     let refusals = [
         (
             name.as_str(),
@@ -58,9 +58,11 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
         ),
         (
             "n9",
-            nobody,
-            format!("{members},n9={nobody}"),
-            format!("cannot join: the running cluster has no member with the peer URLs {nobody}"),
+            unknown_url,
+            format!("{members},n9={unknown_url}"),
+            format!(
+                "cannot join: the running cluster has no member with the peer URLs {unknown_url}"
+            ),
         ),
     ];
     std::thread::scope(|scope| {

@@ -88,7 +88,7 @@ async fn a_waiting_call_keeps_its_places_in_all_queues() -> Result<()> {
     let both = [b.clone(), a.clone(), b.clone()];
     let second = tokio::spawn(async move { lock_all(&both).await });
     until_keys(&stores[0], "m/a/", 2).await?;
-    // Nobody holds `b`, but `try_lock` fails, because the waiting call is first in the queue of
+    // No client holds `b`, but `try_lock` fails, because the waiting call is first in the queue of
     // `b`.
     ensure!(b.try_lock().await?.is_none());
     let third = tokio::spawn(async move { b.lock().await });

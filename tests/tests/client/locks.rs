@@ -36,7 +36,7 @@ async fn clients_get_the_lock_in_order_with_increasing_tokens() -> Result<()> {
         waiting.push(tokio::spawn(async move {
             let guard = mutex.lock().await?;
             ensure!(holders.fetch_add(1, Ordering::SeqCst) == 0, "two clients hold the lock");
-            order.lock().expect("nobody panicked").push((number, guard.token()));
+            order.lock().expect("no task panicked").push((number, guard.token()));
             sleep(Duration::from_millis(10)).await;
             holders.fetch_sub(1, Ordering::SeqCst);
             Ok(guard.unlock().await?)
@@ -48,7 +48,7 @@ async fn clients_get_the_lock_in_order_with_increasing_tokens() -> Result<()> {
     for done in timeout(PATIENCE, try_join_all(waiting)).await?? {
         done?;
     }
-    let order = order.lock().expect("nobody panicked").clone();
+    let order = order.lock().expect("no task panicked").clone();
     assert_eq!(
         order.iter().map(|(number, _)| *number).collect::<Vec<_>>(),
         [0, 1, 2, 3, 4, 5, 6, 7]

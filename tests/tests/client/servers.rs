@@ -60,7 +60,7 @@ impl Servers {
         let is_conclave = program.file_stem().is_some_and(|name| name != "etcd");
         // If there is only one server, let the operating system choose its peer port (port 0). This
         // also makes the start faster: a server that creates a cluster alone usually waits a while
-        // for connections from other members. But with port 0, nobody can know the port, so the
+        // for connections from other members. But with port 0, no member can know the port, so the
         // server skips the wait.
         let scheme = if certificates.is_some() { "https" } else { "http" };
         let alone = format!("--listen-peer-urls={scheme}://127.0.0.1:0");

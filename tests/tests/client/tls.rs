@@ -154,7 +154,7 @@ async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
     }
     let connected = dialed.join_all().await.iter().filter(|dialed| dialed.is_ok()).count();
     println!("{connected} connections in {:?}", began.elapsed());
-    ensure!(connected > 0, "nobody could connect");
+    ensure!(connected > 0, "no client could connect");
     client.put("k", "w").await?;
     ensure!(servers.count_logged("lost leader")? == before, "the leader changed");
     Ok(())

@@ -250,7 +250,7 @@ async fn money_moves_between_stores_while_their_nodes_fail() -> Result<()> {
         bank.progress(&format!("transfers after the return of the {victim}")).await?;
     }
     let (transfers, audits) = bank.close().await?;
-    ensure!(audits > 0, "nobody has read all accounts");
+    ensure!(audits > 0, "no client has read all accounts");
     nothing_is_prepared(&trial).await?;
     println!("{transfers} transfers and {audits} audits");
     trial.cluster.check_alive()

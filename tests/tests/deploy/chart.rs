@@ -25,14 +25,25 @@ fn cases() -> Vec<Json> {
         json!({ "auth": { "client": secret, "peer": secret, "rbac": user } }),
         json!({ "auth": { "client": automatic, "peer": automatic, "rbac": user } }),
         json!({
-            "auth": { "client": encrypted, "peer": encrypted, "rbac": { "create": true, "existingSecret": "root" } },
+            "auth": {
+                "client": encrypted,
+                "peer": encrypted,
+                "rbac": { "create": true, "existingSecret": "root" }
+            },
             "certManager": { "enabled": true, "issuerRef": { "name": "ca" } },
         }),
         json!({
             "auth": {
-                "client": { "secureTransport": true, "existingSecret": "c", "enableAuthentication": true },
+                "client": {
+                    "secureTransport": true,
+                    "existingSecret": "c",
+                    "enableAuthentication": true
+                },
                 "rbac": user,
-                "token": { "type": "jwt", "privateKey": { "existingSecret": "jwt", "filename": "rsa-pkcs8.key" } },
+                "token": {
+                    "type": "jwt",
+                    "privateKey": { "existingSecret": "jwt", "filename": "rsa-pkcs8.key" }
+                },
             },
         }),
         json!({
@@ -57,7 +68,8 @@ fn cases() -> Vec<Json> {
         }),
         json!({
             "service": {
-                "type": "LoadBalancer", "nodePorts": { "client": 32379 }, "annotations": { "a": "b" },
+                "type": "LoadBalancer", "nodePorts": { "client": 32379 },
+                "annotations": { "a": "b" },
                 "loadBalancerSourceRanges": ["10.0.0.0/8"],
             },
             "networkPolicy": { "allowExternal": false, "extraIngress": [{ "from": [] }] },

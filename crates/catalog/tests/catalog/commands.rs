@@ -82,7 +82,7 @@ fn a_replica_keeps_its_id_until_its_node_has_destroyed_it() {
 }
 
 #[test]
-fn nobody_waits_for_a_replica_in_a_lost_directory() {
+fn a_move_does_not_wait_for_a_replica_in_a_lost_directory() {
     let mut copy = Catalog::with_nodes(4);
     let store = copy.store(create("a", on([1, 2, 3])));
     let (group, version) = (store.group, store.version);

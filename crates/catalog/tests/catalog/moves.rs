@@ -324,7 +324,7 @@ fn replicas_stay_on_a_lost_node_if_no_other_node_can_have_them() {
 }
 
 #[test]
-fn a_store_without_data_gets_no_replicas_that_nobody_could_fill() {
+fn a_store_without_data_gets_no_replicas_that_no_node_could_fill() {
     let mut catalog = Catalog::with_nodes(6);
     catalog.store(create("a", on([1, 2, 3])));
     for id in [1, 2] {

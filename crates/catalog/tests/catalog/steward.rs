@@ -203,8 +203,8 @@ fn a_change_needs_a_majority_of_active_voters_afterwards() {
     assert!(next_step(&store, &status(&config, without(2))).is_some());
     let only_learner = |node| (node == 4).then_some(5_000);
     assert!(next_step(&store, &status(&config, only_learner)).is_some(), "two of three answer");
-    let nobody = |_| None;
-    assert_eq!(next_step(&store, &status(&config, nobody)), None);
+    let all_silent = |_| None;
+    assert_eq!(next_step(&store, &status(&config, all_silent)), None);
 }
 
 #[test]

@@ -151,7 +151,10 @@ mod tests {
         #[test]
         fn a_held_lease_has_not_expired_at_the_server(
             rate_percent in 95_u64..=105,
-            rounds in prop::collection::vec((0_u64..3_000, 0_u64..2_000, 0_u64..2_000, any::<bool>()), 1..30),
+            rounds in prop::collection::vec(
+                (0_u64..3_000, 0_u64..2_000, 0_u64..2_000, any::<bool>()),
+                1..30
+            ),
         ) {
             // The server's TTL, converted to milliseconds of the local clock.
             let span = TTL.as_millis() as u64 * 100 / rate_percent;
@@ -164,7 +167,13 @@ mod tests {
                 let sent = now + pause;
                 prop_assert!(tenure.loss(at(sent)).is_some() || sent < expires);
                 let arrives = sent + there;
-                let ttl = if arrives < expires { expires = arrives + span; TTL } else { expires = 0; Duration::ZERO };
+                let ttl = if arrives < expires {
+                    expires = arrives + span;
+                    TTL
+                } else {
+                    expires = 0;
+                    Duration::ZERO
+                };
                 now = arrives + back;
                 if answered {
                     tenure.renewed(at(sent), ttl, at(now));

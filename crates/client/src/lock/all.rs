@@ -223,7 +223,7 @@ impl Locks {
         for (at, place) in self.places.iter().enumerate() {
             let (entry, key) = (&place.entry, place.key(leases));
             let condition = match unchanged {
-                Some(queues) => entry.nobody_came(queues[at].revision),
+                Some(queues) => entry.no_new_entry(queues[at].revision),
                 // This condition makes the transaction safe to repeat: a repetition does not put
                 // the keys again.
                 None => Compare::absent(key.clone()),

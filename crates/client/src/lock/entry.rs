@@ -115,10 +115,10 @@ impl Entry {
         let key = want.key(&self.prefix, lease.id());
         let put = Put::new(key.clone(), want.value()).with_lease(lease.id());
         for _ in 0..TRIES_MAX {
-            let nobody_came = self.nobody_came(queue.revision);
+            let no_new_entry = self.no_new_entry(queue.revision);
             let was_put;
-            (was_put, queue) = self.enter(&lease, want, nobody_came, put.clone()).await?;
-            // The condition `nobody_came` may have failed because this client's own key already
+            (was_put, queue) = self.enter(&lease, want, no_new_entry, put.clone()).await?;
+            // The condition `no_new_entry` may have failed because this client's own key already
             // exists. This happens if an earlier attempt put the key, but its answer was lost.
             match queue.place(want, &key)? {
                 OwnerState::Holds(token) => {
@@ -171,7 +171,7 @@ impl Entry {
 
     /// The condition that no client has entered the queue since this revision. Clients that have
     /// left the queue do not matter.
-    pub(super) fn nobody_came(&self, since: Revision) -> Compare {
+    pub(super) fn no_new_entry(&self, since: Revision) -> Compare {
         Compare::mod_revision(Keys::prefix(self.prefix.clone()), Is::Less, since.next())
     }
 
@@ -200,7 +200,9 @@ impl Entry {
         };
         tokio::select! {
             outcome = asking => match outcome {
-                Err(error) if error.is(EtcdError::LeaseNotFound) => Err(LockError::Lost(Loss::Gone)),
+                Err(error) if error.is(EtcdError::LeaseNotFound) => {
+                    Err(LockError::Lost(Loss::Gone))
+                }
                 outcome => Ok(outcome?),
             },
             loss = lease.lost() => Err(LockError::Lost(loss)),

@@ -366,12 +366,18 @@ mod tests {
                     Act::Go(_) => {}
                 }
                 let kvs = present.iter().map(|(_, kv)| kv.clone()).collect();
-                let queue = Queue::new(Found { revision: Revision(now), kvs, more: false, count: 0 }, PREFIX);
+                let queue = Queue::new(
+                    Found { revision: Revision(now), kvs, more: false, count: 0 },
+                    PREFIX,
+                );
                 for (want, kv) in &present {
                     let place = queue.place(*want, &kv.key).unwrap();
                     let holds = matches!(place, OwnerState::Holds(_));
                     prop_assert!(holds || !held.contains(&kv.key), "a holder lost the lock");
-                    prop_assert!(!holds || held.contains(&kv.key) || woken.contains(&kv.key), "a waiter could hold the lock but was not woken");
+                    prop_assert!(
+                        !holds || held.contains(&kv.key) || woken.contains(&kv.key),
+                        "a waiter could hold the lock but was not woken"
+                    );
                     if woken.contains(&kv.key) {
                         match place {
                             OwnerState::Holds(token) => {
@@ -383,7 +389,11 @@ mod tests {
                         }
                     }
                 }
-                let holders: Vec<Want> = present.iter().filter(|(_, kv)| held.contains(&kv.key)).map(|(want, _)| *want).collect();
+                let holders: Vec<Want> = present
+                    .iter()
+                    .filter(|(_, kv)| held.contains(&kv.key))
+                    .map(|(want, _)| *want)
+                    .collect();
                 prop_assert!(!holders.is_empty() || present.is_empty(), "no owner holds the lock");
                 match holders[..] {
                     [] | [_] => {}

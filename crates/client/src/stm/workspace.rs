@@ -296,7 +296,11 @@ mod tests {
             let mut workspace = Workspace::default();
             for &key in &reads {
                 let (modified, value) = store.at(snapshot, key);
-                let found = value.map(|value| KeyValue { value: vec![value].into(), mod_revision: Revision(modified), ..kv("", 1) });
+                let found = value.map(|value| KeyValue {
+                    value: vec![value].into(),
+                    mod_revision: Revision(modified),
+                    ..kv("", 1)
+                });
                 workspace.note(vec![key].into(), found, Revision(snapshot));
             }
             for (&key, value) in &writes {
@@ -305,7 +309,8 @@ mod tests {
             for (key, value) in between {
                 store.write(&BTreeMap::from([(key, value)]));
             }
-            let isolation = if serializable { Isolation::Serializable } else { Isolation::Snapshot };
+            let isolation =
+                if serializable { Isolation::Serializable } else { Isolation::Snapshot };
             let commits = store.holds(&judged(&workspace.commit(isolation)));
             let unchanged = |key: &u8| store.at(snapshot, *key) == store.at(store.last(), *key);
             if serializable {
@@ -314,7 +319,10 @@ mod tests {
                 for key in writes.keys() {
                     let (modified, _) = store.at(store.last(), *key);
                     prop_assert!(modified <= snapshot, "{key} was put since");
-                    prop_assert!(!reads.contains(key) || unchanged(key), "an update of {key} would be lost");
+                    prop_assert!(
+                        !reads.contains(key) || unchanged(key),
+                        "an update of {key} would be lost"
+                    );
                 }
             }
         }

@@ -277,8 +277,11 @@ mod tests {
             sizes in prop::collection::vec(1_usize..4, 1..12),
             cuts in prop::collection::vec((any::<bool>(), any::<bool>(), 1_usize..4), 0..60),
         ) {
-            let history: Vec<(i64, usize)> = sizes.iter().enumerate()
-                .flat_map(|(at, size)| (0..*size).map(move |number| (at as i64 + 2, number))).collect();
+            let history: Vec<(i64, usize)> = sizes
+                .iter()
+                .enumerate()
+                .flat_map(|(at, size)| (0..*size).map(move |number| (at as i64 + 2, number)))
+                .collect();
             let top = sizes.len() as i64 + 1;
             let mut resume = Resume::new(Some(Revision(2)));
             let (mut seen, mut batches) = (Vec::new(), Vec::new());
@@ -286,7 +289,8 @@ mod tests {
             'streams: loop {
                 let from = resume.open();
                 resume.take(created(top));
-                let mut rest: Vec<_> = history.iter().copied().filter(|(revision, _)| *revision >= from).collect();
+                let mut rest: Vec<_> =
+                    history.iter().copied().filter(|(revision, _)| *revision >= from).collect();
                 while !rest.is_empty() {
                     let (cut, fragment, count) = cuts.next().unwrap_or((false, false, usize::MAX));
                     if cut {
@@ -298,16 +302,27 @@ mod tests {
                         count += 1;
                     }
                     let sent: Vec<_> = rest.drain(..count).collect();
-                    let splits = rest.first().is_some_and(|(revision, _)| *revision == sent[sent.len() - 1].0);
+                    let splits = rest
+                        .first()
+                        .is_some_and(|(revision, _)| *revision == sent[sent.len() - 1].0);
                     if let Step::Batch(batch) = resume.take(events(top, &sent, splits)) {
                         let of = |event: &Event| (event.kv.mod_revision.0, event.kv.key.clone());
-                        batches.push(batch.events.iter().map(|event| event.kv.mod_revision.0).collect::<Vec<_>>());
+                        batches.push(
+                            batch
+                                .events
+                                .iter()
+                                .map(|event| event.kv.mod_revision.0)
+                                .collect::<Vec<_>>(),
+                        );
                         seen.extend(batch.events.iter().map(of));
                     }
                 }
                 break;
             }
-            let all: Vec<_> = history.iter().map(|(revision, number)| (*revision, number.to_string().into())).collect();
+            let all: Vec<_> = history
+                .iter()
+                .map(|(revision, number)| (*revision, number.to_string().into()))
+                .collect();
             prop_assert_eq!(seen, all);
             for pair in batches.windows(2) {
                 prop_assert!(pair[0].last() < pair[1].first());

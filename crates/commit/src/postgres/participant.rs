@@ -242,7 +242,11 @@ impl Shared {
                     (Status::Committed, _)
                     | (Status::Aborted | Status::Forgotten | Status::Lost, false) => {}
                     (Status::Aborted | Status::Lost, true) => {
-                        tracing::error!(%gid, ?status, "a transaction must be committed, but another client has rolled it back");
+                        tracing::error!(
+                            %gid,
+                            ?status,
+                            "a transaction must be committed, but another client has rolled it back"
+                        );
                         return Err(ParticipantError::NotPrepared);
                     }
                     (Status::Prepared | Status::InProgress | Status::Forgotten, _) => {

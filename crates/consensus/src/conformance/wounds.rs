@@ -233,7 +233,7 @@ pub fn a_sole_voter_with_a_hanging_disk_still_serves_reads(engine: Engine) {
     cluster.stalled.insert(replica(1));
     cluster.propose(replica(1), 1).unwrap();
     cluster.run(ELECTION * 3);
-    assert_eq!(cluster.serving(), Some(replica(1)), "nobody else could lead");
+    assert_eq!(cluster.serving(), Some(replica(1)), "no other replica could lead");
     let read = cluster.read(replica(1), ReadMode::Quorum);
     cluster.run_until_idle();
     assert!(cluster.answered[&read].is_some());

@@ -37,7 +37,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    /// The effect that reports the outcome. `None` for an automatic transfer, which nobody
+    /// The effect that reports the outcome. `None` for an automatic transfer, which no caller
     /// requested.
     fn report(self, outcome: Outcome) -> Option<Effect> {
         (!self.id.is_none()).then_some(Effect::Lost { id: self.id, outcome })

@@ -69,19 +69,25 @@ macro_rules! stories {
         $(
             #[test]
             fn $name() {
-                let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/", stringify!($name), ".txt");
+                let path =
+                    concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/", stringify!($name), ".txt");
                 let story = std::fs::read_to_string(path).unwrap();
                 assert!(story.starts_with("# "), "a story begins with a description");
-                let played = $crate::story::play($engine, &story).unwrap_or_else(|error| panic!("{error}"));
+                let played = $crate::story::play($engine, &story)
+                    .unwrap_or_else(|error| panic!("{error}"));
                 expect_test::expect_file![path].assert_eq(&played);
             }
         )*
 
         #[test]
         fn every_story_has_a_test() {
-            let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata")).unwrap();
+            let files =
+                std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata")).unwrap();
             for name in files.map(|file| file.unwrap().file_name().into_string().unwrap()) {
-                assert!([$(concat!(stringify!($name), ".txt")),*].contains(&name.as_str()), "{name}");
+                assert!(
+                    [$(concat!(stringify!($name), ".txt")),*].contains(&name.as_str()),
+                    "{name}"
+                );
             }
         }
     };

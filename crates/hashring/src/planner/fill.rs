@@ -196,7 +196,8 @@ pub(super) fn vacant(problem: &mut Problem) {
             problem.put(cell, node);
             pressing.placed(problem, node);
             let of_zone = NodeOrZone::Zone(problem.zone[node]);
-            if let Some((_, count)) = demands.iter_mut().find(|(who, _)| *who == of_zone) {
+            if let Some((_, count)) = demands.iter_mut().find(|(demander, _)| *demander == of_zone)
+            {
                 *count = (*count - 1).max(0);
             }
             if problem.load[node] == problem.aim[node] {

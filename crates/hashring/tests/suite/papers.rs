@@ -70,7 +70,10 @@ proptest! {
     /// Thaler and Ravishankar: minimal disruption. When the first node of a key leaves, the second
     /// node gets the key.
     #[test]
-    fn rendezvous_gives_keys_of_a_removed_node_to_the_second_best(nodes in weighted(), gone in any::<prop::sample::Index>()) {
+    fn rendezvous_gives_keys_of_a_removed_node_to_the_second_best(
+        nodes in weighted(),
+        gone in any::<prop::sample::Index>(),
+    ) {
         let node = nodes[gone.index(nodes.len())];
         let full = Rendezvous::new(&nodes).unwrap();
         let mut less = full.clone();
@@ -93,7 +96,10 @@ proptest! {
     /// The skeleton of Yao and Ravishankar, with weights: when the tree is built, the share of each
     /// node matches its weight. If a node later leaves or joins, only the keys of this node move.
     #[test]
-    fn skeleton_matches_weights_and_moves_only_keys_of_the_changed_node(nodes in weighted(), gone in any::<prop::sample::Index>()) {
+    fn skeleton_matches_weights_and_moves_only_keys_of_the_changed_node(
+        nodes in weighted(),
+        gone in any::<prop::sample::Index>(),
+    ) {
         let full = Skeleton::new(&nodes).unwrap();
         by_weight(&nodes, &full);
         let node = nodes[gone.index(nodes.len())];
@@ -124,7 +130,12 @@ proptest! {
         let all = 50_000;
         let moved = keys(all).filter(|key| after.node(*key) == NodeId(count + 1)).count() as f64;
         let expected = all as f64 / (count + 1) as f64;
-        prop_assert!((moved - expected).abs() <= 5.0 * expected.sqrt() + 1.0, "{} for {}", moved, expected);
+        prop_assert!(
+            (moved - expected).abs() <= 5.0 * expected.sqrt() + 1.0,
+            "{} for {}",
+            moved,
+            expected
+        );
     }
 
     /// Eisenbud et al.: all nodes have nearly the same number of entries in the lookup table.
@@ -144,7 +155,8 @@ proptest! {
         let total: f64 = nodes.iter().map(|node| f64::from(node.weight.thousandths())).sum();
         let all = maglev.entries().len() as f64;
         for (index, node) in nodes.iter().enumerate() {
-            let own = maglev.entries().iter().filter(|entry| usize::from(**entry) == index).count() as f64;
+            let own = maglev.entries().iter().filter(|entry| usize::from(**entry) == index).count()
+                as f64;
             let share = all * f64::from(node.weight.thousandths()) / total;
             prop_assert!((own - share).abs() <= 0.01 * share + 2.0, "{} of {}", own, share);
         }
@@ -155,7 +167,8 @@ proptest! {
     #[test]
     fn anchor_supports_arbitrary_removals(seed in any::<u64>(), count in 2..60_u64) {
         let mut rng = Rng(seed);
-        let mut anchor = Anchor::with_capacity(&Node::numbered(count), count as usize + 10).unwrap();
+        let mut anchor =
+            Anchor::with_capacity(&Node::numbered(count), count as usize + 10).unwrap();
         let mut here: Vec<u64> = (1..=count).collect();
         let mut history = Vec::new();
         for _ in 0..rng.below(count) {
@@ -181,7 +194,11 @@ proptest! {
     /// Mirrokni, Thorup and Zadimoghaddam: no load exceeds ⌈(1 + ε) · share⌉, no matter which keys
     /// the nodes take and release.
     #[test]
-    fn loads_stay_within_their_bounds(nodes in weighted(), seed in any::<u64>(), excess in 1..1_000_u32) {
+    fn loads_stay_within_their_bounds(
+        nodes in weighted(),
+        seed in any::<u64>(),
+        excess in 1..1_000_u32,
+    ) {
         let mut rng = Rng(seed);
         let mut ring = BoundedRing::new(&nodes, Excess::thousandths(excess).unwrap()).unwrap();
         let mut held = Vec::new();

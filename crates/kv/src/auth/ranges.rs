@@ -112,7 +112,10 @@ mod tests {
         })]
 
         #[test]
-        fn a_set_contains_what_its_intervals_do(parts in vec(interval(), 0..6), asked in interval()) {
+        fn a_set_contains_what_its_intervals_do(
+            parts in vec(interval(), 0..6),
+            asked in interval(),
+        ) {
             let ranges: Ranges = parts.iter().cloned().collect();
             let is_granted = |key: &[u8]| parts.iter().any(|part| has(part, key));
             for key in KEYS {

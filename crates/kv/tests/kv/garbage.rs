@@ -181,7 +181,11 @@ fn a_snapshot_with_an_invalid_header_is_refused() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn all_replicas_answer_random_bytes_alike(commands in vec(vec(any::<u8>(), 0..60), 1..20)) {
@@ -189,7 +193,11 @@ proptest! {
         for (at, bytes) in commands.into_iter().enumerate() {
             // Make every second input start like a valid command. With completely random bytes,
             // almost every input would already be rejected because of its first bytes.
-            let bytes: Bytes = if at % 2 == 0 { bytes.into() } else { [&[0x12, bytes.len() as u8][..], &bytes].concat().into() };
+            let bytes: Bytes = if at % 2 == 0 {
+                bytes.into()
+            } else {
+                [&[0x12, bytes.len() as u8][..], &bytes].concat().into()
+            };
             let replies = (one.command(bytes.clone()), two.command(bytes));
             assert_eq!(format!("{:?}", replies.0), format!("{:?}", replies.1));
             two.checkpoint();

@@ -201,7 +201,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => prop_oneof![3 => 0..20_u64, 1 => 200..700_u64].prop_map(Step::Pass),
-        4 => (1..5_i64, prop_oneof![2..30_i64, 400..2000_i64]).prop_map(|(id, ttl)| Step::Grant(id, ttl)),
+        4 => (1..5_i64, prop_oneof![2..30_i64, 400..2000_i64])
+            .prop_map(|(id, ttl)| Step::Grant(id, ttl)),
         6 => (1..5_i64).prop_map(Step::Renew),
         5 => (0..4_u8).prop_map(Step::Expire),
         2 => Just(Step::Decide),

@@ -72,7 +72,13 @@ fn age() -> impl Strategy<Value = i64> {
 }
 
 prop_compose! {
-    pub(crate) fn put()(key in key(), value in value(), prev_kv in any::<bool>(), ignore in 0..12_u8, lease in -8..5_i64) -> PutRequest {
+    pub(crate) fn put()(
+        key in key(),
+        value in value(),
+        prev_kv in any::<bool>(),
+        ignore in 0..12_u8,
+        lease in -8..5_i64,
+    ) -> PutRequest {
         PutRequest {
             key,
             value: if ignore == 0 { Bytes::new() } else { value },
@@ -85,15 +91,25 @@ prop_compose! {
 }
 
 prop_compose! {
-    pub(crate) fn delete()(key in key(), range_end in range_end(), prev_kv in any::<bool>()) -> DeleteRangeRequest {
+    pub(crate) fn delete()(
+        key in key(),
+        range_end in range_end(),
+        prev_kv in any::<bool>(),
+    ) -> DeleteRangeRequest {
         DeleteRangeRequest { key, range_end, prev_kv }
     }
 }
 
 prop_compose! {
     pub(crate) fn range()(
-        key in key(), range_end in range_end(), limit in 0..4_i64, revision in age(), sort_order in 0..3_i32, sort_target in 0..5_i32,
-        flags in 0..8_u8, bounds in prop::option::weighted(0.3, [0..15_i64, 0..40_i64, 0..15_i64, 0..40_i64]),
+        key in key(),
+        range_end in range_end(),
+        limit in 0..4_i64,
+        revision in age(),
+        sort_order in 0..3_i32,
+        sort_target in 0..5_i32,
+        flags in 0..8_u8,
+        bounds in prop::option::weighted(0.3, [0..15_i64, 0..40_i64, 0..15_i64, 0..40_i64]),
     ) -> RangeRequest {
         let bounds = bounds.unwrap_or_default();
         RangeRequest {
@@ -110,7 +126,14 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn compare()(key in key(), range_end in range_end(), result in 0..4_i32, target in 0..5_i32, number in 0..30_i64, value in value()) -> Compare {
+    fn compare()(
+        key in key(),
+        range_end in range_end(),
+        result in 0..4_i32,
+        target in 0..5_i32,
+        number in 0..30_i64,
+        value in value(),
+    ) -> Compare {
         let given = match target {
             0 => TargetUnion::Version(number / 8),
             1 => TargetUnion::CreateRevision(number),
@@ -356,7 +379,10 @@ proptest! {
     })]
 
     #[test]
-    fn the_store_gives_the_same_answers_as_a_simple_model(steps in vec(step(), 1..120), cache in prop::sample::select(vec![0, 150, 1 << 20])) {
+    fn the_store_gives_the_same_answers_as_a_simple_model(
+        steps in vec(step(), 1..120),
+        cache in prop::sample::select(vec![0, 150, 1 << 20]),
+    ) {
         run(steps, cache);
     }
 }

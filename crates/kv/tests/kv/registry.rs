@@ -152,9 +152,13 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn all_replicas_answer_invalid_registrations_alike(bytes in vec(any::<u8>(), 0..40), field in 6..8_u32) {
+    fn all_replicas_answer_invalid_registrations_alike(
+        bytes in vec(any::<u8>(), 0..40),
+        field in 6..8_u32,
+    ) {
         let (mut one, mut two) = (Replica::new(), Replica::new());
-        let garbage: Bytes = [&[(field << 3 | 2) as u8, bytes.len() as u8][..], &bytes].concat().into();
+        let garbage: Bytes =
+            [&[(field << 3 | 2) as u8, bytes.len() as u8][..], &bytes].concat().into();
         let replies = (one.command(garbage.clone()), two.command(garbage));
         assert_eq!(format!("{:?}", replies.0), format!("{:?}", replies.1));
         two.checkpoint();

@@ -243,13 +243,19 @@ fn any_command() -> impl Strategy<Value = Bytes> {
         3 => (key(), value()).prop_map(|(key, value)| put_command(key, value)),
         2 => (key(), value()).prop_map(|(key, value)| read_and_write(key, value)),
         1 => key().prop_map(|key| {
-            command::put(Revision::Next, &PutRequest { ignore_value: true, prev_kv: true, ..put(key, "") })
+            command::put(
+                Revision::Next,
+                &PutRequest { ignore_value: true, prev_kv: true, ..put(key, "") }
+            )
         }),
         2 => key().prop_map(|key| {
-            let request = DeleteRangeRequest { key: key.into(), range_end: "c".into(), prev_kv: true };
+            let request =
+                DeleteRangeRequest { key: key.into(), range_end: "c".into(), prev_kv: true };
             command::delete_range(Revision::Next, &request)
         }),
-        1 => (0..20_i64).prop_map(|revision| command::compaction(&CompactionRequest { revision, physical: false })),
+        1 => (0..20_i64).prop_map(|revision| {
+            command::compaction(&CompactionRequest { revision, physical: false })
+        }),
     ]
 }
 

@@ -305,7 +305,8 @@ proptest! {
         small in (1..600_usize, 1..600_usize, 1..300_usize, 1..900_usize),
     ) {
         let (queue_bytes_max, response_bytes_max, fragment_bytes_max, page_bytes) = small;
-        let options = Options { queue_bytes_max, response_bytes_max, fragment_bytes_max, page_bytes };
+        let options =
+            Options { queue_bytes_max, response_bytes_max, fragment_bytes_max, page_bytes };
         let mut world = World::new(options);
         for step in steps {
             let told = format!("{step:?}");

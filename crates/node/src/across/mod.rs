@@ -54,7 +54,7 @@ pub(crate) trait Route: Send + Sync {
     /// reaches the store even if the store is deleted.
     ///
     /// # Errors
-    /// `NotFound` means that the command had no effect. The cause depends on who sends the command:
+    /// `NotFound` means that the command had no effect. The cause depends on the command's sender:
     ///
     /// - For a user's command, the store is deleted. Its data may still exist.
     /// - For a member's command, the store is deleted and its data is removed.

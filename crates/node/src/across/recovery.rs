@@ -255,7 +255,12 @@ impl Across {
     /// anchor is the store whose log records the decision.
     async fn resolve(&self, store: u64, txn: TxnId) -> Result<(), AnyError> {
         let decision = self.anchors.store(txn.epoch.log().into()).resolve(txn).await?;
-        tracing::info!(%txn, store, outcome = ?decision.outcome, "a store learns the outcome of a transaction whose coordinator does not answer");
+        tracing::info!(
+            %txn,
+            store,
+            outcome = ?decision.outcome,
+            "a store learns the outcome of a transaction whose coordinator does not answer"
+        );
         self.anchors.store(store).finish(txn, decision.outcome, Bytes::new()).await?;
         self.metrics.resolved.increment();
         Ok(())
@@ -269,7 +274,12 @@ impl Across {
             async move {
                 match store.finish(txn, outcome, listener.receipt).await {
                     Err(ParticipantError::NotPrepared) => {
-                        tracing::error!(%txn, store = store.id, "a store did not carry out a transaction, because it has lost its part: repair its data by hand");
+                        tracing::error!(
+                            %txn,
+                            store = store.id,
+                            "a store did not carry out a transaction, because it has lost its \
+                             part: repair its data by hand"
+                        );
                         Ok(())
                     }
                     outcome => outcome,

@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(found(&[]), "CN=alice");
         assert_eq!(found(&[("token", "")]), "");
         assert_eq!(found(&[("grpcgateway-accept", "*/*")]), "Anonymous");
-        let nobody = Credentials::read(&HeaderMap::new(), &Extensions::new());
-        assert!(matches!(nobody, Credentials::Anonymous));
+        let without_headers = Credentials::read(&HeaderMap::new(), &Extensions::new());
+        assert!(matches!(without_headers, Credentials::Anonymous));
     }
 }

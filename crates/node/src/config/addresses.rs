@@ -190,7 +190,11 @@ pub(crate) async fn resolve_to_same(
         if Instant::now() + RETRY_INTERVAL >= until {
             return Err(why);
         }
-        tracing::warn!(host = why.0, error = %why.1, "a host name does not resolve yet; the node tries again");
+        tracing::warn!(
+            host = why.0,
+            error = %why.1,
+            "a host name does not resolve yet; the node tries again"
+        );
         sleep(RETRY_INTERVAL).await;
     }
 }

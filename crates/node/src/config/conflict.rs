@@ -47,7 +47,9 @@ pub(crate) enum Conflict {
     /// The directory for back-ups is inside the data directory. So the back-ups could be lost
     /// together with the data.
     #[error(
-        "--backup-dir {} is inside the data directory: choose a directory outside it, if possible on another disk", .0.display()
+        "--backup-dir {} is inside the data directory: choose a directory outside it, if possible \
+         on another disk",
+        .0.display()
     )]
     BackupInDataDir(PathBuf),
     /// A host name does not resolve, so the node cannot compare this member's addresses in

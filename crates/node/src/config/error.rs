@@ -47,7 +47,10 @@ impl fmt::Display for Source {
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// A flag that neither etcd nor conclave knows.
-    #[error("unknown flag --{name}{}; see conclave --help", .nearest.map(|known| format!(" (did you mean --{known}?)")).unwrap_or_default())]
+    #[error(
+        "unknown flag --{name}{}; see conclave --help",
+        .nearest.map(|known| format!(" (did you mean --{known}?)")).unwrap_or_default()
+    )]
     UnknownFlag {
         /// The given name, without dashes.
         name: String,

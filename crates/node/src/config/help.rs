@@ -33,7 +33,8 @@ pub fn version() -> String {
 #[must_use]
 pub fn help() -> String {
     let mut text = format!(
-        "conclave {CONCLAVE_VERSION}: a strongly consistent key-value server with the API of etcd {API_VERSION}.
+        "conclave {CONCLAVE_VERSION}: a strongly consistent key-value server with the API of etcd \
+         {API_VERSION}.
 
 Usage:
 
@@ -49,8 +50,10 @@ Usage:
   conclave -h | --help
     Show this help.
 
-Write flags as --flag=value or --flag value. Environment variables set them too: CONCLAVE_DATA_DIR or ETCD_DATA_DIR
-sets --data-dir. A flag overrides both variables, and CONCLAVE_DATA_DIR overrides ETCD_DATA_DIR. Spaces around a value
+Write flags as --flag=value or --flag value. Environment variables set them too: CONCLAVE_DATA_DIR \
+or ETCD_DATA_DIR
+sets --data-dir. A flag overrides both variables, and CONCLAVE_DATA_DIR overrides ETCD_DATA_DIR. \
+Spaces around a value
 are ignored.
 
 The list shows each flag with its default.

@@ -491,7 +491,7 @@ pub static FLAGS: &[Flag] = &[
         Bool,
         "false",
         "Make a certificate for https peer URLs at each start if --peer-cert-file is not set. \
-         Members then encrypt their connections, but do not prove who they are.",
+         Members then encrypt their connections, but do not prove their identity.",
     ),
     served(
         "self-signed-cert-validity",

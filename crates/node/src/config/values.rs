@@ -7,7 +7,12 @@ use std::time::Duration;
 /// characters around a value. Copied text and files from Windows often contain such characters. The
 /// function does not change characters inside the value.
 pub(crate) fn clean(text: &str) -> &str {
-    let invisible = |c| matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}' | '\u{feff}');
+    let invisible = |c| {
+        matches!(
+            c,
+            '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}' | '\u{feff}'
+        )
+    };
     text.trim_matches(|c: char| c.is_whitespace() || c.is_control() || invisible(c))
 }
 

@@ -32,8 +32,8 @@ pub enum DataDirError {
     Locked(PathBuf),
     /// The directory contains data of etcd.
     #[error(
-        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with `conclave snapshot restore {path}`, \
-         and start conclave on the new directory",
+        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with \
+         `conclave snapshot restore {path}`, and start conclave on the new directory",
         path = .0.display()
     )]
     Etcd(PathBuf),
@@ -58,7 +58,8 @@ pub enum DataDirError {
     },
     /// The directory was written by a version of Conclave that uses a different format.
     #[error(
-        "the data directory {} has format {found}; this version of conclave reads formats {FORMAT} to {FORMAT_MAX}{}",
+        "the data directory {} has format {found}; this version of conclave reads formats {FORMAT} \
+         to {FORMAT_MAX}{}",
         .path.display(), advice(*.found)
     )]
     Format {
@@ -73,7 +74,8 @@ pub enum DataDirError {
     /// The directory belongs to another cluster. The node no longer returns this error, because
     /// after the first start the directory determines the cluster.
     #[error(
-        "the data directory {} belongs to cluster {found:x} (member {name:?}), not to cluster {expected:x} that the flags describe",
+        "the data directory {} belongs to cluster {found:x} (member {name:?}), not to cluster \
+         {expected:x} that the flags describe",
         .path.display()
     )]
     OtherCluster {
@@ -88,7 +90,8 @@ pub enum DataDirError {
     },
     /// The directory contains data of another consensus engine.
     #[error(
-        "the data directory {} holds the data of a cluster that runs on {found}; it cannot be run with --engine {configured}",
+        "the data directory {} holds the data of a cluster that runs on {found}; it cannot be run \
+         with --engine {configured}",
         .path.display()
     )]
     OtherEngine {
@@ -102,8 +105,9 @@ pub enum DataDirError {
     /// The quorum sizes in the directory differ from those in the flags. The node no longer returns
     /// this error. See [`OtherCluster`](Self::OtherCluster).
     #[error(
-        "the cluster of the data directory {} has other quorum sizes than --elect-quorum={} and --commit-quorum={}: leave both flags out, \
-         because only the first start of a cluster uses them",
+        "the cluster of the data directory {} has other quorum sizes than --elect-quorum={} and \
+         --commit-quorum={}: leave both flags out, because only the first start of a cluster uses \
+         them",
         .path.display(), .configured.elect, .configured.commit
     )]
     OtherQuorums {
@@ -115,7 +119,8 @@ pub enum DataDirError {
     /// The directory belongs to another member of the cluster. The node no longer returns this
     /// error. See [`OtherCluster`](Self::OtherCluster).
     #[error(
-        "the data directory {} belongs to member {found:x} ({name:?}) of this cluster, not to member {expected:x}",
+        "the data directory {} belongs to member {found:x} ({name:?}) of this cluster, not to \
+         member {expected:x}",
         .path.display()
     )]
     OtherMember {
@@ -136,7 +141,8 @@ pub enum DataDirError {
 pub(crate) enum Unusable {
     /// The member is new, but the log's directory is not empty.
     #[error(
-        "it is not empty (it has {found:?}), but the data directory {} is new: give an empty --wal-dir, or the data directory that belongs to this log",
+        "it is not empty (it has {found:?}), but the data directory {} is new: give an empty \
+         --wal-dir, or the data directory that belongs to this log",
         .path.display()
     )]
     LogInUse { path: PathBuf, found: String },
@@ -145,7 +151,8 @@ pub(crate) enum Unusable {
     LogIsDataDir,
     /// The log is not in the expected directory.
     #[error(
-        "the log of this member is in {found}: move it with `mv {found}/* {log_dir}/`, or give --wal-dir={found}",
+        "the log of this member is in {found}: move it with `mv {found}/* {log_dir}/`, or give \
+         --wal-dir={found}",
         found = .found.display(), log_dir = .log_dir.display()
     )]
     LogElsewhere { log_dir: PathBuf, found: PathBuf },

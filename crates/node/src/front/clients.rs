@@ -381,7 +381,11 @@ impl Listener {
         failures.count = failures.count.saturating_add(1);
         if failures.warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             failures.warned = Some(Instant::now());
-            tracing::warn!(%error, failures = failures.count, "cannot accept client connections: trying again");
+            tracing::warn!(
+                %error,
+                failures = failures.count,
+                "cannot accept client connections: trying again"
+            );
         }
         let [shortest, longest] = ACCEPT_PAUSES;
         (shortest * 2u32.saturating_pow(failures.count.min(16) - 1)).min(longest)

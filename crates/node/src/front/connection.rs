@@ -123,7 +123,14 @@ impl Connections {
                 (stream, client) = listener.accept() => {
                     let (thread, token) = threads.least_loaded();
                     let dispatch = dispatch.clone().of(client.clone());
-                    let connection = self.clone().serve(stream, client.clone(), dispatch, stopping.clone(), token);
+                    let connection =
+                        self.clone().serve(
+                            stream,
+                            client.clone(),
+                            dispatch,
+                            stopping.clone(),
+                            token
+                        );
                     client.set_task(open.spawn_on(connection, thread));
                 },
                 Some(_) = open.join_next() => {}

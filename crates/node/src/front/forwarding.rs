@@ -184,7 +184,11 @@ impl Forwarding {
                 Some(sender)
             }
             Err(error) => {
-                tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
+                tracing::debug!(
+                    member = format_args!("{member:x}"),
+                    %error,
+                    "cannot forward calls"
+                );
                 state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
                 None
             }

@@ -99,13 +99,15 @@ fn warn_of_ignored(tls: &Tls, url: &Url) {
     if tls.cert_file.is_some() {
         tracing::warn!(
             "client-url" = %url,
-            "scheme is http or unix while key and cert files are present; ignoring key and cert files"
+            "scheme is http or unix while key and cert files are present; ignoring key and cert \
+             files"
         );
     }
     if tls.client_cert_auth {
         tracing::warn!(
             "client-url" = %url,
-            "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL"
+            "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth \
+             for this URL"
         );
     }
 }

@@ -98,7 +98,11 @@ impl Members {
                     if let Some(urls) = founders.get(node)
                         && let Err(error) = register(&self.group, *node, urls, votes).await
                     {
-                        tracing::debug!(member = format_args!("{node:x}"), %error, "a member is not registered yet");
+                        tracing::debug!(
+                            member = format_args!("{node:x}"),
+                            %error,
+                            "a member is not registered yet"
+                        );
                     }
                 }
                 Some(known)

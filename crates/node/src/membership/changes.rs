@@ -274,7 +274,11 @@ impl Members {
         // the member a voter.
         let urls = self.addresses().remove(&id).unwrap_or_default();
         if let Err(error) = register(&self.group, id, &urls, true).await {
-            tracing::debug!(member = format_args!("{id:x}"), %error, "a promoted member is still registered as a learner");
+            tracing::debug!(
+                member = format_args!("{id:x}"),
+                %error,
+                "a promoted member is still registered as a learner"
+            );
         }
         Ok(id)
     }
@@ -504,7 +508,10 @@ pub(super) async fn reconfigure(
                     EtcdError::TooManyRequests
                 }
                 ChangeError::Quorums(error) => {
-                    tracing::warn!(%error, "the change does not fit the sizes of the cluster's quorums");
+                    tracing::warn!(
+                        %error,
+                        "the change does not fit the sizes of the cluster's quorums"
+                    );
                     EtcdError::QuorumsDoNotFit
                 }
             },

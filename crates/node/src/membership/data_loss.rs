@@ -1,10 +1,10 @@
 //! Detects data loss on a member that created its cluster alone (the only *founder*).
 //!
 //! A member without data normally asks the other members whether it has run before
-//! ([`recognition`](super::recognition)). A sole founder knows nobody to ask. But members that were
-//! added later know its address, and keep connecting to it. So a sole founder without data listens
-//! for connections before it starts. This wait is longer than the pause between two connection
-//! attempts of another member.
+//! ([`recognition`](super::recognition)). A sole founder knows no member to ask. But members that
+//! were added later know its address, and keep connecting to it. So a sole founder without data
+//! listens for connections before it starts. This wait is longer than the pause between two
+//! connection attempts of another member.
 //!
 //! If a member connects, but the founder has no record of adding any member, the founder must have
 //! lost its data. The founder then stops, and sends nothing to that member.

@@ -84,21 +84,24 @@ impl PeerListeners {
             if tls.cert_file.is_some() {
                 tracing::warn!(
                     "peer-url" = %address,
-                    "scheme is HTTP while key and cert files are present; ignoring key and cert files"
+                    "scheme is HTTP while key and cert files are present; ignoring key and cert \
+                     files"
                 );
             }
             if tls.client_cert_auth {
                 tracing::warn!(
                     "peer-url" = %address,
-                    "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL"
+                    "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert \
+                     auth for this URL"
                 );
             }
         }
         if let Some((address, _)) = self.reachable().find(|(_, accepts)| accepts.plain) {
             tracing::warn!(
                 %address,
-                "other members connect without TLS: any program that reaches this address can read and change all data; \
-                 use https in --listen-peer-urls, or keep the address on a trusted network"
+                "other members connect without TLS: any program that reaches this address can read \
+                 and change all data; use https in --listen-peer-urls, or keep the address on a \
+                 trusted network"
             );
         } else if self.reachable().next().is_some() && !tls.asks_for_certificates() {
             tracing::warn!(

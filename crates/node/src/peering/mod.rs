@@ -120,8 +120,8 @@ impl Peering {
             };
             let settings = ClientSettings {
                 key_pair: dialing,
-                // Nobody can verify certificates that the members have generated themselves. So if
-                // this member uses such a certificate, it accepts every server.
+                // No member can verify certificates that the members have generated themselves. So
+                // if this member uses such a certificate, it accepts every server.
                 servers: (!tls.is_made()).then(trust),
                 // With DNS discovery and without a configured CA, each certificate must contain the
                 // discovery domain instead of the host name. So all members can share one public

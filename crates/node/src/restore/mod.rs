@@ -63,7 +63,8 @@ pub enum RestoreError {
     },
     /// The data directory belongs to an etcd that is running.
     #[error(
-        "etcd is running on {}: stop it first, or use `conclave snapshot save` and restore that file",
+        "etcd is running on {}: stop it first, or use `conclave snapshot save` and restore that \
+         file",
         .0.display()
     )]
     Running(PathBuf),

@@ -93,7 +93,10 @@ impl Drop for Rollback {
             // own permissions in the meantime. If the deletion fails, the key stays until its lease
             // ends.
             if let Err(error) = serving.apply(&Origin::MEMBER, command).await {
-                tracing::debug!(%error, "cannot delete the key of a cancelled wait; its lease will delete it");
+                tracing::debug!(
+                    %error,
+                    "cannot delete the key of a cancelled wait; its lease will delete it"
+                );
             }
         });
     }

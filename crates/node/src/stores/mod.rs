@@ -206,7 +206,8 @@ impl NodeStores {
         let end = self.handle.ended(conclave_catalog::CATALOG).await;
         tracing::warn!(
             reason = %end,
-            "this node's replica of the catalog has ended: this node does not notice changes of the stores until it restarts"
+            "this node's replica of the catalog has ended: this node does not notice changes of \
+             the stores until it restarts"
         );
     }
 

@@ -29,7 +29,10 @@ pub(crate) fn continue_alone(
     }
     let stores = match force_catalog(config, bootstrap, durable) {
         Err(error) if is_damaged(&error) => {
-            tracing::error!(%error, "the catalog is damaged: this member continues only with the store default");
+            tracing::error!(
+                %error,
+                "the catalog is damaged: this member continues only with the store default"
+            );
             return Ok(());
         }
         stores => stores?,
@@ -49,7 +52,11 @@ pub(crate) fn continue_alone(
             .and_then(|data| data.boot_replica(ReplicaId(replica.id), &initial));
         match boot {
             Err(error) if is_damaged(&error) => {
-                tracing::error!(store = store.name, %error, "this member continues without a damaged store");
+                tracing::error!(
+                    store = store.name,
+                    %error,
+                    "this member continues without a damaged store"
+                );
             }
             boot => {
                 let engine = store.engine().into();

@@ -161,26 +161,26 @@ async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
 #[tokio::test]
 async fn invalid_levels_are_refused_and_writes_ignore_the_level() {
     let running = lagging().await;
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for level in ["strong", "session=900"] {
         let mut refusals = Vec::new();
         for way in WAYS {
             refusals.push(told(read(&running, way, level).await));
         }
         refusals.dedup();
-        told_of.append(&mut refusals);
+        replies.append(&mut refusals);
     }
     let mut kv = running.kv();
-    told_of.push(told(kv.put(with_level("strong", put("3"))).await));
+    replies.push(told(kv.put(with_level("strong", put("3"))).await));
     let write = txn(request_op::Request::RequestPut(put("4")));
-    told_of.push(told(kv.txn(with_level("strong", write)).await));
+    replies.push(told(kv.txn(with_level("strong", write)).await));
     expect![[r#"
         InvalidArgument: conclave-consistency: unknown level: use linearizable, session=REVISION, bounded=DURATION (above zero, for example 500ms) or stale
         OutOfRange: conclave-consistency: the newest revision is 3, not 900: a session needs a revision from an answer of the same store
         ok
         ok
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

@@ -135,12 +135,16 @@ async fn a_repeated_campaign_of_the_leader_replaces_its_proclamation() {
 async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     let running = start(|_| {});
     let mut client = elections(&running);
-    let nobody = || LeaderKey { name: "n".into(), key: "n/1".into(), rev: 2, lease: 1 };
-    let told_of = [
+    let unknown_leader = || LeaderKey { name: "n".into(), key: "n/1".into(), rev: 2, lease: 1 };
+    let replies = [
         told(client.leader(name()).await),
         told(client.campaign(campaign(77, "x")).await),
         told(client.proclaim(ProclaimRequest::default()).await),
-        told(client.proclaim(ProclaimRequest { leader: Some(nobody()), value: "x".into() }).await),
+        told(
+            client
+                .proclaim(ProclaimRequest { leader: Some(unknown_leader()), value: "x".into() })
+                .await,
+        ),
         told(
             client
                 .proclaim(ProclaimRequest { leader: Some(LeaderKey::default()), value: "x".into() })
@@ -148,7 +152,7 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
         ),
         told(client.resign(ResignRequest::default()).await),
         told(client.resign(ResignRequest { leader: Some(LeaderKey::default()) }).await),
-        told(client.resign(ResignRequest { leader: Some(nobody()) }).await),
+        told(client.resign(ResignRequest { leader: Some(unknown_leader()) }).await),
     ];
     expect![[r#"
         Unknown: election: no leader
@@ -160,6 +164,6 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
         Unknown: etcdserver: key is not provided
         ok
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }

@@ -71,31 +71,31 @@ async fn responses_have_a_complete_header() {
 async fn every_refusal_has_the_code_and_text_of_etcd() {
     let running = start(|config| config.max_txn_ops = 2);
     let mut kv = running.kv();
-    let mut told_of = Vec::new();
-    told_of.push(told(kv.put(put("", "v")).await));
-    told_of.push(told(kv.range(get("")).await));
-    told_of.push(told(kv.delete_range(DeleteRangeRequest::default()).await));
-    told_of.push(told(kv.put(PutRequest { ignore_value: true, ..put("k", "v") }).await));
-    told_of.push(told(kv.put(PutRequest { ignore_lease: true, lease: 1, ..put("k", "v") }).await));
-    told_of.push(told(kv.put(PutRequest { ignore_value: true, ..put("absent", "") }).await));
-    told_of.push(told(kv.put(PutRequest { lease: 5, ..put("k", "v") }).await));
-    told_of.push(told(kv.range(RangeRequest { sort_order: 9, ..get("k") }).await));
-    told_of.push(told(kv.txn(then(vec![put_op("a"), put_op("b"), put_op("c")])).await));
-    told_of.push(told(kv.txn(then(vec![put_op("a"), put_op("a")])).await));
-    told_of.push(told(kv.txn(then(vec![RequestOp::default()])).await));
-    told_of
+    let mut replies = Vec::new();
+    replies.push(told(kv.put(put("", "v")).await));
+    replies.push(told(kv.range(get("")).await));
+    replies.push(told(kv.delete_range(DeleteRangeRequest::default()).await));
+    replies.push(told(kv.put(PutRequest { ignore_value: true, ..put("k", "v") }).await));
+    replies.push(told(kv.put(PutRequest { ignore_lease: true, lease: 1, ..put("k", "v") }).await));
+    replies.push(told(kv.put(PutRequest { ignore_value: true, ..put("absent", "") }).await));
+    replies.push(told(kv.put(PutRequest { lease: 5, ..put("k", "v") }).await));
+    replies.push(told(kv.range(RangeRequest { sort_order: 9, ..get("k") }).await));
+    replies.push(told(kv.txn(then(vec![put_op("a"), put_op("b"), put_op("c")])).await));
+    replies.push(told(kv.txn(then(vec![put_op("a"), put_op("a")])).await));
+    replies.push(told(kv.txn(then(vec![RequestOp::default()])).await));
+    replies
         .push(told(kv.txn(TxnRequest { compare: vec![Compare::default()], ..then(vec![]) }).await));
-    told_of.push(told(kv.range(RangeRequest { revision: 99, ..get("k") }).await));
-    told_of.push(told(kv.compact(CompactionRequest { revision: 99, physical: false }).await));
+    replies.push(told(kv.range(RangeRequest { revision: 99, ..get("k") }).await));
+    replies.push(told(kv.compact(CompactionRequest { revision: 99, physical: false }).await));
     kv.put(put("k", "1")).await.unwrap();
     kv.put(put("k", "2")).await.unwrap();
     kv.compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
-    told_of.push(told(kv.range(RangeRequest { revision: 2, ..get("k") }).await));
-    told_of.push(told(kv.compact(CompactionRequest { revision: 2, physical: false }).await));
-    told_of.push(told(kv.put(put("k", &"x".repeat(1_572_865))).await));
-    told_of.push(told(kv.put(put("k", &"x".repeat(3 << 20))).await));
+    replies.push(told(kv.range(RangeRequest { revision: 2, ..get("k") }).await));
+    replies.push(told(kv.compact(CompactionRequest { revision: 2, physical: false }).await));
+    replies.push(told(kv.put(put("k", &"x".repeat(1_572_865))).await));
+    replies.push(told(kv.put(put("k", &"x".repeat(3 << 20))).await));
     let sorted = RangeRequest { sort_order: 2, sort_target: 3, ..get("k") };
-    told_of.push(told(kv.range_stream(sorted).await));
+    replies.push(told(kv.range_stream(sorted).await));
     // The revision is unchanged, so none of the refused requests had an effect. The connection
     // still works.
     assert_eq!(kv.range(get("k")).await.unwrap().into_inner().header.unwrap().revision, 3);
@@ -120,7 +120,7 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
         ResourceExhausted: grpc: received message larger than max (2097152 bytes)
         Unimplemented: RangeStream does not support custom sort orders
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -141,14 +141,14 @@ async fn a_request_that_certainly_had_no_effect_is_retried() {
 async fn a_request_that_may_have_had_an_effect_returns_an_error() {
     let running = start(|_| {});
     let mut kv = running.kv();
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for error in [ProposeError::Unknown, ProposeError::Overloaded, ProposeError::Stopped] {
         running.fake.fail(Fault::Propose(error));
-        told_of.push(told(kv.put(put("k", "v")).await));
+        replies.push(told(kv.put(put("k", "v")).await));
     }
     for error in [BarrierError::Overloaded, BarrierError::Stopped] {
         running.fake.fail(Fault::Barrier(error));
-        told_of.push(told(kv.range(get("k")).await));
+        replies.push(told(kv.range(get("k")).await));
     }
     expect![[r#"
         Unavailable: etcdserver: request timed out, possibly due to previous leader failure
@@ -157,7 +157,7 @@ async fn a_request_that_may_have_had_an_effect_returns_an_error() {
         Unknown: etcdserver: too many requests
         Unavailable: etcdserver: server stopped
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -168,7 +168,7 @@ async fn a_request_without_a_reply_times_out() {
     let [written, read, leaderless] = &all;
     leaderless.fake.raft.lock().unwrap().leader = None;
     let [mut writer, mut reader, mut hopeful] = [written, read, leaderless].map(Running::kv);
-    let told_of = tokio::join!(
+    let replies = tokio::join!(
         async { told(writer.put(put("k", "v")).await) },
         async { told(reader.range(get("k")).await) },
         async { told(hopeful.put(put("k", "v")).await) },
@@ -178,7 +178,7 @@ async fn a_request_without_a_reply_times_out() {
         Unavailable: etcdserver: request timed out
         Unavailable: etcdserver: request timed out, possibly due to connection lost
     "#]]
-    .assert_eq(&lines(vec![told_of.0, told_of.1, told_of.2]));
+    .assert_eq(&lines(vec![replies.0, replies.1, replies.2]));
     for running in all {
         running.front.shutdown().await;
     }
@@ -203,17 +203,17 @@ async fn learners_and_members_without_a_leader_refuse_requests() {
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         request
     };
-    let mut told_of = vec![told(kv.range(demanding()).await)];
+    let mut replies = vec![told(kv.range(demanding()).await)];
     running.fake.raft.lock().unwrap().leader = None;
-    told_of.push(told(kv.range(demanding()).await));
+    replies.push(told(kv.range(demanding()).await));
     running.fake.raft.lock().unwrap().is_learner = true;
-    told_of.push(told(kv.put(put("k", "v")).await));
-    told_of.push(told(kv.range(get("k")).await));
-    told_of.push(told(kv.range(RangeRequest { serializable: true, ..get("k") }).await));
-    told_of.push(told(
+    replies.push(told(kv.put(put("k", "v")).await));
+    replies.push(told(kv.range(get("k")).await));
+    replies.push(told(kv.range(RangeRequest { serializable: true, ..get("k") }).await));
+    replies.push(told(
         ClusterClient::new(running.channel()).member_list(MemberListRequest::default()).await,
     ));
-    told_of.push(told(
+    replies.push(told(
         MaintenanceClient::new(running.channel()).status(StatusRequest::default()).await,
     ));
     expect![[r#"
@@ -225,7 +225,7 @@ async fn learners_and_members_without_a_leader_refuse_requests() {
         FailedPrecondition: etcdserver: rpc not supported for learner
         ok
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -285,7 +285,7 @@ async fn the_health_protocol_of_grpc_is_served() {
     let running = start(|_| {});
     let mut health = HealthClient::new(running.channel());
     assert_eq!(health.check(HealthCheckRequest::default()).await.unwrap().into_inner().status, 1);
-    let other = HealthCheckRequest { service: "nobody".to_owned() };
+    let other = HealthCheckRequest { service: "unknown".to_owned() };
     expect!["NotFound: unknown service"].assert_eq(&told(health.check(other.clone()).await));
     let mut unknown = health.watch(other).await.unwrap().into_inner();
     assert_eq!(unknown.message().await.unwrap().unwrap().status, 3);

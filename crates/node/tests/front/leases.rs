@@ -117,7 +117,7 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
     let running = start(|_| {});
     let mut client = running.leases();
     client.lease_grant(grant(7, 10)).await.unwrap();
-    let mut told_of = vec![
+    let mut replies = vec![
         told(client.lease_grant(grant(7, 10)).await),
         told(client.lease_grant(grant(8, 9_000_000_001)).await),
         told(client.lease_grant(grant(8, i64::MAX)).await),
@@ -128,12 +128,12 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
         told(running.kv().put(PutRequest { ignore_lease: true, ..leased("k", 0) }).await),
     ];
     running.fake.raft.lock().unwrap().is_learner = true;
-    told_of.push(told(client.lease_grant(grant(9, 10)).await));
-    told_of.push(told(client.lease_revoke(LeaseRevokeRequest { id: 7 }).await));
-    told_of
+    replies.push(told(client.lease_grant(grant(9, 10)).await));
+    replies.push(told(client.lease_revoke(LeaseRevokeRequest { id: 7 }).await));
+    replies
         .push(told(client.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false }).await));
-    told_of.push(told(client.lease_leases(LeaseLeasesRequest {}).await));
-    told_of.push(told(client.lease_keep_alive(futures::stream::pending()).await));
+    replies.push(told(client.lease_leases(LeaseLeasesRequest {}).await));
+    replies.push(told(client.lease_keep_alive(futures::stream::pending()).await));
     expect![[r#"
         FailedPrecondition: etcdserver: lease already exists
         OutOfRange: etcdserver: too large lease TTL
@@ -149,7 +149,7 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
         FailedPrecondition: etcdserver: rpc not supported for learner
         FailedPrecondition: etcdserver: rpc not supported for learner
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

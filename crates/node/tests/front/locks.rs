@@ -235,7 +235,7 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     let running = start(|_| {});
     let mut client = locks(&running);
     running.kv().put(PutRequest { key: "mine".into(), ..PutRequest::default() }).await.unwrap();
-    let mut told_of = vec![
+    let mut replies = vec![
         told(client.lock(lock(b"name", 77)).await),
         told(client.unlock(UnlockRequest::default()).await),
         told(client.unlock(UnlockRequest { key: "unknown".into() }).await),
@@ -244,9 +244,9 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     assert!(keys(&running).is_empty(), "any client that names a key may unlock it");
     running.grant(1).await;
     let long = LockRequest { name: vec![b'x'; 40_000].into(), lease: 1 };
-    told_of.push(told(client.lock(long).await));
+    replies.push(told(client.lock(long).await));
     running.fake.fail(Fault::Propose(ProposeError::Overloaded));
-    told_of.push(told(client.lock(lock(b"name", 1)).await));
+    replies.push(told(client.lock(lock(b"name", 1)).await));
     expect![[r#"
         Unknown: etcdserver: requested lease not found
         Unknown: etcdserver: key is not provided
@@ -255,7 +255,7 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
         Unknown: etcdserver: request is too large
         Unknown: etcdserver: too many requests
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

@@ -174,22 +174,22 @@ async fn a_late_repetition_does_not_replace_a_newer_proclamation() {
 async fn invalid_ids_are_refused() {
     let running = start(|_| {});
     let mut kv = running.kv();
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for id in ["", "7", &format!("{CLIENT}0-7"), &format!("{CLIENT}-18446744073709551616")] {
-        told_of.push(told(kv.put(named(id, put("1"))).await));
+        replies.push(told(kv.put(named(id, put("1"))).await));
     }
     let mut twice = named(&format!("{CLIENT}-1"), deletion());
     twice.metadata_mut().append("conclave-request-id", AsciiMetadataValue::from_static("7"));
-    told_of.push(told(kv.delete_range(twice).await));
+    replies.push(told(kv.delete_range(twice).await));
     assert_eq!(kv.range(get()).await.unwrap().into_inner().header.unwrap().revision, 1);
     for sequence in 100..165 {
         kv.put(named(&format!("{CLIENT}-{sequence}"), put("1"))).await.unwrap();
     }
-    told_of.push(told(kv.put(named(&format!("{CLIENT}-100"), put("2"))).await));
-    told_of.push(told(kv.txn(named(&format!("{CLIENT}-101"), txn("2"))).await));
+    replies.push(told(kv.put(named(&format!("{CLIENT}-100"), put("2"))).await));
+    replies.push(told(kv.txn(named(&format!("{CLIENT}-101"), txn("2"))).await));
     kv.put(put(&"x".repeat(5000))).await.unwrap();
     kv.put(named(&format!("{CLIENT}-165"), put("2"))).await.unwrap();
-    told_of.push(told(kv.put(named(&format!("{CLIENT}-165"), put("2"))).await));
+    replies.push(told(kv.put(named(&format!("{CLIENT}-165"), put("2"))).await));
     expect![[r#"
         InvalidArgument: conclave-request-id: a request id is 32 hexadecimal digits, a hyphen and a decimal number below 2^64
         InvalidArgument: conclave-request-id: a request id is 32 hexadecimal digits, a hyphen and a decimal number below 2^64
@@ -199,7 +199,7 @@ async fn invalid_ids_are_refused() {
         FailedPrecondition: etcdserver: request is older than the outcomes kept for this client
         InvalidArgument: 0123456789abcdef0123456789abcdef-101 is the id of a request of another kind
         AlreadyExists: etcdserver: request was applied at revision 68, but its answer was too large to keep
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     assert_eq!(kv.range(get()).await.unwrap().into_inner().header.unwrap().revision, 68);
     running.front.shutdown().await;
 }

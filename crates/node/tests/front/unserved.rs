@@ -9,7 +9,7 @@ use crate::backend::{Running, lines, start, told};
 #[tokio::test]
 async fn unsupported_methods_return_unimplemented() {
     let running = start(|_| {});
-    let told_of = [
+    let replies = [
         told(call(&running, "/grpc.health.v1.Health/List").await),
         told(call(&running, "/etcdserverpb.KV/Fly").await),
         told(call(&running, "/other.Service/Method").await),
@@ -19,7 +19,7 @@ async fn unsupported_methods_return_unimplemented() {
         Unimplemented: unknown method Fly for service etcdserverpb.KV
         Unimplemented: unknown service other.Service
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

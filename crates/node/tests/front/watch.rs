@@ -136,18 +136,18 @@ async fn a_watch_returns_the_history_and_then_new_events() {
         (header.cluster_id, header.member_id, header.revision, header.raft_term),
         (0xc, 0xa, 3, 3)
     );
-    let mut told_of = vec![line(&stream.next().await)];
+    let mut replies = vec![line(&stream.next().await)];
     kv.put(put("a", "2")).await.unwrap();
-    told_of.push(line(&stream.next().await));
+    replies.push(line(&stream.next().await));
     let deletion = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
     kv.delete_range(deletion).await.unwrap();
-    told_of.push(line(&stream.next().await));
+    replies.push(line(&stream.next().await));
     expect![[r"
         0 at 3: Put b=1@3
         0 at 4: Put a=2@4 was 1@2
         0 at 5: Delete a=@5 was 2@4 Delete b=@5 was 1@3
     "]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -173,9 +173,9 @@ async fn invalid_requests_get_the_texts_of_etcd() {
     ];
     stream.requests.send(WatchRequest { request_union: None }).unwrap();
     requests.into_iter().for_each(|request| stream.ask(request));
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for _ in 0..9 {
-        told_of.push(line(&stream.next().await));
+        replies.push(line(&stream.next().await));
     }
     expect![[r"
         -1 at 4: created canceled mvcc: watcher range is empty
@@ -188,7 +188,7 @@ async fn invalid_requests_get_the_texts_of_etcd() {
         1 at 4: created
         -1 at 4:
     "]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     // A request that exceeds the maximum message size ends its stream with gRPC's error. Other
     // streams continue.
     let mut other = Stream::of(&running).await;

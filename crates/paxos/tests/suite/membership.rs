@@ -392,11 +392,20 @@ fn with_small_elect_quorums_two_elect_and_four_choose() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300,
+        max_shrink_iters: 300,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// Five replicas with elect quorums and commit quorums of different sizes.
     #[test]
-    fn groups_with_any_quorum_sizes_agree_under_random_schedules(seed: u64, tight: bool, acts in prop::collection::vec(schedules::act_or_change(PAXOS), 1..120)) {
+    fn groups_with_any_quorum_sizes_agree_under_random_schedules(
+        seed: u64,
+        tight: bool,
+        acts in prop::collection::vec(schedules::act_or_change(PAXOS), 1..120)
+    ) {
         let elect = u8::try_from(seed % 5 + 1).unwrap();
         let mut initial = members(5, 0);
         initial.quorums = Some(Quorums { elect, commit: 6 - elect });

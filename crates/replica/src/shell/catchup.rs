@@ -96,7 +96,16 @@ fn serve(shared: &Shared, transfers: &mut SnapshotTransfers) {
         if let Some(error) = error {
             tracing::warn!(%group, %error, "snapshot cannot be read");
         }
-        tracing::debug!(%group, %to, fetch, piece = after.pieces, bytes = body.len(), last, took = ?clock::now().since(began), "snapshot piece served");
+        tracing::debug!(
+            %group,
+            %to,
+            fetch,
+            piece = after.pieces,
+            bytes = body.len(),
+            last,
+            took = ?clock::now().since(began),
+            "snapshot piece served"
+        );
     }
     shared.transport().send(to, &mut vec![packet]);
 }

@@ -121,7 +121,12 @@ impl Group {
                 match role.leader {
                     Some(leader) => {
                         self.led_since.store(clock::now().0, Ordering::Relaxed);
-                        tracing::info!(%group, leader = format_args!("{:x}", leader.0), term = role.ballot.round, "leader elected");
+                        tracing::info!(
+                            %group,
+                            leader = format_args!("{:x}", leader.0),
+                            term = role.ballot.round,
+                            "leader elected"
+                        );
                     }
                     None => tracing::warn!(%group, term = role.ballot.round, "lost leader"),
                 }

@@ -15,9 +15,11 @@ use crate::fixture::{Fixture, GROUP, failures, message, proposal, propose, role}
 fn proposals_are_forwarded_to_the_leaders_node_and_only_once() {
     let mut fixture = Fixture::led_by(Some(2));
     let effects = fixture.step(Time(0), propose(7));
-    assert!(
-        matches!(&effects[..], [HostEffect::Send { to: NodeId(20), packet: Packet::Forward { batch, .. } }] if batch.len() == 1)
-    );
+    assert!(matches!(
+        &effects[..],
+        [HostEffect::Send { to: NodeId(20), packet: Packet::Forward { batch, .. } }]
+            if batch.len() == 1
+    ));
     // A node that does not lead refuses forwarded commands. It does not forward them to the leader.
     fixture.script.lock().refuse = Some(StepError::NotLeader { leader: Some(ReplicaId(2)) });
     let forwarded = Packet::Forward { group: GROUP, batch: vec![proposal(30, 1)] };
@@ -159,9 +161,11 @@ fn a_promise_is_sent_with_the_log_write_it_depends_on() {
     fixture.emit(Effect::Persist { mark, ops: Vec::new(), then: vec![message] });
     let mut effects = Vec::new();
     fixture.host.drain(&mut effects);
-    assert!(
-        matches!(&effects[..], [HostEffect::Log { mark: Some(_), then, .. }] if then.len() == 1 && then[0].0 == NodeId(30))
-    );
+    assert!(matches!(
+        &effects[..],
+        [HostEffect::Log { mark: Some(_), then, .. }]
+            if then.len() == 1 && then[0].0 == NodeId(30)
+    ));
 }
 
 #[test]

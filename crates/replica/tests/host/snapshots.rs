@@ -144,9 +144,10 @@ fn a_snapshot_is_fetched_piece_by_piece_into_a_new_generation() {
     assert!(it.small(20, 0).is_empty());
     it.fetch -= 1;
     let effects = it.small(20, 0);
-    assert!(
-        matches!(&effects[0], HostEffect::StorePiece { piece, .. } if piece.generation == 5 && !piece.last)
-    );
+    assert!(matches!(
+        &effects[0],
+        HostEffect::StorePiece { piece, .. } if piece.generation == 5 && !piece.last
+    ));
     it.stored(1);
     // A lost piece is requested again.
     let late = it.fixture.host.next_deadline().unwrap();

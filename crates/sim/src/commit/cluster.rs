@@ -453,7 +453,12 @@ impl Cluster {
         {
             return leak(format!("coordinator {process} has unfinished transactions"));
         }
-        let told = |record: &DecisionRecord| matches!(record, DecisionRecord::Decided { listeners, .. } if !listeners.is_empty());
+        let told = |record: &DecisionRecord| {
+            matches!(
+                record,
+                DecisionRecord::Decided { listeners, .. } if !listeners.is_empty()
+            )
+        };
         let unfinished =
             self.log.decisions().records().iter().filter(|record| told(record)).count();
         if unfinished > 0 {

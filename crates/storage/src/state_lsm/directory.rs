@@ -141,7 +141,10 @@ impl Directory {
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if name.starts_with("generation-") && name != generation_name(generation) {
-                tracing::info!(path = %entry.path().display(), "deleting a state generation that the log does not name");
+                tracing::info!(
+                    path = %entry.path().display(),
+                    "deleting a state generation that the log does not name"
+                );
                 fs::remove_dir_all(entry.path()).map_err(from_io)?;
             }
         }

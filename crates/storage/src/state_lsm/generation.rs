@@ -404,7 +404,11 @@ impl Generation {
     pub(super) fn release(&self) {
         let oldest = self.oldest_instant();
         if let Err(error) = self.tree.get_version_history_lock().maintenance(self.path(), oldest) {
-            tracing::warn!(path = %self.path().display(), %error, "an old state manifest could not be removed");
+            tracing::warn!(
+                path = %self.path().display(),
+                %error,
+                "an old state manifest could not be removed"
+            );
         }
     }
 
@@ -435,8 +439,13 @@ impl Generation {
         match manifest::current(self.path()) {
             Ok(Some((manifest, _))) if manifest == now.manifest => {}
             on_disk => {
-                tracing::error!(path = %self.path().display(), ?on_disk, in_memory = now.manifest, %error,
-                    "a state manifest may or may not have been replaced");
+                tracing::error!(
+                    path = %self.path().display(),
+                    ?on_disk,
+                    in_memory = now.manifest,
+                    %error,
+                    "a state manifest may or may not have been replaced"
+                );
                 return self.failed.get_or_init(|| permanent(error)).clone();
             }
         }
@@ -450,7 +459,11 @@ impl Generation {
             {
                 match fs::remove_file(self.path().join("tables").join(table.to_string())) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        tracing::warn!(table, %error, "a table of a failed change could not be removed");
+                        tracing::warn!(
+                            table,
+                            %error,
+                            "a table of a failed change could not be removed"
+                        );
                     }
                     _ => {}
                 }
@@ -472,7 +485,11 @@ impl Drop for Claim {
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
             // The engine deletes the directory when it opens the group again.
-            tracing::warn!(path = %self.path.display(), %error, "a replaced state generation could not be deleted");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "a replaced state generation could not be deleted"
+            );
         }
         self.group.generations.lock().remove(&self.number);
     }

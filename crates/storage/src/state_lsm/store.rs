@@ -333,7 +333,7 @@ mod tests {
     };
 
     #[test]
-    fn nobody_waits_to_close_files_that_another_thread_opens() {
+    fn unloading_does_not_wait_for_files_that_another_thread_opens() {
         let directory = TempDir::new().unwrap();
         let engine = LsmEngine::open(directory.path(), &LsmOptions::default()).unwrap();
         let group = OpenGroup {

@@ -14,7 +14,8 @@ use crate::{
 pub enum Refusal {
     /// The nodes have no protocol version in common.
     #[error(
-        "it speaks versions {}..={} of the peer protocol, this node {}..={}: {} must run a newer version of conclave",
+        "it speaks versions {}..={} of the peer protocol, this node {}..={}: {} must run a newer \
+         version of conclave",
         theirs.0, theirs.1, ours.0, ours.1, if theirs.1 < ours.0 { "it" } else { "this node" }
     )]
     Version {
@@ -47,7 +48,8 @@ pub enum Refusal {
     Removed(NodeId),
     /// The node's data directory was replaced, so its earlier promises, such as votes, are lost.
     #[error(
-        "node {:x} has another data directory than before: its earlier data, including its votes, is lost or was replaced",
+        "node {:x} has another data directory than before: its earlier data, including its votes, \
+         is lost or was replaced",
         _0.0
     )]
     Replaced(NodeId),

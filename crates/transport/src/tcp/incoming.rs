@@ -82,7 +82,11 @@ async fn place(shared: &Shared, from: Origin) -> Option<OwnedSemaphorePermit> {
     }
     shared.inbound_turned_away.add(1);
     if let Some(left_out) = shared.notices.admit("turned away") {
-        warn!(%from, left_out, "too many peer connections: the oldest one that did not identify itself is closed");
+        warn!(
+            %from,
+            left_out,
+            "too many peer connections: the oldest one that did not identify itself is closed"
+        );
     }
     if !shared.unidentified.close_oldest() {
         return None;

@@ -247,7 +247,11 @@ impl Shared {
                 let others = peers.values().filter(|peer| peer.is_introduced()).count();
                 if others < INTRODUCED_MAX && !self.removed.borrow().contains(node) {
                     let address = addresses.join(",");
-                    info!(peer = %format_args!("{:x}", node.0), address, "a peer without a configured address has sent its addresses");
+                    info!(
+                        peer = %format_args!("{:x}", node.0),
+                        address,
+                        "a peer without a configured address has sent its addresses"
+                    );
                     let peer = Peer::new(node, addresses.into(), true, &self.options);
                     self.add(alive, &mut peers, peer);
                 }

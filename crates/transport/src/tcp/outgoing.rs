@@ -382,7 +382,11 @@ async fn write(
                 Err(too_long) => {
                     counters.dropped_too_long.add(1);
                     if let Some(left_out) = shared.notices.admit("too long") {
-                        error!(peer = %format_args!("{:x}", peer.node.0), left_out, "dropped: {too_long}");
+                        error!(
+                            peer = %format_args!("{:x}", peer.node.0),
+                            left_out,
+                            "dropped: {too_long}"
+                        );
                     }
                 }
             }

@@ -33,7 +33,8 @@ fn decoded(bytes: &[u8]) -> Result<(Vec<Packet>, usize), FrameError> {
 fn payload() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         4 => vec(any::<u8>(), 0..40).prop_map(Bytes::from),
-        1 => (INLINE_BYTES_MAX - 2..INLINE_BYTES_MAX + 900).prop_map(|len| Bytes::from(vec![len as u8; len])),
+        1 => (INLINE_BYTES_MAX - 2..INLINE_BYTES_MAX + 900)
+            .prop_map(|len| Bytes::from(vec![len as u8; len])),
     ]
 }
 
@@ -108,16 +109,20 @@ fn packet() -> impl Strategy<Value = Packet> {
     prop_oneof![
         4 => (group(), message()).prop_map(|(group, message)| Packet::Consensus { group, message }),
         1 => any::<u64>().prop_map(|epoch| Packet::Alive { epoch: Epoch(epoch) }),
-        2 => (group(), vec(proposal, 0..6)).prop_map(|(group, batch)| Packet::Forward { group, batch }),
+        2 => (group(), vec(proposal, 0..6))
+            .prop_map(|(group, batch)| Packet::Forward { group, batch }),
         1 => (group(), vec(proposal_id(), 0..6), outcome, any::<bool>())
             .prop_map(|(group, ids, outcome, busy)| Packet::Refused { group, ids, outcome, busy }),
         1 => (any::<u64>(), payload()).prop_map(|(id, body)| Packet::Request { id, body }),
         1 => (any::<u64>(), payload()).prop_map(|(id, body)| Packet::Response { id, body }),
-        1 => (group(), any::<[u64; 3]>(), prefix()).prop_map(|(group, [fetch, at_least, piece], have)| {
-            Packet::SnapshotPull { group, fetch, at_least, piece, have }
-        }),
+        1 => (group(), any::<[u64; 3]>(), prefix())
+            .prop_map(|(group, [fetch, at_least, piece], have)| {
+                Packet::SnapshotPull { group, fetch, at_least, piece, have }
+            }),
         1 => (group(), any::<u64>(), prefix(), payload(), any::<bool>()).prop_map(
-            |(group, fetch, after, body, last)| Packet::SnapshotPiece { group, fetch, after, body, last }
+            |(group, fetch, after, body, last)| {
+                Packet::SnapshotPiece { group, fetch, after, body, last }
+            }
         ),
     ]
 }
@@ -131,7 +136,8 @@ proptest! {
         cuts in vec(1_usize..6000, 1..20),
     ) {
         let bytes = encoded(&packets);
-        let (mut decoder, mut buffer, mut received) = (Decoder::new(MAX), BytesMut::new(), Vec::new());
+        let (mut decoder, mut buffer, mut received) =
+            (Decoder::new(MAX), BytesMut::new(), Vec::new());
         let mut rest = &bytes[..];
         for cut in cuts.iter().cycle() {
             let (piece, later) = rest.split_at(rest.len().min(*cut));
@@ -185,7 +191,11 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_is_detected(packets in vec(packet(), 1..3), at in any::<prop::sample::Index>(), by in 1_u8..) {
+    fn a_changed_byte_is_detected(
+        packets in vec(packet(), 1..3),
+        at in any::<prop::sample::Index>(),
+        by in 1_u8..,
+    ) {
         let mut bytes = encoded(&packets);
         let at = at.index(bytes.len());
         bytes[at] ^= by;

@@ -287,8 +287,9 @@ fn nodes_connect_over_unix_sockets_and_a_restarted_one_listens_again() {
 fn addresses_are_tried_in_order_until_the_peer_answers() {
     let runtime = runtime();
     let [one, other, two] = [ONE, NodeId(3), TWO].map(|node| Node::start(&runtime, options(node)));
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let addresses = [nobody, other.address(), two.address()].map(|address| address.to_string());
+    let unused_address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let addresses =
+        [unused_address, other.address(), two.address()].map(|address| address.to_string());
     one.transport.set_peer(TWO, &addresses);
     one.send(TWO, request(1));
     wait_for("the peer is connected", || one.consensus().connected_since.is_some());
@@ -332,22 +333,23 @@ fn a_peer_without_configured_address_is_reached_at_its_announced_one() {
 fn an_announced_address_never_replaces_a_configured_one() {
     let runtime = runtime();
     let (one, two) = (advertised(&runtime, ONE), Node::start(&runtime, options(TWO)));
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    two.transport.set_peer(ONE, std::slice::from_ref(&nobody));
+    let unused_address =
+        TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    two.transport.set_peer(ONE, std::slice::from_ref(&unused_address));
     one.knows(TWO, &two);
     one.send(TWO, request(1));
     two.inbox.take(1);
-    assert_eq!(two.transport.stats().peers[0].address, nobody);
+    assert_eq!(two.transport.stats().peers[0].address, unused_address);
     // The configured address replaces the address that the node advertised before. The statistics
     // still show the configured address after the node has disconnected.
     let (three, four) =
         (advertised(&runtime, NodeId(3)), Node::start(&runtime, options(NodeId(4))));
     three.knows(NodeId(4), &four);
     wait_for("the announced address is known", || !four.transport.stats().peers.is_empty());
-    four.transport.set_peer(NodeId(3), std::slice::from_ref(&nobody));
+    four.transport.set_peer(NodeId(3), std::slice::from_ref(&unused_address));
     three.stop();
     wait_for("the peer has left", || four.transport.stats().inbound_connections == 0);
-    assert_eq!(four.transport.stats().peers[0].address, nobody);
+    assert_eq!(four.transport.stats().peers[0].address, unused_address);
     // The advertised addresses of a removed node are ignored.
     two.transport.remove_peer(ONE);
     wait_for("the connection is refused", || two.transport.stats().inbound_refused > 0);

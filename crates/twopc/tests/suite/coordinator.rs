@@ -331,15 +331,17 @@ fn the_coordinators_own_part_is_decided_with_the_record() {
     coordinator.step(NOW, says(1, txn, Reply::Prepared(vote("theirs")))).unwrap();
     let told = effects(&mut coordinator);
     let [Effect::Decide(proposal)] = &told[..] else { panic!("{told:?}") };
-    assert!(
-        matches!(&proposal.verdict, Verdict::LastAgent { part, votes, .. } if part == "own" && votes[0] == "theirs")
-    );
+    assert!(matches!(
+        &proposal.verdict,
+        Verdict::LastAgent { part, votes, .. } if part == "own" && votes[0] == "theirs"
+    ));
     let decision = Decision { outcome: commit(), own: Some(Bytes::from_static(b"ours")) };
     coordinator.step(NOW, Input::Decided { txn, decision }).unwrap();
     let told = effects(&mut coordinator);
-    assert!(
-        matches!(answers(&told)[0], Answer::Committed { votes, .. } if votes[..] == ["theirs", "ours"])
-    );
+    assert!(matches!(
+        answers(&told)[0],
+        Answer::Committed { votes, .. } if votes[..] == ["theirs", "ours"]
+    ));
 }
 
 /// Returns a coordinator, and a transaction that waits for the log's decision. The log takes part
@@ -435,9 +437,10 @@ fn an_undeliverable_commit_is_dropped_and_adopted_later() {
     for from in [1, 2] {
         coordinator.step(NOW, says(from, txn, Reply::Finished)).unwrap();
     }
-    assert!(
-        matches!(effects(&mut coordinator).last(), Some(Effect::Forget { txns, .. }) if txns == &[txn])
-    );
+    assert!(matches!(
+        effects(&mut coordinator).last(),
+        Some(Effect::Forget { txns, .. }) if txns == &[txn]
+    ));
 }
 
 #[test]

@@ -63,7 +63,7 @@ enum Asking {
     },
     /// A client's request that is not part of a transaction across stores.
     Client(usize),
-    Nobody,
+    NoCaller,
 }
 
 /// A command on its way to a store, or an answer on its way back.
@@ -159,7 +159,7 @@ impl World {
                     (anchor, payload, Asking::Log(Some(proposal.txn)))
                 }
                 Effect::Forget { txns, floor } => {
-                    (anchor, across::forget(&txns, floor), Asking::Nobody)
+                    (anchor, across::forget(&txns, floor), Asking::NoCaller)
                 }
                 Effect::Answer { txn, answer } => {
                     let operation = &mut self.operations[self.running[&txn]];
@@ -256,7 +256,7 @@ impl World {
                         Input::Undecided { txn, why: Some(why) }
                     }
                     (Asking::Log(None), Answer::Epoch(epoch)) => Input::Epoch(epoch),
-                    (Asking::Nobody, Answer::Done) => return,
+                    (Asking::NoCaller, Answer::Done) => return,
                     other => panic!("{other:?}"),
                 };
                 self.step(anchor, input);

@@ -70,7 +70,9 @@ impl Import {
                 () = self.interrupt.clone(), if end.is_none() => {
                     end = Some(self.source_revision().await.map_err(|stop| {
                         let (Stop::Again(why) | Stop::Final(why)) = stop;
-                        Stop::Final(format!("interrupted, but changes may be missing: {why}; {CONTINUE}"))
+                        Stop::Final(
+                            format!("interrupted, but changes may be missing: {why}; {CONTINUE}")
+                        )
                     })?);
                 }
                 // No change has arrived for some time, so try to end at the newest revision of the

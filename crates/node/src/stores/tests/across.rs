@@ -338,7 +338,7 @@ async fn a_deleted_store_still_settles_its_transactions() {
 /// The deleted store `b` holds the commit decision of a transaction. Another node asks `b` whether
 /// the decision is still needed, and gets no answer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_store_stays_until_it_confirms_that_nobody_needs_its_decisions() {
+async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisions() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_on("a", Engine::Raft, 0).await;
     cluster.create_on("b", Engine::Paxos, 1).await;
@@ -536,15 +536,15 @@ async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_node
     }
     let at = (0..3).find(|at| BOTH.iter().all(|name| cluster.stores(*at).running(name).is_none()));
     let at = at.expect("a node without replicas");
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for (user, key) in [("ann", "k"), ("ann", "other"), ("bob", "k")] {
         let request = TxnRequest { parts: BOTH.map(|store| write(store, key, user)).into() };
         let call = |way, request| async move { TransactionsClient::new(way).txn(request).await };
         let answer = office.client(&cluster, at, user).ask_once(request, call).await;
-        told_of.push(answer.map(|answer| answer.succeeded).map_err(|error| error.to_string()));
+        replies.push(answer.map(|answer| answer.succeeded).map_err(|error| error.to_string()));
     }
-    assert_eq!(told_of[0], Ok(true));
-    for refused in &told_of[1..] {
+    assert_eq!(replies[0], Ok(true));
+    for refused in &replies[1..] {
         let error = refused.as_ref().unwrap_err();
         assert!(error.contains("store a: etcdserver: permission denied"), "{error}");
     }

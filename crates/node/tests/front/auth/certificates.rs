@@ -13,7 +13,7 @@ use crate::backend::{Running, told};
 use crate::http;
 use crate::tls::{Office, channel};
 
-const NOBODY: &str = "InvalidArgument: etcdserver: user name is empty";
+const NO_USER: &str = "InvalidArgument: etcdserver: user name is empty";
 const DENIED: &str = "PermissionDenied: etcdserver: permission denied";
 
 fn put(key: &str) -> PutRequest {
@@ -78,11 +78,11 @@ async fn the_common_name_of_a_certificate_is_its_user() {
 /// ZooKeeper's CVE-2023-44981: if a client presented no identity, it could bypass the identity
 /// check.
 #[tokio::test]
-async fn a_certificate_without_a_name_identifies_nobody() {
+async fn a_certificate_without_a_name_identifies_no_user() {
     let office = Office::open();
     let running = start_for(&office, true).await;
-    assert_eq!(office.put(&running, "", Request::new(put("k"))).await, NOBODY);
-    assert_eq!(told(running.kv().put(put("k")).await), NOBODY, "another connection");
+    assert_eq!(office.put(&running, "", Request::new(put("k"))).await, NO_USER);
+    assert_eq!(told(running.kv().put(put("k")).await), NO_USER, "another connection");
     running.front.shutdown().await;
 }
 
@@ -90,7 +90,7 @@ async fn a_certificate_without_a_name_identifies_nobody() {
 async fn certificates_identify_users_only_with_client_cert_auth() {
     let office = Office::open();
     let running = start_for(&office, false).await;
-    assert_eq!(office.put(&running, "root", Request::new(put("k"))).await, NOBODY);
+    assert_eq!(office.put(&running, "root", Request::new(put("k"))).await, NO_USER);
     running.front.shutdown().await;
 }
 
@@ -108,6 +108,6 @@ async fn a_call_through_a_gateway_has_no_identity_of_a_certificate() {
     // Then a gateway of etcd calls this member, on a connection with the certificate of root.
     let mut call = Request::new(put("k"));
     call.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
-    assert_eq!(office.put(&running, "root", call).await, NOBODY);
+    assert_eq!(office.put(&running, "root", call).await, NO_USER);
     running.front.shutdown().await;
 }

@@ -32,7 +32,7 @@ async fn members_alarms_and_leases_are_refused_without_authentication() {
     let running = start_guarded().await;
     let channel = || running.channel();
     let raise = AlarmRequest { action: AlarmAction::Activate.into(), ..AlarmRequest::default() };
-    let told_of = [
+    let replies = [
         told(ClusterClient::new(channel()).member_list(MemberListRequest::default()).await),
         told(MaintenanceClient::new(channel()).alarm(AlarmRequest::default()).await),
         told(MaintenanceClient::new(channel()).alarm(raise).await),
@@ -42,7 +42,7 @@ async fn members_alarms_and_leases_are_refused_without_authentication() {
         told(running.leases().lease_time_to_live(LeaseTimeToLiveRequest::default()).await),
         told(running.leases().lease_keep_alive(stream::iter([])).await),
     ];
-    for told in told_of {
+    for told in replies {
         assert_eq!(told, "InvalidArgument: etcdserver: user name is empty");
     }
     let reader = running.token("reader").await;

@@ -17,7 +17,7 @@ async fn a_change_without_an_effect_does_not_raise_the_level() {
     let running = start_with(|_| {});
     let mut auth = running.auth();
     let delete = AuthUserDeleteRequest { name: "ann".to_owned() };
-    let told_of = [
+    let replies = [
         told(auth.auth_enable(AuthEnableRequest {}).await),
         told(auth.auth_disable(AuthDisableRequest {}).await),
         told(auth.auth_status(AuthStatusRequest {}).await),
@@ -33,7 +33,7 @@ async fn a_change_without_an_effect_does_not_raise_the_level() {
         FailedPrecondition: etcdserver: user name not found
         FailedPrecondition: etcdserver: authentication is not enabled
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     assert_eq!(running.fake.reader().feature_level(), LEVEL_FIRST);
     assert!(running.fake.proposed.lock().unwrap().is_empty());
     running.add_user("ann").await;

@@ -22,20 +22,20 @@ fn get(key: &str) -> RangeRequest {
 #[tokio::test]
 async fn a_refused_login_gets_the_error_of_etcd() {
     let running = start_with(|_| {});
-    let mut told_of = vec![told(running.login("root", "root").await)];
+    let mut replies = vec![told(running.login("root", "root").await)];
     let options = Some(UserAddOptions { no_password: true });
     let name = "certified".to_owned();
     let certified = AuthUserAddRequest { name, options, ..AuthUserAddRequest::default() };
     running.auth().user_add(certified).await.unwrap();
     running.enable().await;
-    told_of.push(told(running.login("root", "root").await));
-    told_of.push(told(running.login("root", "wrong").await));
-    told_of.push(told(running.login("root", "").await));
-    told_of.push(told(running.login("nobody", "").await));
-    told_of.push(told(running.login("certified", "").await));
-    told_of.push(told(running.kv().put(put("k")).await));
+    replies.push(told(running.login("root", "root").await));
+    replies.push(told(running.login("root", "wrong").await));
+    replies.push(told(running.login("root", "").await));
+    replies.push(told(running.login("nobody", "").await));
+    replies.push(told(running.login("certified", "").await));
+    replies.push(told(running.kv().put(put("k")).await));
     for token in ["", "x", "x.1", &"x".repeat(9_000)] {
-        told_of.push(told(running.kv().put(by(token, put("k"))).await));
+        replies.push(told(running.kv().put(by(token, put("k"))).await));
     }
     expect![[r#"
         FailedPrecondition: etcdserver: authentication is not enabled
@@ -50,7 +50,7 @@ async fn a_refused_login_gets_the_error_of_etcd() {
         Unauthenticated: etcdserver: invalid auth token
         Unauthenticated: etcdserver: invalid auth token
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

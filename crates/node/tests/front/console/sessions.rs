@@ -43,7 +43,7 @@ async fn a_lease_shows_its_times_and_the_keys_that_its_end_deletes() {
 }
 
 #[tokio::test]
-async fn locks_and_elections_show_their_owners_and_who_waits() {
+async fn locks_and_elections_show_their_owners_and_waiters() {
     let running = start(|_| {});
     let mut tasks = Vec::new();
     // Create the keys in an order that differs from their alphabetical order.

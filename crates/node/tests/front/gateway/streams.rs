@@ -30,7 +30,8 @@ async fn a_watch_sends_each_change_as_a_separate_line_and_chunk() {
     assert_eq!(result(&watch.chunk().await.unwrap()), json!({"header": null, "created": true}));
     for revision in 2..5 {
         let kv = json!({
-            "key": FOO, "value": "YmFy", "create_revision": "2", "mod_revision": revision.to_string(),
+            "key": FOO, "value": "YmFy", "create_revision": "2",
+            "mod_revision": revision.to_string(),
             "version": (revision - 1).to_string(),
         });
         let events = json!({"header": null, "events": [{"kv": kv}]});

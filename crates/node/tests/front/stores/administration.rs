@@ -18,7 +18,7 @@ pub(super) async fn ask(running: &Running, service: &str, call: &str) -> String 
 #[tokio::test]
 async fn stores_are_administered_with_short_requests() {
     let (running, _) = Cluster::start(|_| {});
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for call in [
         r#"create {"name": "t1"}"#,
         r#"create {"name": "t2", "engine": "raft", "quota_bytes": 1048576, "replica_count": 5}"#,
@@ -41,7 +41,7 @@ async fn stores_are_administered_with_short_requests() {
         r#"list {}"#,
         r#"domain {}"#,
     ] {
-        told_of.push(ask(&running, "stores", call).await);
+        replies.push(ask(&running, "stores", call).await);
     }
     expect![[r#"
         create {"name": "t1"}
@@ -84,16 +84,16 @@ async fn stores_are_administered_with_short_requests() {
           200 {"domain":"tenants.example","stores":[{"engine":"raft","id":"1","name":"default","quota_bytes":"2147483648","replica_count":1,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"},{"engine":"paxos","id":"16","name":"t4","quota_bytes":"4096","replica_count":1,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"},{"engine":"raft","id":"17","name":"t2","quota_bytes":"1048576","replica_count":5,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"}]}
         domain {}
           200 {}
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_program_with_one_backend_lists_only_the_store_default() {
     let running = start(|_| {});
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for call in ["list {}", r#"create {"name": "t1"}"#, r#"delete {"name": "t1"}"#] {
-        told_of.push(ask(&running, "stores", call).await);
+        replies.push(ask(&running, "stores", call).await);
     }
     expect![[r#"
         list {}
@@ -102,6 +102,6 @@ async fn a_program_with_one_backend_lists_only_the_store_default() {
           400 "etcdserver: not capable"
         delete {"name": "t1"}
           404 "etcdserver: there is no store \"t1\""
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     running.front.shutdown().await;
 }

@@ -54,8 +54,8 @@ async fn a_client_uses_only_the_stores_that_list_its_certificate() {
     let address = running.front.client_addr();
     cluster.list_clients("t1", &["tenant-1", "t1.clients.example"]);
     let connect = |common_name, host| connect(&office, address, common_name, host);
-    let mut told_of = Vec::new();
-    for (who, channel) in [
+    let mut replies = Vec::new();
+    for (label, channel) in [
         ("by common name", connect("tenant-1", "localhost")),
         ("by common name with space", connect(" tenant-1 ", "localhost")),
         ("by DNS name", connect("", "t1.clients.example")),
@@ -63,20 +63,20 @@ async fn a_client_uses_only_the_stores_that_list_its_certificate() {
         ("none", running.channel()),
     ] {
         for store in ["default", "t1", "t2", "t9"] {
-            told_of.push(format!("{who}: {store}: {}", read(channel.clone(), store).await));
+            replies.push(format!("{label}: {store}: {}", read(channel.clone(), store).await));
         }
     }
     let mut stores = StoresClient::new(connect("tenant-1", "localhost"));
-    told_of.push(format!("administration: {}", told(stores.list(ListRequest {}).await)));
+    replies.push(format!("administration: {}", told(stores.list(ListRequest {}).await)));
     let mut stores = StoresClient::new(connect("operator", "localhost"));
     let names = ["tenant-2", " operator"].map(str::to_owned).to_vec();
     let own = CreateRequest { client_cert_names: names, ..CreateRequest::default() };
-    told_of.push(format!("own certificate: {}", told(stores.create(own).await)));
+    replies.push(format!("own certificate: {}", told(stores.create(own).await)));
     for (method, path) in [("POST", "/v3/maintenance/status"), ("GET", "/metrics")] {
         let stream = TcpStream::connect(address).await.unwrap();
         let client = office.client(Some(office.issue("tenant-1")));
         let stream = client.connect(stream, "127.0.0.1").await.unwrap();
-        told_of.push(format!("{path}: {}", http::ask_on(stream, method, path).await));
+        replies.push(format!("{path}: {}", http::ask_on(stream, method, path).await));
     }
     expect![[r#"
         by common name: default: PermissionDenied: etcdserver: permission denied: the certificate of this client is not for the store "default"
@@ -104,7 +104,7 @@ async fn a_client_uses_only_the_stores_that_list_its_certificate() {
         /v3/maintenance/status: 403 {"code":7,"error":"etcdserver: permission denied: the certificate of this client is not for the store \"default\"","message":"etcdserver: permission denied: the certificate of this client is not for the store \"default\""}
         /metrics: 403 only clients that can use the store default can read the metrics
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

@@ -11,7 +11,7 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
     let (running, cluster) = Cluster::start(|_| {});
     cluster.node.lock().unwrap().id = 0xa;
     let long = format!(r#"set {{"node": "m1", "zone": "{}"}}"#, "z".repeat(256));
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for call in [
         "list {}",
         r#"set {"node": "m1", "draining": true}"#,
@@ -24,7 +24,7 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
         r#"moves {"stopped": true}"#,
         "list {}",
     ] {
-        told_of.push(ask(&running, "nodes", call).await);
+        replies.push(ask(&running, "nodes", call).await);
     }
     expect![[r#"
         list {}
@@ -48,7 +48,7 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
         list {}
           200 {"moves_stopped":true,"nodes":[{"arriving":1,"id":"10","leaders":1,"name":"m1","replicas":2,"weight":500}]}
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     let preview = ask(&running, "nodes", r#"preview {"node": "m2", "is_new": true}"#).await;
     assert!(preview.ends_with(r#"{"name":"m2","weight":1000}]}"#), "{preview}");
     let refused = ask(&running, "nodes", r#"set {"node": "m2", "is_new": true}"#).await;

@@ -74,7 +74,7 @@ async fn another_store_cannot_administer_the_cluster() {
     let mut cluster = ClusterClient::new(running.channel());
     let mut maintenance = MaintenanceClient::new(running.channel());
     let mut stores = StoresClient::new(running.channel());
-    let told_of = [
+    let replies = [
         told(cluster.member_add(to_store("t1", MemberAddRequest::default())).await),
         told(cluster.member_remove(to_store("t1", MemberRemoveRequest::default())).await),
         told(cluster.member_update(to_store("t1", MemberUpdateRequest::default())).await),
@@ -82,7 +82,7 @@ async fn another_store_cannot_administer_the_cluster() {
         told(maintenance.downgrade(to_store("t1", DowngradeRequest::default())).await),
         told(stores.list(to_store("t1", ListRequest {})).await),
     ];
-    for told in told_of {
+    for told in replies {
         assert!(told.contains("send it to the store \"default\""), "{told}");
     }
     running.front.shutdown().await;

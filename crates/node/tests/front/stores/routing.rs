@@ -101,15 +101,15 @@ async fn a_host_that_may_name_a_store_waits_until_the_domain_is_known() {
 async fn a_wrong_name_never_leads_to_the_store_default() {
     let (running, _) = Cluster::start(|_| {});
     name_stores(&running).await;
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for name in [&b"t9"[..], b"", b"T1", b"t1 ", b"t\xff", &[b'a'; 64]] {
-        told_of.push(value(running.kv().range(to_store(name, get())).await));
+        replies.push(value(running.kv().range(to_store(name, get())).await));
     }
     let mut twice = to_store("t1", get());
     twice.metadata_mut().append("conclave-store", "t1".parse().unwrap());
-    told_of.push(value(running.kv().range(twice).await));
+    replies.push(value(running.kv().range(twice).await));
     for host in ["t9.stores.example", "a.t1.stores.example"] {
-        told_of.push(value(KvClient::new(running.channel_to(host)).range(get()).await));
+        replies.push(value(KvClient::new(running.channel_to(host)).range(get()).await));
     }
     expect![[r#"
         NotFound: etcdserver: there is no store "t9"
@@ -122,7 +122,7 @@ async fn a_wrong_name_never_leads_to_the_store_default() {
         NotFound: etcdserver: there is no store "t9"
         InvalidArgument: a.t1.stores.example: the name of a store has only lower-case letters, digits and hyphens, with a letter or digit at both ends
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

@@ -121,7 +121,7 @@ async fn assert_untouched(running: &Running, cluster: &Cluster) {
 #[tokio::test]
 async fn all_stores_run_the_same_branch() {
     let (running, _cluster) = start();
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     let both = r#"txn {"parts": [
         {"store": "t1", "compare": [{"key": "aw==", "target": "VERSION", "version": "0"}],
          "success": [{"request_put": {"key": "aw==", "value": "MQ=="}}],
@@ -136,14 +136,14 @@ async fn all_stores_run_the_same_branch() {
         r#"txn {"parts": [{"success": [{"request_range": {"key": "aw=="}}]}, {"store": "t1"}]}"#,
     ] {
         let answer = ask(&running, "transactions", call).await;
-        told_of.push(answer.rsplit_once("\n  ").unwrap().1.to_owned());
+        replies.push(answer.rsplit_once("\n  ").unwrap().1.to_owned());
     }
     expect![[r#"
         200 {"responses":[{"header":{"cluster_id":"12","member_id":"10","revision":"2"},"responses":[{"response_put":{"header":{"revision":"2"}}}],"store":"t1"},{"header":{"cluster_id":"12","member_id":"10","revision":"2"},"responses":[{"response_put":{"header":{"revision":"2"}}}],"store":"t2"}],"succeeded":true}
         200 {"responses":[{"header":{"cluster_id":"12","member_id":"10","revision":"2"},"responses":[{"response_range":{"count":"1","header":{"revision":"2"},"kvs":[{"create_revision":"2","key":"aw==","mod_revision":"2","value":"MQ==","version":"1"}]}}],"store":"t1"},{"header":{"cluster_id":"12","member_id":"10","revision":"3"},"responses":[{"response_delete_range":{"deleted":"1","header":{"revision":"3"}}}],"store":"t2"}]}
         200 {"responses":[{"header":{"cluster_id":"12","member_id":"10","revision":"3"},"responses":[{"response_range":{"header":{"revision":"3"}}}],"store":"t2"}],"succeeded":true}
         200 {"responses":[{"header":{"cluster_id":"12","member_id":"10","revision":"1"},"responses":[{"response_range":{"header":{"revision":"1"}}}],"store":"default"},{"header":{"cluster_id":"12","member_id":"10","revision":"2"},"store":"t1"}],"succeeded":true}
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -164,7 +164,7 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     let value = vec![0; 1 << 21].into();
     let put = conclave_api::etcdserverpb::PutRequest { value, ..put("") };
     large.success = vec![op(request_op::Request::RequestPut(put))];
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for request in [
         txn([]),
         txn((0..33).map(|at| part(&format!("s{at}"), ""))),
@@ -176,7 +176,7 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
         txn([many, part("default", "")]),
         txn([large, part("default", "")]),
     ] {
-        told_of.push(told(client.txn(request).await));
+        replies.push(told(client.txn(request).await));
         assert_untouched(&running, &cluster).await;
     }
     expect![[r#"
@@ -189,7 +189,7 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
         Unimplemented: store t1: a transaction across stores reads only the newest revision: set the revision of the range to 0
         InvalidArgument: store t1: etcdserver: too many operations in txn request
         ResourceExhausted: grpc: received message larger than max (2097152 bytes)
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -201,17 +201,17 @@ async fn each_store_checks_the_user_of_its_part() {
     }
     let [t1, t2] = [token(&running, "t1").await, token(&running, "t2").await];
     let mut client = TransactionsClient::new(running.channel());
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for (first, second) in [("", ""), (&*t1, ""), (&t1, &*t1), (&t2, &t1), ("\n", &t1)] {
         let request = txn([part("t1", first), part("t2", second)]);
-        told_of.push(told(client.txn(request).await));
+        replies.push(told(client.txn(request).await));
         assert_untouched(&running, &cluster).await;
     }
     // If a part of the transaction has no token of its own, the server uses the token from the
     // request's metadata.
     let mut request = Request::new(txn([part("t1", ""), part("t2", &t2)]));
     request.metadata_mut().insert("token", t1.parse().unwrap());
-    told_of.push(told(client.txn(request).await));
+    replies.push(told(client.txn(request).await));
     expect![[r#"
         InvalidArgument: store t1: etcdserver: user name is empty
         InvalidArgument: store t2: etcdserver: user name is empty
@@ -220,7 +220,7 @@ async fn each_store_checks_the_user_of_its_part() {
         Unauthenticated: store t1: etcdserver: invalid auth token
         ok
     "#]]
-    .assert_eq(&lines(told_of));
+    .assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 
@@ -245,7 +245,7 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
     cluster.list_clients("t1", &["tenant-1"]);
     let address = running.front.client_addr();
     let connect = |name| super::clients::connect(&office, address, name, "localhost");
-    let mut told_of = Vec::new();
+    let mut replies = Vec::new();
     for (name, stores) in [
         ("tenant-1", &["t1"][..]),
         ("tenant-1", &["t1", "t2"]),
@@ -254,7 +254,7 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
     ] {
         let request = txn(stores.iter().map(|store| part(store, "")));
         let answer = told(TransactionsClient::new(connect(name)).txn(request).await);
-        told_of.push(format!("{name} {stores:?}: {answer}"));
+        replies.push(format!("{name} {stores:?}: {answer}"));
     }
     // A member with an outdated catalog must first get the current lists of allowed clients.
     cluster.is_starting.store(true, Ordering::Release);
@@ -265,14 +265,14 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
             .await;
         cluster.is_starting.store(false, Ordering::Release);
     });
-    told_of.push(format!("no certificate: {}", told(answer)));
+    replies.push(format!("no certificate: {}", told(answer)));
     expect![[r#"
         tenant-1 ["t1"]: ok
         tenant-1 ["t1", "t2"]: PermissionDenied: store t2: etcdserver: permission denied: the certificate of this client is not for the store "t2"
         operator ["t1", "t2"]: PermissionDenied: store t1: etcdserver: permission denied: the certificate of this client is not for the store "t1"
         operator ["t2"]: ok
         no certificate: PermissionDenied: store t1: etcdserver: permission denied: the store "t1" needs a client certificate
-    "#]].assert_eq(&lines(told_of));
+    "#]].assert_eq(&lines(replies));
     running.front.shutdown().await;
 }
 

@@ -64,7 +64,7 @@ impl World {
         while self.clients.as_mut().is_some_and(|clients| clients.audit(&mut self.context)) {
             self.await_end()?;
             if self.context.now >= until {
-                return Err(Violation::new("liveness", "nobody can read all accounts"));
+                return Err(Violation::new("liveness", "no client can read all accounts"));
             }
         }
         Ok(())

@@ -62,7 +62,7 @@ fn an_idle_group_does_not_keep_old_segments() {
     let disk = FaultDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[
-        (HOST_GROUP, vec![LogOp::Meta(Bytes::from_static(b"who I am"))]),
+        (HOST_GROUP, vec![LogOp::Meta(Bytes::from_static(b"identity"))]),
         (IDLE, vec![LogOp::Meta(Bytes::from_static(b"vote")), put(5, 1, 40), put(6, 1, 40)]),
     ])
     .unwrap();
@@ -73,7 +73,7 @@ fn an_idle_group_does_not_keep_old_segments() {
     drop(log);
     let log = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
     assert_eq!(log_contents(&log)[&IDLE], before);
-    assert_eq!(log.state(HOST_GROUP).meta, Bytes::from_static(b"who I am"));
+    assert_eq!(log.state(HOST_GROUP).meta, Bytes::from_static(b"identity"));
     let LogSlice::Entries(entries) =
         log.read(IDLE, SlotRange { from: Slot(5), to: Slot(9) }, 9999).unwrap()
     else {
