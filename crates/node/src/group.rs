@@ -39,9 +39,10 @@ impl Group {
         }
         let reader = self.reader.clone();
         let loading = spawn_blocking(move || reader.load()).await;
-        loading.is_ok_and(|loaded| {
-            loaded.inspect_err(|error| tracing::error!(%error, "cannot load a store")).is_ok()
-        })
+        if let Ok(Err(error)) = &loading {
+            tracing::error!(group = %self.id, %error, "cannot load a store");
+        }
+        matches!(loading, Ok(Ok(())))
     }
 }
 

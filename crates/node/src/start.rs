@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use crate::{
     comparison::Comparison,
     config::{CHECKPOINT_BYTES, Config},
-    datadir::{DataDir, RequiredLevel},
+    datadir::{DataDir, DefaultQuota, RequiredLevel},
     durable::{DATA, Durable, DurableGroup},
     error::NodeError,
     features::Features,
@@ -90,34 +90,13 @@ pub(crate) async fn start(
     data_dir: &mut DataDir,
     network: &Network,
 ) -> Result<Running, NodeError> {
-    let own = NodeId(bootstrap.identity.member_id);
-    let observer = Arc::new(Observer::new(config));
-    let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
-    let data = durable.group(DATA)?;
-    let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
-    let has_no_data = data.has_no_data();
-    let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
-    let default_quota = Arc::new(data_dir.default_quota().expect("the directory is open"));
-    let admission = Arc::new(create_admission(
-        config,
-        bootstrap,
-        data_dir,
-        &log,
-        &required_level,
-        has_no_data,
-    )?);
-    let registry = RegistryChanges::default();
-    let in_transactions = Arc::<InTransactions>::default();
-    let of_default = Arc::new(DefaultObserver {
-        registry: registry.clone(),
-        in_transactions: Arc::clone(&in_transactions),
-    });
-    let (store, machine) = OpenStore::open(Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
+    let (opened, machine) = open(config, bootstrap, data_dir)?;
+    let Opened { durable, data, observer, admission, .. } = &opened;
 
-    let deferred_inbound = network.open(Arc::clone(&admission) as _);
-    if has_no_data
+    let deferred_inbound = network.open(Arc::clone(admission) as _);
+    if data.has_no_data()
         && let Err(refusal) = wait_until_recognised(
-            &admission,
+            admission,
             config.rejoin,
             network.since,
             network.transport.connector(),
@@ -129,18 +108,99 @@ pub(crate) async fn start(
         return Err(NodeError::Dismissed(refusal));
     }
 
-    let groups = vec![boot_group(config, bootstrap, &durable, &data, machine)?];
-    let shell_config = shell_config(config, bootstrap, durable.epoch, &observer);
+    let groups = vec![boot_group(config, bootstrap, durable, data, machine)?];
+    let shell_config = shell_config(config, bootstrap, durable.epoch, observer);
     let questions = Arc::new(Questions::new());
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&questions) as _));
     let inbound = prepared.inbound();
     network.connect(bootstrap);
-    let transport = Arc::clone(&network.transport);
+    let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
     let shell = prepared
-        .start(log, Arc::clone(&transport) as _, network.runtime())
+        .start(log, Arc::clone(&network.transport) as _, network.runtime())
         .map_err(NodeError::Threads)?;
     data_dir.record_start(config)?;
 
+    let accept_packets = || deferred_inbound.set(inbound);
+    Ok(begin_tasks(config, bootstrap, network, opened, (shell, questions), accept_packets))
+}
+
+/// The parts of a node that exist before the node has contact with its peers.
+struct Opened {
+    durable: Durable,
+    /// The log and the state of the store `default`.
+    data: DurableGroup,
+    observer: Arc<Observer>,
+    admission: Arc<PeerAdmission>,
+    required_level: Arc<RequiredLevel>,
+    default_quota: Arc<DefaultQuota>,
+    registry: RegistryChanges,
+    in_transactions: Arc<InTransactions>,
+    store: OpenStore,
+}
+
+/// Opens the log and the state. Also returns the state machine of the store `default`.
+fn open(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    data_dir: &mut DataDir,
+) -> Result<(Opened, Machine), NodeError> {
+    let observer = Arc::new(Observer::new(config));
+    let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
+    let data = durable.group(DATA)?;
+    let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
+    let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
+    let default_quota = Arc::new(data_dir.default_quota().expect("the directory is open"));
+    let admission = Arc::new(create_admission(
+        config,
+        bootstrap,
+        data_dir,
+        &log,
+        &required_level,
+        data.has_no_data(),
+    )?);
+    let registry = RegistryChanges::default();
+    let in_transactions = Arc::<InTransactions>::default();
+    let of_default = Arc::new(DefaultObserver {
+        registry: registry.clone(),
+        in_transactions: Arc::clone(&in_transactions),
+    });
+    let (store, machine) = OpenStore::open(Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
+    let opened = Opened {
+        durable,
+        data,
+        observer,
+        admission,
+        required_level,
+        default_quota,
+        registry,
+        in_transactions,
+        store,
+    };
+    Ok((opened, machine))
+}
+
+/// Starts the tasks of a node whose shell runs. Calls `accept_packets` as soon as the node can
+/// answer the questions of its peers.
+fn begin_tasks(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    network: &Network,
+    opened: Opened,
+    (shell, questions): (Shell, Arc<Questions>),
+    accept_packets: impl FnOnce(),
+) -> Running {
+    let Opened {
+        durable,
+        observer,
+        admission,
+        required_level,
+        default_quota,
+        registry,
+        in_transactions,
+        store,
+        ..
+    } = opened;
+    let (own, transport) = (NodeId(bootstrap.identity.member_id), Arc::clone(&network.transport));
     let group = store.group(DATA, shell.handle()).expect("the shell was given this group");
     let (mut store, mut store_tasks) = store.begin(config, own, group.clone());
     store_tasks.extend(store.begin_upkeep(config, own));
@@ -163,7 +223,7 @@ pub(crate) async fn start(
         Comparison::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
     questions.add_leases(DATA, &store.leases);
     questions.set_parts(&members, &features, &comparison);
-    deferred_inbound.set(inbound);
+    accept_packets();
     let mut tasks = members.begin();
     tasks.extend(store_tasks);
     let enforcement =
@@ -177,7 +237,7 @@ pub(crate) async fn start(
     let (stores, store_tasks) =
         NodeStores::begin(bootstrap, node, shell.handle(), questions, default, in_transactions);
     tasks.extend(store_tasks);
-    Ok(Running { backend, stores, shell, admission, tasks })
+    Running { backend, stores, shell, admission, tasks }
 }
 
 /// Creates the [`PeerAdmission`], which decides which nodes can connect.
