@@ -4,14 +4,16 @@
 //!
 //! The host makes decisions and never waits. The logic of the shell's threads is in separate types,
 //! so that a simulator can use this logic too: [`LogBatch`] for the log, [`Applier`] for the state
-//! machine of a group, and [`SnapshotTransfers`] for snapshots between nodes. The log operations of
-//! each group reach the log in the order in which the group's core returned them.
+//! machine of a group, [`CheckpointOutcome`] for checkpoints, and [`SnapshotTransfers`] for
+//! snapshots between nodes. The log operations of each group reach the log in the order in which
+//! the group's core returned them.
 
 #![forbid(unsafe_code)]
 
 mod applier;
 mod boot;
 mod change;
+mod checkpoint;
 mod effects;
 mod freshness;
 mod groups;
@@ -25,6 +27,7 @@ mod snapshot;
 pub use applier::{Applier, ApplyWork, CheckpointPolicy};
 pub use boot::{BootError, HostRecord, begin_epoch, boot_group, force_sole_member};
 pub use change::ReconfigureError;
+pub use checkpoint::CheckpointOutcome;
 pub use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateMachine};
 pub use effects::{HostEffect, HostInput, ProposeError};
 pub use freshness::Freshness;

@@ -11,14 +11,14 @@ use conclave_storage::{Replies, SnapshotSink, SnapshotSource, StateError, schedu
 use super::{
     Fatal, GroupEnd,
     catchup::CatchupJob,
-    checkpoint::{CheckpointEnd, CheckpointInput, CheckpointJob},
+    checkpoint::{CheckpointInput, CheckpointJob},
     clock,
     ending::Ending,
     group::Group,
     shared::{Shared, ShellInput},
 };
 use crate::{
-    Applier, ApplyWork, HostInput,
+    Applier, ApplyWork, CheckpointOutcome, HostInput,
     groups::Groups,
     isolation::{self, IsolatedTransfer},
 };
@@ -44,7 +44,8 @@ pub(super) enum ApplyJob {
     },
     CheckpointEnded {
         group: GroupId,
-        end: CheckpointEnd,
+        /// `None` if the job has panicked.
+        outcome: Option<CheckpointOutcome>,
     },
     Snapshot {
         group: GroupId,
@@ -249,13 +250,13 @@ pub(super) fn run(
                         None => of.proceed(shared, results),
                     });
                 }
-                ApplyJob::CheckpointEnded { group, end } => {
+                ApplyJob::CheckpointEnded { group, outcome } => {
                     let Some(of) = groups.get_mut(group) else { continue };
                     of.is_checkpointing = false;
                     if of.ending.is_some() {
                         ended.push(group);
                     }
-                    of.run(&mut results, |of, results| of.end_checkpoint(shared, end, results));
+                    of.run(&mut results, |of, results| of.end_checkpoint(shared, outcome, results));
                 }
                 // Sending fails only if the catch-up thread no longer waits for the answer.
                 ApplyJob::Snapshot { group, answer } => {
@@ -471,10 +472,15 @@ impl Applying {
         }
     }
 
-    fn end_checkpoint(&mut self, shared: &Shared, end: CheckpointEnd, results: &mut ApplyResults) {
+    fn end_checkpoint(
+        &mut self,
+        shared: &Shared,
+        outcome: Option<CheckpointOutcome>,
+        results: &mut ApplyResults,
+    ) {
         let group = self.group.id;
-        match end {
-            CheckpointEnd::Durable => {
+        match outcome {
+            Some(CheckpointOutcome::Durable) => {
                 if let Some(meta) = self.applier.checkpointed() {
                     tracing::debug!(%group, slot = %meta.slot, "checkpoint is durable");
                     let checkpointed = HostInput::Checkpointed { group, meta };
@@ -486,13 +492,14 @@ impl Applying {
                 self.proceed(shared, results);
                 self.start_checkpoint(shared);
             }
-            CheckpointEnd::Postponed(job) => {
+            Some(CheckpointOutcome::Postponed(job)) => {
                 self.applier.postpone(job, clock::now());
                 self.count_postponed(shared);
                 // Continue with the work that had to wait for the end of this checkpoint.
                 self.proceed(shared, results);
             }
-            CheckpointEnd::Failed(why) => self.fail(results, why),
+            Some(CheckpointOutcome::Failed(source)) => self.fail(results, GroupEnd::State(source)),
+            None => self.fail(results, GroupEnd::Panicked("checkpoint")),
         }
     }
 

@@ -4,10 +4,10 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use conclave_consensus::Time;
-use conclave_storage::{Job, StateError, scheduling};
+use conclave_storage::{Job, scheduling};
 
-use super::{Fatal, GroupEnd, apply::ApplyJob, clock, group::Group, shared::Shared};
-use crate::isolation;
+use super::{Fatal, apply::ApplyJob, clock, group::Group, shared::Shared};
+use crate::{CheckpointOutcome, isolation};
 
 #[derive(Debug)]
 pub(super) enum CheckpointInput {
@@ -20,16 +20,6 @@ pub(super) enum CheckpointInput {
 pub(super) struct CheckpointJob {
     pub(super) group: Arc<Group>,
     pub(super) job: Box<dyn Job>,
-}
-
-/// The result of a checkpoint's job.
-#[derive(Debug)]
-pub(super) enum CheckpointEnd {
-    Durable,
-    /// The disk is full. The value is a copy of the job, for a later retry.
-    Postponed(Box<dyn Job>),
-    /// The checkpoint of an [isolated](crate::isolation) group has failed. Only this group ends.
-    Failed(GroupEnd),
 }
 
 /// Time after a checkpoint at which the thread returns the allocator's unused memory to the
@@ -63,28 +53,19 @@ pub(super) fn run(shared: &Arc<Shared>) {
         }
         if let Some(CheckpointJob { group, job }) = next(&mut waiting) {
             let began = clock::now();
-            let run = || {
-                let again = job.again();
-                (job.run(), again)
-            };
-            let end = match isolation::run(group.is_isolated, run) {
-                Some((Ok(()), _)) => CheckpointEnd::Durable,
-                Some((Err(StateError::Full), Some(job))) => CheckpointEnd::Postponed(job),
-                Some((Err(source), _)) if group.is_isolated => {
-                    CheckpointEnd::Failed(GroupEnd::State(source))
-                }
-                Some((Err(source), _)) => {
-                    return shared.halt(Fatal::State { group: group.id, source });
-                }
-                None => CheckpointEnd::Failed(GroupEnd::Panicked("checkpoint")),
-            };
-            if matches!(end, CheckpointEnd::Durable) {
+            let outcome = isolation::run(group.is_isolated, || CheckpointOutcome::of(job));
+            if !group.is_isolated
+                && let Some(CheckpointOutcome::Failed(source)) = outcome
+            {
+                return shared.halt(Fatal::State { group: group.id, source });
+            }
+            if matches!(outcome, Some(CheckpointOutcome::Durable)) {
                 if let Some(observer) = &shared.observer {
                     observer.checkpointed(group.id, clock::now().since(began));
                 }
                 release_at.get_or_insert(began.after(RELEASE_AFTER));
             }
-            shared.applies.push(ApplyJob::CheckpointEnded { group: group.id, end });
+            shared.applies.push(ApplyJob::CheckpointEnded { group: group.id, outcome });
         } else if !is_open {
             return;
         }

@@ -6,7 +6,7 @@
 //! [`Applier`](conclave_replica::Applier) make the decisions.
 
 use conclave_consensus::{Entry, Kind, LogOp, Mark, Membership, NodeId, SnapshotMeta};
-use conclave_replica::{ApplyWork, HostInput, Logged, Room};
+use conclave_replica::{ApplyWork, CheckpointOutcome, HostInput, Logged, Room};
 use conclave_storage::{LogError, LogStore, Replies, StateError};
 
 use super::{
@@ -272,10 +272,12 @@ impl Node {
     pub(super) fn checkpoint_done(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         let Some(job) = life.checkpoint.take() else { return Ok(()) };
-        let again = job.again();
-        match (job.run(), again) {
-            (Ok(()), _) => {}
-            (Err(StateError::Full), Some(job)) if self.full => {
+        match CheckpointOutcome::of(job) {
+            CheckpointOutcome::Durable => {}
+            CheckpointOutcome::Postponed(_) if !self.full => {
+                return self.state_failed(context, &StateError::Full);
+            }
+            CheckpointOutcome::Postponed(job) => {
                 life.applier.postpone(job, self.clock.read(context.now));
                 let of_log = life.log_room;
                 // A snapshot may have waited for this checkpoint to finish. If so, its installation
@@ -284,7 +286,7 @@ impl Node {
                 self.note_room(context, of_log);
                 return Ok(());
             }
-            (Err(error), _) => return self.state_failed(context, &error),
+            CheckpointOutcome::Failed(error) => return self.state_failed(context, &error),
         }
         let Some(life) = &mut self.life else { return Ok(()) };
         if let Some(meta) = life.applier.checkpointed() {
