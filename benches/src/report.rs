@@ -59,7 +59,8 @@ pub(crate) fn median_ratio(
     middle(of.iter().zip(to).map(|(of, to)| figure(of) / figure(to)).collect())
 }
 
-fn middle(mut figures: Vec<f64>) -> f64 {
+/// The median of these figures.
+pub(crate) fn middle(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     match figures.len() {
         0 => f64::NAN,

@@ -14,7 +14,7 @@ use crate::report::{self, median_ratio, select};
 use crate::side_by_side::{Course, Point};
 use crate::stores::{heading, row};
 use crate::subject::{Running, Subject, fill};
-use crate::workload::{SECOND_STORE, Workload};
+use crate::workload::{Random, SECOND_STORE, Workload};
 
 /// Number of clients that run transactions while other clients send puts.
 ///
@@ -55,31 +55,46 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     let load = async |workload, clients| {
         load::run(&course.plan(workload, clients), &connections, &pids).await
     };
+    let mut order = [
+        (ACROSS, Workload::TxnAcross),
+        (TWO_KEYS, Workload::TxnTwoKeys),
+        (ONE_KEY, Workload::Txn),
+        (ALONE, Workload::Put),
+        (BESIDE, Workload::Put),
+    ];
+    let mut random = Random::new(1);
     for round in 1..=course.rounds {
         eprintln!("round {round} of {}: {}", course.rounds, subject.name);
-        let mut add = |what: &str, measured, note| {
+        for (what, workload) in order {
+            let (measured, note) = if what == BESIDE {
+                let (puts, txns) = tokio::join!(
+                    load(workload, clients),
+                    load(Workload::TxnAcross, CLIENTS_BESIDE)
+                );
+                let (mut puts, txns) = (puts.context(what)?, txns.context(what)?);
+                puts.errors += txns.errors;
+                puts.error = puts.error.or(txns.error);
+                let rate = txns.operations_per_second;
+                (puts, Some(format!("CPU includes {rate:.0} transactions/s")))
+            } else {
+                (load(workload, clients).await.context(what)?, None)
+            };
             let (subject, what) = (subject.name, what.to_owned());
             points.push(Point { subject, what, clients, measured, note });
-        };
-        add(ACROSS, load(Workload::TxnAcross, clients).await.context(ACROSS)?, None);
-        add(TWO_KEYS, load(Workload::TxnTwoKeys, clients).await.context(TWO_KEYS)?, None);
-        add(ONE_KEY, load(Workload::Txn, clients).await.context(ONE_KEY)?, None);
-        add(ALONE, load(Workload::Put, clients).await.context(ALONE)?, None);
-        let (puts, txns) =
-            tokio::join!(load(Workload::Put, clients), load(Workload::TxnAcross, CLIENTS_BESIDE));
-        let (mut puts, txns) = (puts.context(BESIDE)?, txns.context(BESIDE)?);
-        puts.errors += txns.errors;
-        puts.error = puts.error.or(txns.error);
-        let rate = txns.operations_per_second;
-        add(BESIDE, puts, Some(format!("CPU includes {rate:.0} transactions/s")));
+        }
+        // The nodes write a checkpoint after a fixed amount of data. With a fixed order, the
+        // checkpoints could slow down the same workload in every round.
+        if random.below(2) == 0 {
+            order.reverse();
+        }
     }
     running.stop().await
 }
 
 /// Creates the second store, and writes the keys of all workloads to both stores.
 async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
-    // Write `2 * keys` keys. The transactions over two stores use the second half, and all other
-    // workloads use the first half.
+    // Write `2 * keys` keys. The transactions over two stores use keys of the second half, and all
+    // other workloads use the first half.
     let keys = keys * 2;
     let mut connections = running.connect(1).await?;
     let request = CreateRequest { name: SECOND_STORE.to_owned(), ..CreateRequest::default() };

@@ -166,7 +166,9 @@ impl Workload {
                 })
             }
             Workload::TxnAcross => {
-                let index = keys + index;
+                // Use half as many keys in each store, so that the total number of different keys
+                // is the same as in the workloads for one store.
+                let index = keys + index / 2;
                 let parts = ["default", SECOND_STORE].map(|store| v1::Part {
                     store: store.to_owned(),
                     compare: vec![exists(index)],

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::sharing::{self, SPREAD_MAX};
-use super::{Figure, Sizes, create, median, name, row};
+use super::{Figure, Sizes, create, name, row};
 use crate::connection::{Call, Framed};
 use crate::process::{self, Sample};
+use crate::report::middle;
 use crate::subject::{Running, Subject};
 use crate::workload::{Random, put};
 
@@ -103,7 +104,7 @@ pub(super) async fn run(
             latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
         }
         let longest = latencies_ms.iter().copied().fold(0.0, f64::max);
-        let result = format!("{:.1} ms, at most {longest:.1} ms", median(latencies_ms));
+        let result = format!("{:.1} ms, at most {longest:.1} ms", middle(latencies_ms));
         row(&format!("first put in an idle store, {woken} stores"), result, "at most 50 ms");
     }
     running.stop().await

@@ -131,9 +131,3 @@ pub(crate) async fn create(connections: &[Connection], stores: Range<usize>) -> 
     }
     Ok(())
 }
-
-/// The median. For an even number of values, this is the higher of the two middle values.
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}

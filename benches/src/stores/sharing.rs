@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 use tokio::runtime::Builder;
 
-use super::{Sizes, create, median, name, row};
+use super::{Sizes, create, name, row};
 use crate::arrivals;
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
-use crate::report::THREAD_CPU_US_MIN;
+use crate::report::{THREAD_CPU_US_MIN, middle};
 use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
 
@@ -81,7 +81,7 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
         one.push(cpu_us(subject, &stores, 1, sizes).await?);
         many.push(cpu_us(subject, &stores, stores.len(), sizes).await?);
     }
-    let (one, many) = (median(one), median(many));
+    let (one, many) = (middle(one), middle(many));
     let what = format!(
         "CPU time of a put, {} clients: in one store, and spread over {}",
         sizes.clients,
@@ -116,7 +116,7 @@ pub(super) async fn quiet(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let result = format!("{alone:.1} ms and {beside:.1} ms ({:.1} times)", beside / alone);
     row(&what, result, "at most 3 times");
     let what = "puts per second in the busy store: alone, and while the quiet store has writes";
-    row(what, format!("{:.0} and {:.0}", median(rates_alone), median(rates_beside)), "");
+    row(what, format!("{:.0} and {:.0}", middle(rates_alone), middle(rates_beside)), "");
     running.stop().await
 }
 
