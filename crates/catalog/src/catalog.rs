@@ -5,13 +5,14 @@
 
 use std::{
     borrow::Borrow,
-    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
+    hash::{Hash, Hasher},
     mem,
     sync::Arc,
 };
 
 use conclave_consensus::{GroupId, ReplicaId};
+use rustc_hash::FxHashSet;
 
 use crate::{
     Changed, Command, FIRST, Node, Place, REPLICAS_MAX, Refusal, Replica, State, Store,
@@ -43,8 +44,8 @@ pub(crate) struct Catalog {
     pub(crate) moves_are_stopped: bool,
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) stores: BTreeMap<u64, Arc<Store>>,
-    /// The stores that are not deleted, ordered by name.
-    pub(crate) names: BTreeSet<Named>,
+    /// The stores that are not deleted, by name. Every request to a store searches this set.
+    pub(crate) names: FxHashSet<Named>,
     pub(crate) loads: Loads,
     /// For each [client name](Store::client_names), the number of stores that allow it.
     pub(crate) listed: Listed,
@@ -70,7 +71,7 @@ impl Default for Catalog {
             moves_are_stopped: false,
             nodes: BTreeMap::new(),
             stores: BTreeMap::new(),
-            names: BTreeSet::new(),
+            names: FxHashSet::default(),
             loads: Loads::default(),
             listed: Listed::default(),
             has_traces: false,
@@ -349,7 +350,7 @@ impl Catalog {
     }
 }
 
-/// A wrapper that orders stores by name.
+/// A wrapper that identifies a store by its name.
 #[derive(Debug)]
 pub(crate) struct Named(pub(crate) Arc<Store>);
 
@@ -359,15 +360,9 @@ impl Borrow<str> for Named {
     }
 }
 
-impl Ord for Named {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.name.cmp(&other.0.name)
-    }
-}
-
-impl PartialOrd for Named {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
+impl Hash for Named {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.name.hash(state);
     }
 }
 

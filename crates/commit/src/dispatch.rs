@@ -11,7 +11,7 @@
 //!   [`TxnLink`].
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     mem,
     sync::Arc,
     task::{Poll, Waker},
@@ -23,6 +23,7 @@ use conclave_twopc::{
     coordinator::{Effect, Input},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     task::AbortHandle,
@@ -85,7 +86,7 @@ struct State {
     /// `forget_the_last` has closed the channel.
     forget: Option<mpsc::Sender<Forgotten>>,
     effects: Vec<Effect>,
-    links: HashMap<TxnId, TxnLink>,
+    links: FxHashMap<TxnId, TxnLink>,
     phase: Phase,
     clock_is_stopped: bool,
 }
@@ -125,7 +126,7 @@ impl Dispatcher {
             epoch: None,
             forget: Some(forget),
             effects: Vec::new(),
-            links: HashMap::new(),
+            links: FxHashMap::default(),
             phase: Phase::Open,
             clock_is_stopped: false,
         };

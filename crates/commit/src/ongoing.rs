@@ -77,7 +77,9 @@ impl Ongoing {
     /// the manager stops, or if it gives up on a participant that does not answer.
     pub async fn finish(mut self) {
         poll_fn(|context| self.poll_conversation(context)).await;
-        let _ = self.outcome().await;
+        if self.answer.is_none() {
+            let _ = self.outcome().await;
+        }
     }
 
     /// Lets the transaction continue in its own task.

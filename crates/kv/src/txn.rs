@@ -143,10 +143,10 @@ impl<'a> Evaluation<'a> {
     }
 
     pub(crate) fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, KvError> {
-        let mut path = Vec::new();
-        self.choose(request, &mut path)?;
-        self.check(request, &mut path.iter().copied())?;
-        let mut response = self.run(request, &mut path.iter().copied())?;
+        let succeeds = self.all_hold(request)?;
+        let path = self.nested_path(request, succeeds)?;
+        self.check(request, succeeds, &mut path.iter().copied())?;
+        let mut response = self.run(request, succeeds, &mut path.into_iter())?;
         response.header = header(self.now().revision);
         Ok(response)
     }
@@ -157,9 +157,8 @@ impl<'a> Evaluation<'a> {
     /// would cause.
     pub(crate) fn judge(&self, part: &TxnRequest) -> Result<(bool, [Option<KvError>; 2]), KvError> {
         let error_of = |succeeds| {
-            let mut path = Vec::new();
-            self.choose_nested(part, succeeds, &mut path)?;
-            match self.check(part, &mut path.into_iter()) {
+            let path = self.nested_path(part, succeeds)?;
+            match self.check(part, succeeds, &mut path.into_iter()) {
                 Err(error @ KvError::Engine(_)) => Err(error),
                 outcome => Ok(outcome.err()),
             }
@@ -175,35 +174,25 @@ impl<'a> Evaluation<'a> {
         part: &TxnRequest,
         succeeds: bool,
     ) -> Result<TxnResponse, KvError> {
-        let mut path = Vec::new();
-        self.choose_nested(part, succeeds, &mut path)?;
-        let mut response = self.run(part, &mut path.into_iter())?;
+        let path = self.nested_path(part, succeeds)?;
+        let mut response = self.run(part, succeeds, &mut path.into_iter())?;
         response.header = header(self.now().revision);
         Ok(response)
     }
 
-    /// Evaluates the comparisons of a transaction to choose its branch. Then does the same for each
-    /// transaction nested in this branch. For each transaction, appends to `path` whether its
-    /// comparisons hold.
-    fn choose(&self, request: &TxnRequest, path: &mut Vec<bool>) -> Result<(), KvError> {
-        self.choose_nested(request, self.all_hold(request)?, path)
-    }
-
-    /// Like [`choose`](Self::choose), but the caller already knows the result of the transaction's
-    /// own comparisons.
-    fn choose_nested(
-        &self,
-        request: &TxnRequest,
-        holds: bool,
-        path: &mut Vec<bool>,
-    ) -> Result<(), KvError> {
-        path.push(holds);
-        for op in branch(request, holds) {
+    /// Evaluates the comparisons of the transactions that are nested in one branch of `request`.
+    /// Returns for each of these transactions whether its comparisons hold, in the order in which
+    /// the transactions run.
+    fn nested_path(&self, request: &TxnRequest, succeeds: bool) -> Result<Vec<bool>, KvError> {
+        let mut path = Vec::new();
+        for op in branch(request, succeeds) {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                self.choose(nested, path)?;
+                let holds = self.all_hold(nested)?;
+                path.push(holds);
+                path.extend(self.nested_path(nested, holds)?);
             }
         }
-        Ok(())
+        Ok(path)
     }
 
     fn all_hold(&self, request: &TxnRequest) -> Result<bool, KvError> {
@@ -219,13 +208,16 @@ impl<'a> Evaluation<'a> {
     fn check(
         &self,
         request: &TxnRequest,
+        succeeds: bool,
         path: &mut dyn Iterator<Item = bool>,
     ) -> Result<(), KvError> {
-        for op in branch(request, path.next() == Some(true)) {
+        for op in branch(request, succeeds) {
             match &op.request {
                 Some(Request::RequestRange(range)) => self.check_range(range)?,
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
-                Some(Request::RequestTxn(nested)) => self.check(nested, path)?,
+                Some(Request::RequestTxn(nested)) => {
+                    self.check(nested, path.next() == Some(true), path)?
+                }
                 Some(Request::RequestDeleteRange(_)) | None => {}
             }
         }
@@ -245,11 +237,12 @@ impl<'a> Evaluation<'a> {
     fn run(
         &mut self,
         request: &TxnRequest,
+        succeeded: bool,
         path: &mut dyn Iterator<Item = bool>,
     ) -> Result<TxnResponse, KvError> {
-        let succeeded = path.next() == Some(true);
-        let mut responses = Vec::new();
-        for op in branch(request, succeeded) {
+        let ops = branch(request, succeeded);
+        let mut responses = Vec::with_capacity(if self.answers { ops.len() } else { 0 });
+        for op in ops {
             let response = match &op.request {
                 Some(Request::RequestRange(_)) if !self.answers => None,
                 #[cfg(feature = "mutants")]
@@ -267,12 +260,16 @@ impl<'a> Evaluation<'a> {
                 Some(Request::RequestDeleteRange(delete)) => {
                     Some(Response::ResponseDeleteRange(self.delete_range(delete)?))
                 }
-                Some(Request::RequestTxn(nested)) => {
-                    Some(Response::ResponseTxn(self.run(nested, path)?))
-                }
+                Some(Request::RequestTxn(nested)) => Some(Response::ResponseTxn(self.run(
+                    nested,
+                    path.next() == Some(true),
+                    path,
+                )?)),
                 None => None,
             };
-            responses.push(ResponseOp { response });
+            if self.answers {
+                responses.push(ResponseOp { response });
+            }
         }
         // The header of a nested response is empty, as in etcd.
         Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })

@@ -4,23 +4,20 @@
 //! processor mispredicts the branches of the tree search. The values are stored in a `Vec`, so the
 //! order of iteration does not depend on the hashes.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasherDefault, Hasher},
-};
-
 use conclave_consensus::GroupId;
+use rustc_hash::FxHashMap;
 
 #[derive(Debug)]
 pub(crate) struct Groups<T> {
-    places: HashMap<GroupId, usize, BuildHasherDefault<Spread>>,
+    /// A simple hash is safe here, because peers cannot add ids that collide.
+    places: FxHashMap<GroupId, usize>,
     /// New values are added at the end. A removal moves the last value into the gap.
     values: Vec<(GroupId, T)>,
 }
 
 impl<T> Default for Groups<T> {
     fn default() -> Self {
-        Self { places: HashMap::default(), values: Vec::new() }
+        Self { places: FxHashMap::default(), values: Vec::new() }
     }
 }
 
@@ -72,28 +69,6 @@ impl<T> FromIterator<(GroupId, T)> for Groups<T> {
         let mut groups = Self::default();
         values.into_iter().for_each(|(group, value)| groups.insert(group, value));
         groups
-    }
-}
-
-/// Hashes group ids. A simple hash is safe here: peers cannot add ids to the table, so they cannot
-/// fill it with ids that collide.
-#[derive(Debug, Default)]
-struct Spread(u64);
-
-impl Hasher for Spread {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        // Fibonacci hashing. Only the high bits of the product depend on all bits of the id.
-        // `HashMap` also uses the low bits, so mix the high bits into them.
-        let product = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 = product ^ product >> 32;
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
     }
 }
 

@@ -398,14 +398,18 @@ impl Decisions {
     fn tidy(&mut self, epoch: Epoch, sequences: RangeInclusive<u64>) {
         let Some(life) = self.epochs.get_mut(&epoch) else { return };
         let (live, floor) = (life.live, life.floor);
-        let is_over = |sequence: u64, entry: &Entry| {
-            (!live || sequence < floor) && entry.listeners.is_empty()
+        let is_over = |(sequence, entry): &(&u64, &Entry)| {
+            (!live || **sequence < floor) && entry.listeners.is_empty()
         };
-        let over =
-            life.decided.range(sequences).filter(|(sequence, entry)| is_over(**sequence, entry));
-        let over: Vec<u64> = over.map(|(sequence, _)| *sequence).collect();
-        self.decisions -= over.len();
-        over.iter().for_each(|sequence| drop(life.decided.remove(sequence)));
+        let (mut from, to) = sequences.into_inner();
+        while let Some((&sequence, _)) = life.decided.range(from..=to).find(is_over) {
+            life.decided.remove(&sequence);
+            self.decisions -= 1;
+            if sequence == to {
+                break;
+            }
+            from = sequence + 1;
+        }
         #[cfg(feature = "mutants")]
         if Mutant::EpochNotFenced.is_on() {
             return;

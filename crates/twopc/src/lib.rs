@@ -188,6 +188,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+mod by_txn;
 pub mod coordinator;
 mod decision_log;
 pub mod decisions;

@@ -9,7 +9,7 @@ use conclave_api::{
         DecideTransaction, TransactionStep, command::FeatureOperation, decide_transaction::Verdict,
         transaction_step::Step,
     },
-    etcdserverpb::TxnRequest,
+    etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
 };
 use conclave_consensus::{Entry, NodeId, ProposalId, Slot};
 use conclave_twopc::{
@@ -30,6 +30,9 @@ pub const PARTS_MAX: usize = 1_000;
 pub const WAITING_MAX: usize = 1_000;
 /// Maximum total size in bytes of all prepared parts and all commands that wait for locks.
 pub const BYTES_MAX: usize = 64 << 20;
+/// Maximum number of comparisons and operations in a part that the store also keeps in decoded
+/// form. The decoded form does not count towards [`BYTES_MAX`], so it must be small.
+const DECODED_MAX: usize = 16;
 /// Maximum number of locks that are held or awaited.
 const LOCKS_MAX: usize = 100_000;
 /// Maximum number of finished transactions that the store remembers as a participant.
@@ -76,6 +79,9 @@ pub(super) struct Owner {
     /// The log position of the command.
     pub(super) slot: Slot,
     pub(super) command: Bytes,
+    /// A small prepared part in decoded form, so that the store does not have to decode the part
+    /// again when the transaction ends. The keys and values share the memory of `command`.
+    pub(super) decoded: Option<TxnRequest>,
     /// The node that coordinates the transaction, or 0 if this node is unknown. Used only if the
     /// command prepares a part of a transaction.
     pub(super) coordinator: NodeId,
@@ -97,11 +103,36 @@ impl Owner {
             // Copy the payload. It can be a small slice of a large buffer, and keeping the slice
             // would keep the whole buffer in memory.
             command: Bytes::copy_from_slice(&entry.payload),
+            decoded: None,
             coordinator: NodeId::default(),
             vote: None,
-            clients: vec![entry.id],
+            clients: Vec::new(),
             revoked_keys: Vec::new(),
         }
+    }
+
+    /// Creates the owner for a command that has to wait.
+    pub(super) fn waiting(txn: TxnId, role: Role, entry: &Entry) -> Self {
+        Self { clients: vec![entry.id], ..Self::new(txn, role, entry) }
+    }
+
+    /// Returns the same bytes as `field`, which was decoded from the payload of `entry`. The result
+    /// does not keep the entry's buffer in memory.
+    pub(super) fn own_copy(&self, entry: &Entry, field: &Bytes) -> Bytes {
+        let from = field.as_ptr().addr().wrapping_sub(entry.payload.as_ptr().addr());
+        match from.checked_add(field.len()).filter(|to| *to <= self.command.len()) {
+            Some(to) => self.command.slice(from..to),
+            None => Bytes::copy_from_slice(field),
+        }
+    }
+
+    /// Keeps the decoded part if it has few operations and no nested transactions.
+    pub(super) fn keep_if_small(&mut self, part: TxnRequest) {
+        let TxnRequest { compare, success, failure } = &part;
+        let is_nested = |op: &RequestOp| matches!(op.request, Some(Request::RequestTxn(_)));
+        let is_small = compare.len() + success.len() + failure.len() <= DECODED_MAX
+            && !success.iter().chain(failure).any(is_nested);
+        self.decoded = is_small.then_some(part);
     }
 
     /// Decodes the store's part of the transaction.
@@ -181,6 +212,7 @@ impl Across {
             in_flight_max: PARTS_MAX,
             remembered_max: REMEMBERED_MAX,
             epochs_max: EPOCHS_MAX,
+            resolve_after: Duration::MAX,
             ..ResourceManagerConfig::default()
         };
         Self {
@@ -254,17 +286,18 @@ impl Across {
     pub(super) fn acquire(
         &mut self,
         owner: Owner,
-        locks: &[Lock],
+        locks: Vec<Lock>,
         patience: Patience,
     ) -> Result<bool, Refusal> {
         let bytes = self.bytes + owner.command.len();
         if bytes > BYTES_MAX {
             return Err(Refusal::Full);
         }
-        let acquired = self.locks.acquire(owner.txn, locks, patience).map_err(|why| match why {
-            LockError::Full => Refusal::Full,
-            LockError::Conflict | LockError::Again(_) => Refusal::Conflict,
-        })?;
+        let acquired =
+            self.locks.acquire_owned(owner.txn, locks, patience).map_err(|why| match why {
+                LockError::Full => Refusal::Full,
+                LockError::Conflict | LockError::Again(_) => Refusal::Conflict,
+            })?;
         (self.bytes, self.arrivals) = (bytes, self.arrivals + 1);
         self.owners.insert(owner.txn, Owner { arrival: self.arrivals, ..owner });
         Ok(acquired == Acquired::Granted)

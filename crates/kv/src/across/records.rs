@@ -107,7 +107,7 @@ impl Across {
                 across.step(Input::Request { txn, request }).map_err(|_| KvError::Malformed)?;
             }
             let locks = owner.locks()?;
-            let is_granted = across.acquire(owner, &locks, Patience::InTurn);
+            let is_granted = across.acquire(owner, locks, Patience::InTurn);
             if is_granted != Ok(has_voted) {
                 return Err(KvError::Malformed);
             }
@@ -186,6 +186,7 @@ impl Owner {
             arrival: 0,
             slot: Slot(slot),
             command,
+            decoded: None,
             coordinator,
             vote: vote.map(wire::to_vote),
             clients: clients.into_iter().map(client).collect(),

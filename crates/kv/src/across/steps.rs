@@ -92,11 +92,18 @@ impl Execution<'_> {
                 return Ok(None);
             }
         }
-        let vote = admit(state, &part, caller).and_then(|part| {
-            let mut owner = Owner::new(txn, Role::Part, entry);
-            owner.coordinator = NodeId(coordinator);
-            let is_granted = state.across().acquire(owner, &locks::of_txn(&part), patience)?;
-            Ok(is_granted.then(|| self.judge(state, &part)))
+        let coordinator = NodeId(coordinator);
+        let owner = Owner { coordinator, ..Owner::new(txn, Role::Part, entry) };
+        let vote = admit(state, &owner.own_copy(entry, &part), caller).and_then(|part| {
+            if !state.across().acquire(owner, locks::of_txn(&part), patience)? {
+                state.across().add_client(txn, entry.id);
+                return Ok(None);
+            }
+            let vote = self.judge(state, &part);
+            if let Some(owner) = state.across().owner(txn) {
+                owner.keep_if_small(part);
+            }
+            Ok(Some(vote))
         });
         Ok(vote.transpose().map(|vote| state.across().vote(txn, vote)))
     }
@@ -160,7 +167,7 @@ impl Execution<'_> {
             if owner.vote.is_none() {
                 self.reply_late(&owner.clients, &Answer::Refused(Refusal::Late).encode());
             } else if let Outcome::Commit(path) = &outcome {
-                let part = owner.part()?;
+                let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
                 response = Some(self.run_branch(state, &part, path, answers));
             }
             self.release(state, txn);
@@ -218,8 +225,8 @@ impl Execution<'_> {
         // Waiting cannot cause a deadlock. This store is the transaction's anchor, so it has the
         // highest id of all stores in the transaction. Another transaction that holds locks here
         // has an anchor with an even higher id, so the waits cannot form a cycle.
-        let owner = Owner::new(txn, Role::Decision, entry);
-        match across.acquire(owner, &locks, Patience::InTurn) {
+        let owner = Owner::waiting(txn, Role::Decision, entry);
+        match across.acquire(owner, locks, Patience::InTurn) {
             Ok(_) => Ok(None),
             Err(refusal) => refused(refusal),
         }

@@ -56,9 +56,9 @@ impl Execution<'_> {
         if is_free || !self.would_run(state, &command) {
             return self.run(state, entry.slot, command, answers);
         }
-        let mut owner = Owner::new(Owner::id_of_command(entry.slot), Role::Command, entry);
+        let mut owner = Owner::waiting(Owner::id_of_command(entry.slot), Role::Command, entry);
         owner.revoked_keys = revoked_keys;
-        match state.across().acquire(owner, &locks, Patience::InTurn) {
+        match state.across().acquire(owner, locks, Patience::InTurn) {
             Ok(_) => {
                 self.reply_later(entry.id, answers);
                 None
@@ -120,7 +120,7 @@ impl Execution<'_> {
             let locks = locks::of_operation(&operation, &revoked_keys);
             let across = state.across();
             across.release(txn, granted);
-            match across.acquire(Owner { revoked_keys, ..owner }, &locks, Patience::InTurn) {
+            match across.acquire(Owner { revoked_keys, ..owner }, locks, Patience::InTurn) {
                 Ok(true) => granted.extend(across.arrival(txn)),
                 Ok(false) => {}
                 Err(_) => self.reply_late(&clients, &Reply::encode(&Err(TOO_MANY))),

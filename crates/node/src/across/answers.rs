@@ -3,11 +3,10 @@
 //! A store has an answer for the client only after it has carried out the outcome. A transaction
 //! manager cannot return these answers, so this module keeps them for the request.
 
-use std::collections::BTreeMap;
-
 use conclave_api::etcdserverpb::TxnResponse;
 use conclave_commit::twopc::TxnId;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use tonic::Status;
 
 /// The response of a store that has applied its part. An error means that the part did not reach
@@ -17,7 +16,7 @@ type Answer = Result<TxnResponse, Status>;
 /// For each transaction whose request still waits: the ids of the stores that have answered, and
 /// their answers.
 #[derive(Debug, Default)]
-pub(super) struct Answers(Mutex<BTreeMap<TxnId, Vec<(u64, Answer)>>>);
+pub(super) struct Answers(Mutex<FxHashMap<TxnId, Vec<(u64, Answer)>>>);
 
 impl Answers {
     /// Keeps the answers for a transaction until the returned `Expected` is dropped.

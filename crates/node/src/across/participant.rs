@@ -12,7 +12,7 @@ use conclave_commit::twopc::{
 use conclave_consensus::NodeId;
 use conclave_kv::{KvError, across};
 use http::HeaderValue;
-use prost::Message as _;
+use prost::{Message as _, encoding::message};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -43,7 +43,12 @@ impl PartRecord {
             // client's request for a transaction.
             Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => (None, None),
         };
-        Self { txn: txn.encode_to_vec().into(), token, certificate }.encode_to_vec().into()
+        // Encode `txn` directly into its field, so that its values are copied only once.
+        let rest = Self { txn: Bytes::new(), token, certificate };
+        let mut out = Vec::with_capacity(message::encoded_len(1, txn) + rest.encoded_len());
+        message::encode(1, txn, &mut out);
+        rest.encode_raw(&mut out);
+        out.into()
     }
 
     fn user(&self) -> Credentials {

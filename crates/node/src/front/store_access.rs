@@ -10,7 +10,7 @@
 //! If a client loses access to a store that it has used, the member closes the connection. This
 //! also ends the client's watches on the store.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -29,7 +29,7 @@ pub(super) struct StoreAccess {
     /// The names in the client's certificate. Empty if the client has no certificate.
     names: Vec<String>,
     /// The stores that the client has used.
-    used: Mutex<BTreeSet<String>>,
+    used: Mutex<HashSet<String>>,
     /// The catalog version that `is_lost` saw during its last check of the stores in `used`.
     checked: AtomicU64,
 }

@@ -3,6 +3,7 @@
 
 use std::{
     fs::File,
+    future::ready,
     io,
     sync::{Arc, atomic::Ordering},
 };
@@ -283,13 +284,11 @@ impl Stores for NodeStores {
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {
         let known = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
+        if let Some(store) = known {
+            return Box::pin(ready(Ok(store.group)));
+        }
         let name = name.to_owned();
-        Box::pin(async move {
-            match known {
-                Some(store) => Ok(store.group),
-                None => Ok(self.entry(&name).await?.group),
-            }
-        })
+        Box::pin(async move { Ok(self.entry(&name).await?.group) })
     }
 
     fn replicas(&self) -> Option<&dyn Replicas> {

@@ -1,16 +1,14 @@
 //! Clients that wait for the results of proposals and membership changes.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
 use conclave_consensus::{Epoch, GroupId, NodeId, ProposalId};
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use crate::{ProposeError, ReconfigureError};
@@ -64,7 +62,7 @@ pub(crate) struct Waiters {
     epoch: Epoch,
     counter: AtomicU64,
     waiting_max: usize,
-    waiting: Mutex<HashMap<u64, (GroupId, Waiting)>>,
+    waiting: Mutex<FxHashMap<u64, (GroupId, Waiting)>>,
 }
 
 /// The answer for which a client waits. Dropping this value ends the wait.
@@ -77,7 +75,7 @@ pub(crate) struct PendingAnswer<T> {
 
 impl Waiters {
     pub(crate) fn new(node: NodeId, epoch: Epoch, waiting_max: usize) -> Arc<Self> {
-        let waiting = Mutex::new(HashMap::new());
+        let waiting = Mutex::default();
         Arc::new(Self { node, epoch, counter: AtomicU64::new(0), waiting_max, waiting })
     }
 

@@ -10,17 +10,13 @@ mod deciding;
 mod finishing;
 mod voting;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use crate::{
     Decision, Epoch, LogRefusal, Outcome, ParticipantId, Patience, Proposal, Refusal, Reply,
-    Request, Rule, Transaction, TxnId, Unfinished, Vote, transaction::Judge,
+    Request, Rule, Transaction, TxnId, Unfinished, Vote, by_txn::ByTxn, transaction::Judge,
 };
 
 /// Minimum pause before a request is repeated. With a pause of zero, a repeated request would be
@@ -383,7 +379,7 @@ pub struct Coordinator {
     /// The time at which the coordinator repeats its request for an epoch.
     epoch_due: Option<Duration>,
     sequence: u64,
-    running: BTreeMap<TxnId, Running>,
+    running: ByTxn<Running>,
     /// Transactions that the coordinator may still ask the log to commit. In each epoch, the lowest
     /// of them is the [floor](Proposal::floor).
     undecided: BTreeSet<TxnId>,
@@ -407,7 +403,7 @@ impl Coordinator {
             last_epoch: Epoch(0),
             epoch_due: None,
             sequence: 0,
-            running: BTreeMap::new(),
+            running: ByTxn::new(),
             undecided: BTreeSet::new(),
             due: BTreeSet::new(),
             forget: Vec::new(),

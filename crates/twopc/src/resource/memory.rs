@@ -4,7 +4,7 @@
 //! each decision log, the participant stores the newest epochs, and refuses the transactions of all
 //! older epochs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 
 use super::ResourceRecord;
 use crate::{Epoch, OnePhase, Refusal, TxnId};
@@ -31,8 +31,20 @@ pub(super) enum Past<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct EpochMemory {
     low: u64,
-    finished: BTreeSet<u64>,
+    /// The sequence numbers of the finished transactions, in ascending order. Transactions finish
+    /// roughly in this order, so a new number belongs near the end.
+    finished: VecDeque<u64>,
     alone: BTreeMap<u64, Alone>,
+}
+
+impl EpochMemory {
+    /// The index of a sequence number in `finished`, or the index at which it must be inserted.
+    fn find(&self, sequence: u64) -> Result<usize, usize> {
+        match self.finished.back() {
+            Some(last) if sequence <= *last => self.finished.binary_search(&sequence),
+            _ => Err(self.finished.len()),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -73,15 +85,18 @@ impl Memory {
         if let Some(result) = heard.alone.get(&txn.sequence) {
             return Past::Alone(result);
         }
-        if heard.finished.contains(&txn.sequence) {
+        if heard.find(txn.sequence).is_ok() {
             return Past::Finished;
         }
         if txn.sequence < heard.low { Past::TooLate } else { Past::None }
     }
 
     pub(super) fn finished(&mut self, txn: TxnId) {
-        if let Some(heard) = self.epoch_memory(txn) {
-            self.remembered += usize::from(heard.finished.insert(txn.sequence));
+        if let Some(heard) = self.epoch_memory(txn)
+            && let Err(at) = heard.find(txn.sequence)
+        {
+            heard.finished.insert(at, txn.sequence);
+            self.remembered += 1;
         }
         self.bound();
     }
@@ -97,16 +112,15 @@ impl Memory {
         &mut self,
         epoch: Epoch,
         low: u64,
-        finished: Vec<u64>,
+        mut finished: Vec<u64>,
         alone: Vec<(u64, Alone)>,
     ) {
         let last = TxnId { epoch, sequence: u64::MAX };
         let Some(heard) = self.epoch_memory(last) else { return };
-        let restored = EpochMemory {
-            low,
-            finished: finished.into_iter().collect(),
-            alone: alone.into_iter().collect(),
-        };
+        finished.sort_unstable();
+        finished.dedup();
+        let restored =
+            EpochMemory { low, finished: finished.into(), alone: alone.into_iter().collect() };
         let count = restored.finished.len();
         let former = std::mem::replace(heard, restored);
         self.remembered = self.remembered - former.finished.len() + count;
@@ -164,10 +178,10 @@ impl Memory {
             let longest = self.epochs.values_mut().max_by_key(|heard| heard.finished.len());
             let Some(heard) = longest else { return };
             let half = heard.finished.len().div_ceil(2);
-            let Some(low) = heard.finished.iter().nth(half - 1).map(|last| last + 1) else {
+            let Some(low) = heard.finished.get(half - 1).map(|last| last + 1) else {
                 return;
             };
-            heard.finished = heard.finished.split_off(&low);
+            heard.finished = heard.finished.split_off(half);
             heard.alone = heard.alone.split_off(&low);
             heard.low = low;
             self.remembered -= half;

@@ -17,18 +17,14 @@
 mod alone;
 mod memory;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 #[cfg(feature = "mutants")]
 use crate::Mutant;
 use crate::{
-    Epoch, OnePhase, Outcome, Patience, Refusal, Reply, Request, Rule, TxnId, Vote,
+    Epoch, OnePhase, Outcome, Patience, Refusal, Reply, Request, Rule, TxnId, Vote, by_txn::ByTxn,
     coordinator::PAUSE_MIN, transaction::Judge,
 };
 use memory::{Memory, Past};
@@ -41,7 +37,8 @@ pub struct ResourceManagerConfig {
     ///
     /// If the transaction is still undecided when the participant asks, the decision log aborts the
     /// transaction. So choose a time well above the coordinators'
-    /// [`vote_timeout`](crate::CoordinatorConfig::vote_timeout).
+    /// [`vote_timeout`](crate::CoordinatorConfig::vote_timeout). With [`Duration::MAX`], the
+    /// participant never asks. The host must then find and resolve blocked transactions itself.
     pub resolve_after: Duration,
     /// Maximum pause between two requests to the decision log about the same transaction. Default
     /// 60 s.
@@ -258,8 +255,8 @@ struct Prepared {
 pub struct ResourceManager {
     config: ResourceManagerConfig,
     rule: Judge,
-    working: BTreeMap<TxnId, Working>,
-    prepared: BTreeMap<TxnId, Prepared>,
+    working: ByTxn<Working>,
+    prepared: ByTxn<Prepared>,
     due: BTreeSet<(Duration, TxnId)>,
     memory: Memory,
     effects: Vec<Effect>,
@@ -284,8 +281,8 @@ impl ResourceManager {
         let mut manager = Self {
             config: ResourceManagerConfig { resolve_after, resolve_after_max, ..config },
             rule: Judge(rule),
-            working: BTreeMap::new(),
-            prepared: BTreeMap::new(),
+            working: ByTxn::new(),
+            prepared: ByTxn::new(),
             due: BTreeSet::new(),
             memory,
             effects: Vec::new(),
@@ -298,7 +295,7 @@ impl ResourceManager {
 
     /// The prepared transactions and their parts.
     pub fn prepared(&self) -> impl Iterator<Item = (TxnId, &Bytes)> {
-        self.prepared.iter().map(|(txn, prepared)| (*txn, &prepared.part))
+        self.prepared.sorted().into_iter().map(|(txn, prepared)| (txn, &prepared.part))
     }
 
     /// Handles an input.
@@ -329,7 +326,8 @@ impl ResourceManager {
         Ok(())
     }
 
-    /// The time at which the next [`Input::Tick`] is due. `None` if no transaction is prepared.
+    /// The time at which the next [`Input::Tick`] is due. `None` if no transaction is prepared, or
+    /// if the participant [never asks](ResourceManagerConfig::resolve_after) for outcomes.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         self.due.first().map(|(due, _)| *due)
@@ -354,11 +352,12 @@ impl ResourceManager {
     /// contain transactions in progress.
     #[must_use]
     pub fn records(&self) -> Vec<ResourceRecord> {
-        let prepared = self.prepared.iter().map(|(txn, prepared)| ResourceRecord::Prepared {
-            txn: *txn,
-            part: prepared.part.clone(),
-            vote: prepared.vote.clone(),
-        });
+        let prepared =
+            self.prepared.sorted().into_iter().map(|(txn, prepared)| ResourceRecord::Prepared {
+                txn,
+                part: prepared.part.clone(),
+                vote: prepared.vote.clone(),
+            });
         self.memory.records().chain(prepared).collect()
     }
 
@@ -511,8 +510,10 @@ impl ResourceManager {
     }
 
     fn promise(&mut self, now: Duration, txn: TxnId, part: Bytes, vote: Vote) {
-        let due = now + self.config.resolve_after;
-        self.due.insert((due, txn));
+        let due = now.saturating_add(self.config.resolve_after);
+        if due < Duration::MAX {
+            self.due.insert((due, txn));
+        }
         self.prepared.insert(txn, Prepared { part, vote, asked: 0, due });
     }
 

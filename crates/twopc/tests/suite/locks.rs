@@ -46,24 +46,7 @@ fn a_first_attempt_gets_all_locks_or_is_refused() {
     for number in 1..=3 {
         assert!(release(&mut table, txn(1, number)).is_empty());
     }
-    assert!(table.is_empty() && table == LockTable::new(1_000, 100).after(3), "no cut is left");
-}
-
-/// Two tables are equal only if their transaction counters are equal too. This trait runs empty
-/// transactions to advance the counter of a new table. A test can then compare the new table with a
-/// used one.
-trait After {
-    fn after(self, transactions: u64) -> Self;
-}
-
-impl After for LockTable {
-    fn after(mut self, transactions: u64) -> Self {
-        for number in 0..transactions {
-            let _ = self.acquire(txn(9, number), &[], Patience::None);
-            release(&mut self, txn(9, number));
-        }
-        self
-    }
+    assert!(table.is_empty() && table == self::table(), "no cut is left");
 }
 
 /// Readers arrive constantly: each reader arrives before the previous reader has left.
@@ -142,6 +125,36 @@ fn requests_beyond_the_limits_are_refused() {
     assert_eq!(table.acquire(txn(1, 5), &write("c"), Patience::None), Err(LockError::Full));
 }
 
+/// The table keeps only a limited number of transactions outside its queues.
+#[test]
+fn each_of_many_holders_blocks_its_own_key() {
+    let mut table = LockTable::new(10_000, 100);
+    let write = |number: u64| [Lock::exclusive(number.to_string())];
+    for number in 0..2_000 {
+        let acquired = table.acquire(txn(1, number), &write(number), Patience::None);
+        assert_eq!(acquired, Ok(Acquired::Granted));
+    }
+    assert!((0..3_000).all(|number| table.is_held(&write(number)[0]) == (number < 2_000)));
+    for number in [0, 1_999] {
+        let again = table.acquire(txn(1, number), &write(2_000), Patience::None);
+        assert_eq!(again, Err(LockError::Again(txn(1, number))));
+    }
+    let all = table.acquire(txn(2, 0), &[range("", None, false)], Patience::InTurn);
+    assert_eq!(all, Ok(Acquired::Waiting));
+    assert_eq!(table.status(), LockStatus { holding: 2_000, waiting: 1, locks: 2_001 });
+    assert!((1..2_000).all(|number| release(&mut table, txn(1, number)).is_empty()));
+    assert_eq!(release(&mut table, txn(1, 0)), [txn(2, 0)]);
+}
+
+#[test]
+fn a_range_conflicts_only_with_the_keys_inside_it() {
+    let mut table = table();
+    table.acquire(txn(1, 1), &[Lock::exclusive("c")], Patience::None).unwrap();
+    let ranges = [("a", Some("c")), ("a", Some("ca")), ("c", Some("c")), ("c", None), ("d", None)];
+    let held = ranges.map(|(from, to)| table.is_held(&range(from, to, false)));
+    assert_eq!(held, [false, true, false, true, false]);
+}
+
 /// For each lock: its first key, the end of its range (excluded), and whether the lock is
 /// exclusive.
 type Spans = Vec<(u8, u8, bool)>;
@@ -179,11 +192,9 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
     };
     // Key number 0 is the empty key, because the table treats the empty key as a special case.
     let key = |at: u8| if at == 0 { Bytes::new() } else { Bytes::copy_from_slice(&[at]) };
-    // The table works differently while it contains no range locks. To test this case too, some
-    // runs use only a few range locks.
-    for (keys, one_range_in) in [(4, 4), (12, 4), (60, 4), (4, 40), (12, 40)] {
+    // With many keys and few ranges, transactions seldom wait, so most of them need no queues.
+    for (keys, one_range_in) in [(4, 4), (12, 4), (60, 4), (4, 40), (12, 40), (120, 40)] {
         let (mut table, mut dumb, mut granted) = (table(), Dumb::default(), Vec::new());
-        let mut accepted = 0;
         for number in 0..20_000 {
             if draw(2) == 0 && !dumb.0.is_empty() {
                 let (gone, _) = dumb.0.remove(usize::from(draw(dumb.0.len() as u64)));
@@ -229,7 +240,6 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
                 assert_eq!(table.acquire(txn, &locks, patience), expected);
                 if expected.is_ok() {
                     dumb.0.push((txn, spans));
-                    accepted += 1;
                 }
                 if free {
                     granted.push(txn);
@@ -241,6 +251,6 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
             assert_eq!(granted, holders, "after {number} steps");
         }
         dumb.0.iter().for_each(|(txn, _)| table.release(*txn, &mut granted));
-        assert_eq!(table, self::table().after(accepted), "no cut is left");
+        assert_eq!(table, self::table(), "no cut is left");
     }
 }

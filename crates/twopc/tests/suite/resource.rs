@@ -134,6 +134,33 @@ fn a_blocked_participant_keeps_asking() {
 }
 
 #[test]
+fn a_participant_with_an_endless_timeout_never_asks() {
+    let config = ResourceManagerConfig { resolve_after: Duration::MAX, ..Default::default() };
+    let (mut manager, txn) = (with(config, Vec::new()), txn(1, 1));
+    ask(&mut manager, txn, prepare());
+    manager.step(SECOND, Input::Ready { txn, vote: Ok(vote("yes")) }).unwrap();
+    assert_eq!(manager.next_deadline(), None);
+    assert_eq!(manager.prepared().count(), 1);
+}
+
+#[test]
+fn records_are_ordered_by_transaction() {
+    let mut manager = manager(Vec::new());
+    let shuffled = |from: u64| (0..50).map(move |at| txn(1, from + at * 7 % 50));
+    for (promised, finished) in shuffled(0).zip(shuffled(50)) {
+        prepared(&mut manager, promised, vote("yes"));
+        ask(&mut manager, finished, finish(Outcome::Abort));
+    }
+    assert!(manager.prepared().map(|(txn, _)| txn.sequence).eq(0..50));
+    let sequences = manager.records().into_iter().flat_map(|record| match record {
+        ResourceRecord::Remembered { finished, .. } => finished,
+        ResourceRecord::Prepared { txn, .. } => vec![txn.sequence],
+        other => panic!("{other:?}"),
+    });
+    assert!(sequences.eq((50..100).chain(0..50)));
+}
+
+#[test]
 fn a_participant_never_takes_part_twice() {
     let txn = txn(1, 1);
     let mut before = manager(Vec::new());

@@ -1,6 +1,9 @@
 //! Tests how a store prepares its part of a transaction across stores. The tests cover the checks
 //! before the store promises to carry out the part. They also cover the later commit or abort.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{PutRequest, request_op::Request},
@@ -10,7 +13,7 @@ use conclave_kv::{
     command,
     stores::Seal,
 };
-use conclave_twopc::{Outcome, Refusal, Rule};
+use conclave_twopc::{Outcome, Patience, Refusal, Rule};
 
 use super::store::{
     Store, commit, delete, get, is, part, put, put_leased, reads, txn, value_read, writes,
@@ -35,6 +38,24 @@ fn a_commit_runs_the_chosen_branch_at_the_next_revision() {
     let response = store.commit(txn(2), "failure");
     assert!(!response.succeeded, "another store's comparison did not hold");
     assert_eq!(store.texts(), ["a=3"]);
+}
+
+/// The payload of an entry can be a small slice of a large buffer from the network.
+#[test]
+fn a_prepared_part_does_not_keep_the_buffer_of_its_entry_in_memory() {
+    let small = writes("a", "1");
+    let nested = part([], [Request::RequestTxn(small.clone())], []);
+    for request in [small, nested] {
+        let mut store = Store::new();
+        let buffer: Arc<[u8]> = across::prepare(txn(1), &request, Patience::None)[..].into();
+        let answer = store.step(Bytes::from_owner(Arc::clone(&buffer)));
+        assert!(matches!(answer, Answer::Prepared(_)), "{answer:?}");
+        // The harness keeps the entry in its log, so replace the payload there with a copy.
+        store.replica.log.last_mut().unwrap().payload = Bytes::copy_from_slice(&buffer);
+        assert_eq!(Arc::strong_count(&buffer), 1);
+        store.commit(txn(1), "success");
+        assert_eq!(store.texts(), ["a=1"]);
+    }
 }
 
 #[test]
