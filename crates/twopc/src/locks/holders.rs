@@ -43,8 +43,8 @@ impl Holders {
         self.list.iter().any(|holder| holder.txn == txn)
     }
 
-    /// Adds a transaction. Returns its locks as the error if the list is full, or if the transaction
-    /// locks a range or many keys.
+    /// Adds a transaction. Returns its locks as the error if the list is full, or if the
+    /// transaction locks a range or many keys.
     pub(super) fn add(&mut self, txn: TxnId, locks: Vec<Lock>) -> Result<(), Vec<Lock>> {
         let has_room = self.list.len() < LEN_MAX && self.locks + locks.len() <= LEN_MAX;
         if !has_room || locks.len() > LOCKS_MAX {
