@@ -20,8 +20,8 @@
 //! 4. While the alarm is active, the keeper repeats the merge, with longer and longer pauses. One
 //!    merge may not be enough: a snapshot may still read the old data, or the disk may be full.
 //! 5. During a removal or merge of data, the size may reach `max(initial size, quota) + quota / 4`.
-//!    The initial size is the size when the removal or merge began. Above this limit, the alarm is
-//!    raised immediately.
+//!    The initial size is the size when the removal or merge began, or when the alarm was raised
+//!    during it. Above this limit, the alarm is raised immediately.
 //! 6. If a client ends the alarm, the leader waits for another write before it raises the alarm
 //!    again.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
@@ -191,12 +191,10 @@ impl QuotaKeeper {
         if usage.is_full {
             self.full_at = Some(usage.revision);
         }
-        if !std::mem::replace(&mut self.was_full, usage.is_full) && usage.is_full {
-            // The alarm has just become active, so request a new merge. During the last merge,
-            // clients may have overwritten values, and the old values still take space. The
-            // replicas now refuse new data, so this cannot happen during the new merge.
-            (self.awaits_merge, self.merged_bytes) = (false, None);
+        if usage.is_full && !self.was_full {
+            self.raised();
         }
+        self.was_full = usage.is_full;
         // If a client has raised the alarm, only a client can end it. The quota does not matter in
         // that case.
         if self.is_exempt || (usage.is_full && !usage.is_full_by_quota) {
@@ -249,6 +247,19 @@ impl QuotaKeeper {
             Some(merged_bytes) if size_bytes <= merged_bytes + room_bytes => QuotaDuty::Rest,
             _ => self.reclaim(size_bytes),
         }
+    }
+
+    /// Tells the keeper that the alarm has just become active. Call this after each successful
+    /// [`Raise`](QuotaDuty::Raise), because a client can end the alarm before [`next`](Self::next)
+    /// sees it.
+    pub fn raised(&mut self) {
+        // Request a new merge. During the last merge, clients may have overwritten values, and the
+        // old values still take space. The replicas now refuse new data, so this cannot happen
+        // during the new merge.
+        (self.awaits_merge, self.merged_bytes) = (false, None);
+        // The store can be above the limit of rule 5. If the limit stayed, the alarm would return
+        // as soon as a client ends it.
+        self.excess_bytes = None;
     }
 
     fn reclaim(&mut self, size_bytes: u64) -> QuotaDuty {

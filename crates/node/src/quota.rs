@@ -139,6 +139,9 @@ impl Enforcement {
             } else {
                 self.perform(duty, ballot, size_bytes, quota_bytes).await
             };
+            if is_done && duty == QuotaDuty::Raise {
+                keeper.raised();
+            }
             sleep(if is_done { TICK } else { PAUSE }).await;
         }
     }

@@ -176,6 +176,35 @@ fn an_operator_can_end_the_alarm_of_a_full_store() {
     assert!(!store.is_full);
 }
 
+/// The operator compacts the history and ends the alarm, but the space is not free yet.
+#[test]
+fn an_ended_alarm_does_not_return_while_the_store_frees_space() {
+    // The operator can be so fast that no call of `next` sees the alarm.
+    for sees_alarm in [true, false] {
+        let mut keeper = QuotaKeeper::new(QUOTA, false, None);
+        let merging = |size_bytes, revision| Usage {
+            size_bytes,
+            revision,
+            is_merging: true,
+            ..Usage::default()
+        };
+        assert_eq!(keeper.next(&merging(QUOTA, 1)), QuotaDuty::Rest);
+        let large = merging(2 * QUOTA, 2);
+        assert_eq!(keeper.next(&large), QuotaDuty::Raise);
+        assert_eq!(keeper.next(&large), QuotaDuty::Raise, "the leader repeats a failed duty");
+        if sees_alarm {
+            keeper.next(&Usage { is_full: true, is_full_by_quota: true, ..large });
+        } else {
+            keeper.raised();
+        }
+        let removing = Usage { is_removing: true, ..large };
+        assert_eq!(keeper.next(&removing), QuotaDuty::Rest, "{sees_alarm}");
+        assert_eq!(keeper.next(&Usage { revision: 3, ..removing }), QuotaDuty::Rest);
+        let larger = Usage { size_bytes: 2 * QUOTA + QUOTA / 4 + 1, revision: 4, ..removing };
+        assert_eq!(keeper.next(&larger), QuotaDuty::Raise, "the growth still has a limit");
+    }
+}
+
 #[test]
 fn the_alarm_ends_after_a_snapshot_kept_the_garbage_from_the_merge() {
     let (mut store, mut keeper) = (store(ROOMY), QuotaKeeper::new(QUOTA, false, None));
