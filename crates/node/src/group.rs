@@ -86,6 +86,11 @@ impl<R> Group<R> {
         self.handle.propose(self.id, command).await
     }
 
+    /// Proposes a command that can wait for other commands while the machine is overloaded.
+    pub(crate) async fn propose_unhurried(&self, command: Bytes) -> Result<Bytes, ProposeError> {
+        self.handle.propose_unhurried(self.id, command).await
+    }
+
     /// Proposes a command that can take effect only in `ballot`.
     pub(crate) async fn propose_in(
         &self,

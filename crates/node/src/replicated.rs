@@ -150,12 +150,18 @@ impl Replicated {
         self.stopped.send_replace(true);
     }
 
-    async fn propose_now(&self, command: Bytes) -> Result<Bytes, ProposeError> {
+    /// `can_wait` allows an overloaded node to hold the command back for the next wave.
+    async fn replicate(&self, command: Bytes, can_wait: bool) -> Result<Bytes, ProposeError> {
         use conclave_replica::ProposeError as Failure;
-        if !self.store.group.load().await {
+        let group = &self.store.group;
+        if !group.load().await {
             return Err(ProposeError::Stopped);
         }
-        self.store.group.propose(command).await.map_err(|error| match error {
+        let outcome = match can_wait {
+            true => group.propose_unhurried(command).await,
+            false => group.propose(command).await,
+        };
+        outcome.map_err(|error| match error {
             Failure::Busy => ProposeError::Overloaded,
             Failure::NoLeader => ProposeError::NoLeader,
             Failure::LeaderChanged => ProposeError::Dropped,
@@ -202,11 +208,13 @@ impl Backend for Replicated {
         let Observer { activity, paced_writes, .. } = &*self.node.observer;
         let store = self.store.group.id();
         let is_busy = move || activity.as_ref().is_some_and(|activity| activity.is_busy(store));
-        if is_busy() && is_ordinary_write(&command) {
+        let is_ordinary = is_ordinary_write(&command);
+        if is_ordinary && is_busy() {
             paced_writes.increment();
-            return Box::pin(self.pacer.run(is_busy, self.propose_now(command)));
+            // The pacer would mistake the wait for a wave for a slow disk, and lower its limit.
+            return Box::pin(self.pacer.run(is_busy, self.replicate(command, false)));
         }
-        Box::pin(self.propose_now(command))
+        Box::pin(self.replicate(command, is_ordinary))
     }
 
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {

@@ -35,7 +35,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which a shutdown checks whether a request still uses the disk.
 const RELEASE_PAUSE: Duration = Duration::from_millis(1);
 /// Maximum time for which a store's leader collects commands to propose them as one batch. Leaders
-/// do this only while many stores are busy.
+/// do this only while many stores are busy. The same limit applies to the pause between two waves
+/// on an overloaded machine (`docs/decisions/0027-waves.md`).
 const GATHER_FOR: Duration = Duration::from_millis(50);
 
 /// The running parts of a node, without its services.

@@ -6,8 +6,8 @@
 //! overhead per batch would exceed the cost of the commands.
 //!
 //! Each group has its own pause, in which the host waits for more commands. A common pause for all
-//! groups would save a little more CPU time under full load, but it would halve the rate of puts
-//! under moderate load.
+//! groups would halve the rate of puts under moderate load. So the shell adds a common pause only
+//! while the CPU cores are overloaded (`shell::waves`).
 //!
 //! # Rules
 //!
@@ -143,11 +143,15 @@ impl Busy {
 }
 
 impl Host {
+    /// Whether gathering is turned on, and enough groups are busy for it.
+    pub(crate) fn gathers(&self) -> bool {
+        !self.config.gather_for.is_zero() && self.busy.groups() >= self.config.gather_groups_min
+    }
+
     /// Handles commands that arrive. If this node leads the group and many groups are busy, gathers
     /// the commands. Otherwise proposes the commands now.
     pub(super) fn arrive(&mut self, group: GroupId, arrived: Arrived) {
-        let gathers = !self.config.gather_for.is_zero()
-            && self.busy.groups() >= self.config.gather_groups_min;
+        let gathers = self.gathers();
         let Some(g) = self.groups.get_mut(group).filter(|g| {
             (gathers || !g.gathering.held.is_empty()) && g.leader == Some(g.core.replica())
         }) else {

@@ -98,6 +98,9 @@ pub struct HostConfig {
     /// together. The host gathers commands only while many groups are busy. The actual wait is
     /// usually much shorter than this maximum. With zero, the default, the host proposes each
     /// command immediately.
+    ///
+    /// The same maximum applies to the wait of
+    /// [`Handle::propose_unhurried`](crate::Handle::propose_unhurried).
     pub gather_for: Duration,
     /// The host gathers commands while at least this number of groups are busy at the same time.
     /// Default 8.

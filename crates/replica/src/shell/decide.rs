@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, NodeId, Proposal};
+use conclave_consensus::{GroupId, NodeId};
 use conclave_transport::Packet;
 
 use super::{
@@ -20,22 +20,29 @@ use super::{
     group::Group,
     log::{Departure, LogJob},
     mailbox::Alarm,
+    proposals::Proposals,
     shared::{Added, Shared, ShellInput},
+    waves::{Waves, is_wave},
 };
 use crate::{ApplyWork, Host, HostEffect, HostInput, ProposeError, groups::Groups, host::PANICKED};
 
 /// Interval at which the task restarts read barriers that have failed.
 const READS_EVERY: Duration = Duration::from_millis(50);
 
-pub(super) async fn run(shared: Arc<Shared>, host: Host, groups: Vec<Arc<Group>>) {
+pub(super) async fn run(shared: Arc<Shared>, host: Host, groups: Vec<Arc<Group>>, waves: Waves) {
     let groups = groups.into_iter().map(|group| (group.id, group)).collect();
-    step_on(&shared, host, groups).await;
+    step_on(&shared, host, groups, waves).await;
     // The mailbox is closed now. Drop its last inputs, so that their callers stop waiting for an
     // answer.
     shared.inbox.clear();
 }
 
-async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Group>>) {
+async fn step_on(
+    shared: &Arc<Shared>,
+    mut host: Host,
+    mut groups: Groups<Arc<Group>>,
+    mut waves: Waves,
+) {
     let mut inputs = Vec::new();
     let mut ends = Vec::new();
     // Groups to check for waiting reads. A group is added when a read barrier is requested for it.
@@ -60,7 +67,10 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
             host.drain(&mut effects);
             continue;
         }
-        let mut wait = host.next_deadline().map(|at| at.since(clock::now()));
+        let wave_at = waves.deadline();
+        shared.holds_proposals.store(wave_at.is_some(), Ordering::Relaxed);
+        let deadline = [host.next_deadline(), wave_at].into_iter().flatten().min();
+        let mut wait = deadline.map(|at| at.since(clock::now()));
         reading.retain(|group| groups.get(*group).is_some_and(|of| of.gate.is_waiting()));
         if !reading.is_empty() {
             wait = Some(wait.map_or(READS_EVERY, |wait| wait.min(READS_EVERY)));
@@ -71,6 +81,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         // Read the clock only after the inputs have arrived. A time that was read earlier could
         // make an expired lease or timeout look valid.
         let now = clock::now();
+        let mut meets_wave = false;
         for input in inputs.drain(..) {
             match input {
                 ShellInput::Host(HostInput::Propose { group, batch }) => {
@@ -78,9 +89,18 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                         host.step(now, full);
                     }
                 }
+                ShellInput::Unhurried { group, proposal } => {
+                    if let Some(full) = proposals.hold(group, proposal) {
+                        host.step(now, full);
+                    }
+                }
                 ShellInput::Host(input) => {
-                    if let HostInput::ReadBarrier { group, .. } = &input {
-                        reading.insert(*group);
+                    match &input {
+                        HostInput::ReadBarrier { group, .. } => drop(reading.insert(*group)),
+                        HostInput::Packets { packets, .. } if wave_at.is_some() => {
+                            meets_wave |= is_wave(packets);
+                        }
+                        _ => {}
                     }
                     host.step(now, input);
                 }
@@ -99,6 +119,11 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                 ShellInput::Status { group, answer } => drop(answer.send(host.status(group))),
                 ShellInput::Add(added) => {
                     let Added { group, core, generation, applier, answer } = *added;
+                    // Proposals for an earlier replica of the group must not reach the new one. The
+                    // host does not have the group yet, so it refuses them.
+                    if let Some(stale) = proposals.remove(group.id) {
+                        host.step(now, stale);
+                    }
                     host.add_isolated_group(group.id, core, generation);
                     host.deliver_early(now, group.id);
                     shared.applies.push(ApplyJob::Add { group: Arc::clone(&group), applier });
@@ -116,8 +141,14 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                 ShellInput::End { group, why } => ends.push(Ending { group, why }),
             }
         }
-        while let Some(joined) = proposals.next() {
+        while let Some(joined) = proposals.next_urgent() {
             host.step(now, joined);
+        }
+        if waves.is_due(now, proposals.size(), meets_wave) {
+            waves.sent(now, proposals.size(), host.gathers());
+            while let Some(joined) = proposals.next() {
+                host.step(now, joined);
+            }
         }
         if host.next_deadline().is_some_and(|at| at <= now) {
             host.step(now, HostInput::Tick);
@@ -146,50 +177,6 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
     group.close();
     shared.waiters.fail_group(id, ProposeError::Stopped);
     shared.logs.push(LogJob::Depart(Departure::End(ending)));
-}
-
-/// The task joins the proposals of a group into one batch. When the batch reaches this size in
-/// bytes, the task passes it to the host. A follower forwards the batch as one packet, so the batch
-/// must not grow without limit.
-const JOINED_BYTES: usize = 1 << 20;
-
-/// Proposals that the task took from the mailbox at the same time, joined into one batch per group.
-/// So the host calls each core only once, even if the proposals of different groups arrive mixed
-/// together.
-#[derive(Default)]
-struct Proposals(BTreeMap<GroupId, Joined>);
-
-#[derive(Default)]
-struct Joined {
-    batch: Vec<Proposal>,
-    bytes: usize,
-}
-
-impl Joined {
-    fn into_input(self, group: GroupId) -> HostInput {
-        HostInput::Propose { group, batch: self.batch }
-    }
-}
-
-impl Proposals {
-    /// Adds proposals to the group's batch. Removes and returns the batch if it has reached
-    /// [`JOINED_BYTES`].
-    fn add(&mut self, group: GroupId, batch: Vec<Proposal>) -> Option<HostInput> {
-        let joined = self.0.entry(group).or_default();
-        joined.bytes += batch.iter().map(|proposal| proposal.payload.len()).sum::<usize>();
-        if joined.batch.is_empty() {
-            joined.batch = batch;
-        } else {
-            joined.batch.extend(batch);
-        }
-        let full = joined.bytes >= JOINED_BYTES;
-        if full { self.0.remove(&group).map(|joined| joined.into_input(group)) } else { None }
-    }
-
-    /// Removes and returns the batch of the next group.
-    fn next(&mut self) -> Option<HostInput> {
-        self.0.pop_first().map(|(group, joined)| joined.into_input(group))
-    }
 }
 
 /// The packets and jobs that one call of `Host::drain` has returned. The task collects them for all
@@ -289,51 +276,4 @@ fn dispatch(
         }
     }
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use conclave_consensus::{Epoch, ProposalId};
-
-    use super::*;
-
-    fn proposal(sequence: u64, bytes: usize) -> Vec<Proposal> {
-        let id = ProposalId::new(NodeId(1), Epoch(1), sequence);
-        vec![Proposal { id, payload: Bytes::from(vec![0; bytes]) }]
-    }
-
-    fn told(input: Option<HostInput>) -> Option<(u64, Vec<u64>)> {
-        match input? {
-            HostInput::Propose { group, batch } => {
-                Some((group.0, batch.iter().map(|proposal| proposal.id.sequence & 0xff).collect()))
-            }
-            other => panic!("{other:?} is not a proposal"),
-        }
-    }
-
-    #[test]
-    fn alternating_proposals_reach_each_core_in_one_step() {
-        let mut proposals = Proposals::default();
-        for sequence in 0..9 {
-            assert!(proposals.add(GroupId(sequence % 3), proposal(sequence, 10)).is_none());
-        }
-        let mut each = Vec::new();
-        while let Some(input) = told(proposals.next()) {
-            each.push(input);
-        }
-        assert_eq!(each, [(0, vec![0, 3, 6]), (1, vec![1, 4, 7]), (2, vec![2, 5, 8])]);
-    }
-
-    #[test]
-    fn a_large_batch_is_closed_immediately() {
-        let mut proposals = Proposals::default();
-        assert!(proposals.add(GroupId(1), proposal(1, JOINED_BYTES - 1)).is_none());
-        assert!(proposals.add(GroupId(2), proposal(2, 1)).is_none());
-        assert_eq!(told(proposals.add(GroupId(1), proposal(3, 1))), Some((1, vec![1, 3])));
-        assert!(proposals.add(GroupId(1), proposal(4, 1)).is_none());
-        assert_eq!(told(proposals.next()), Some((1, vec![4])));
-        assert_eq!(told(proposals.next()), Some((2, vec![2])));
-        assert!(proposals.next().is_none());
-    }
 }

@@ -1,7 +1,10 @@
 //! The handle through which services use a [`Shell`](super::Shell), which runs the groups of a
 //! node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -17,6 +20,7 @@ use super::{
     reads::{Baton, WaitingRead},
     shared::{Shared, ShellInput},
     waiters::PendingAnswer,
+    waves,
 };
 use crate::{HostCounters, HostInput, ProposeError, ReconfigureError, Room};
 
@@ -37,9 +41,29 @@ impl Handle {
     pub async fn propose(&self, group: GroupId, payload: Bytes) -> Result<Bytes, ProposeError> {
         self.submit(group, |id| {
             let batch = vec![Proposal { id, payload }];
-            HostInput::Propose { group, batch }
+            ShellInput::Host(HostInput::Propose { group, batch })
         })
         .await
+    }
+
+    /// Like [`propose`](Self::propose), but for a command that is not urgent. While the machine is
+    /// overloaded with commands for many groups, the shell holds this command back, and sends it
+    /// together with other commands. The command waits for at most
+    /// [`gather_for`](crate::HostConfig::gather_for). A later call of `propose` for the same group
+    /// ends the wait, so the commands keep their order.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose_unhurried(
+        &self,
+        group: GroupId,
+        payload: Bytes,
+    ) -> Result<Bytes, ProposeError> {
+        if payload.len() > waves::COMMAND_BYTES_MAX {
+            return self.propose(group, payload).await;
+        }
+        self.submit(group, |id| ShellInput::Unhurried { group, proposal: Proposal { id, payload } })
+            .await
     }
 
     /// Like [`propose`](Self::propose), but never forwards the command to another node. This node
@@ -58,7 +82,7 @@ impl Handle {
     ) -> Result<Bytes, ProposeError> {
         self.submit(group, |id| {
             let proposal = Proposal { id, payload };
-            HostInput::ProposeIn { group, ballot, proposal }
+            ShellInput::Host(HostInput::ProposeIn { group, ballot, proposal })
         })
         .await
     }
@@ -66,12 +90,17 @@ impl Handle {
     async fn submit(
         &self,
         group: GroupId,
-        input: impl FnOnce(ProposalId) -> HostInput,
+        input: impl FnOnce(ProposalId) -> ShellInput,
     ) -> Result<Bytes, ProposeError> {
         let (_counted, others) = self.count_proposal(group);
         let place: PendingAnswer<Result<Bytes, ProposeError>> =
             self.shared.waiters.wait(group, others).ok_or(ProposeError::Busy)?;
-        match self.shared.inbox.offer(ShellInput::Host(input(place.id))) {
+        let input = input(place.id);
+        let can_wait = matches!(input, ShellInput::Unhurried { .. });
+        // No wake-up is lost. The host's task stores `holds_proposals` before it locks and checks
+        // the mailbox, and `urgent` runs while the mailbox is locked and has the proposal.
+        let urgent = || !(can_wait && self.shared.holds_proposals.load(Ordering::Relaxed));
+        match self.shared.inbox.offer_ringing_if(input, urgent) {
             Ok(()) => place.answer().await.unwrap_or(Err(ProposeError::Stopped)),
             Err(Refused::Full) => Err(ProposeError::Busy),
             Err(Refused::Closed) => Err(ProposeError::Stopped),
@@ -228,7 +257,8 @@ impl Handle {
     ///
     /// For the other errors, see [`ProposeError`].
     pub async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<(), ProposeError> {
-        match self.submit(group, |id| HostInput::Transfer { group, id, to }).await {
+        let transfer = |id| ShellInput::Host(HostInput::Transfer { group, id, to });
+        match self.submit(group, transfer).await {
             Ok(_) | Err(ProposeError::Unknown) => Ok(()),
             Err(why) => Err(why),
         }

@@ -28,10 +28,12 @@ mod ending;
 mod fatal;
 mod group;
 mod handle;
+mod idle_time;
 mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
+mod proposals;
 mod reads;
 mod setup;
 mod shared;
@@ -39,6 +41,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod waiters;
+mod waves;
 
 pub use self::{
     calls::{Answerer, Responder},

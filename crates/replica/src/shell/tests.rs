@@ -30,7 +30,7 @@ const FIRST: GroupId = GroupId(1);
 const ADDED: [GroupId; 3] = [GroupId(16), GroupId(17), GroupId(18)];
 
 /// A trace of a thread's work: one group id for each piece of work, in order.
-type Work = Arc<Mutex<Vec<GroupId>>>;
+pub(super) type Work = Arc<Mutex<Vec<GroupId>>>;
 
 #[derive(Debug)]
 struct Recorder {
@@ -82,24 +82,27 @@ fn state() -> SnapshotMeta {
     SnapshotMeta { config, ..SnapshotMeta::default() }
 }
 
+pub(super) fn setup(group: GroupId, work: &Work) -> GroupSetup {
+    let boot = Boot {
+        replica: ReplicaId(1),
+        meta: Bytes::new(),
+        state: state(),
+        entries: Vec::new(),
+        first: Slot(1),
+        now: Time(0),
+        seed: 1,
+    };
+    let core = Box::new(Raft::new(boot, Settings::default()).unwrap());
+    let machine = Box::new(Recorder { group, pending_bytes: 0, work: Arc::clone(work) });
+    GroupSetup { group, core, machine, state: state() }
+}
+
 /// The shared data of a shell whose threads do not run.
 fn shell(proposals_max: usize, work: &Work) -> Arc<Shared> {
     let config = ShellConfig { proposals_max, ..ShellConfig::of(NodeId(1), Epoch(1)) };
     let shared = Shared::new(&config, &[], None);
     for group in ADDED.into_iter().chain([FIRST]) {
-        let boot = Boot {
-            replica: ReplicaId(1),
-            meta: Bytes::new(),
-            state: state(),
-            entries: Vec::new(),
-            first: Slot(1),
-            now: Time(0),
-            seed: 1,
-        };
-        let core = Box::new(Raft::new(boot, Settings::default()).unwrap());
-        let machine = Box::new(Recorder { group, pending_bytes: 0, work: Arc::clone(work) });
-        let setup = GroupSetup { group, core, machine, state: state() };
-        shared.groups.add(&shared.create_group(&setup, group != FIRST));
+        shared.groups.add(&shared.create_group(&setup(group, work), group != FIRST));
     }
     Arc::new(shared)
 }
