@@ -223,7 +223,7 @@ fn simulate_stores(args: &[&str]) -> Result<()> {
     let program = ["--release", "-p", "conclave-sim", "--bin", "conclave-stores", "--"];
     let mut run = command::cargo(["run"]);
     run.args(program).args(["--seeds", "1000000..9000000"]).args(args);
-    command::run(run.args(["--once", "--brief", "--threads", &threads]))
+    command::run(run.args(["--bad-disks", "--once", "--brief", "--threads", &threads]))
 }
 
 fn locks(handovers: u64, engine: Option<Engine>) -> Result<()> {

@@ -25,7 +25,7 @@ Runs a simulated cluster whose stores are created, moved and deleted under fault
                      no data is lost.
 
 Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [--threads N] \
-                     [--once] [--calm]
+                     [--once] [--calm] [--bad-disks]
                        [--transactions N [--committed N]] [--mutant NAME] [--brief | --verbose]
        conclave-stores [--transactions N] --mutants
 
@@ -37,6 +37,7 @@ Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [-
   --threads N     number of seeds that run at a time (default 1)
   --once          run each seed once instead of twice
   --calm          no faults, and no store is deleted
+  --bad-disks     the disks of the logs also become full, fail to sync, and flip stored bits
   --transactions N  N teams of about 15 clients run transactions over several stores; each team \
                      has its own keys
   --committed N   stop after N transactions over several stores, even if seeds are left
@@ -103,6 +104,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
             }
             "--once" => parsed.once = true,
             "--calm" => parsed.run.calm = true,
+            "--bad-disks" => parsed.run.bad_disks = true,
             "--transactions" => {
                 let teams = value()?.parse().ok().filter(|teams| (1..=TEAMS_MAX).contains(teams));
                 parsed.run.teams = teams.ok_or_else(|| {
@@ -248,8 +250,10 @@ impl Total {
             println!("seed {seed}: VIOLATION after {after} ms\n  {violation}");
             println!(
                 "  repeat with: cargo run --release -p conclave-sim --bin conclave-stores -- \
-                 --seeds {seed} --engine {engine} --seconds {}{}",
+                 --seeds {seed} --engine {engine} --seconds {}{}{}{}",
                 run.duration / SECOND,
+                if run.calm { " --calm" } else { "" },
+                if run.bad_disks { " --bad-disks" } else { "" },
                 match run.teams {
                     0 => String::new(),
                     teams => format!(" --transactions {teams}"),
@@ -277,7 +281,8 @@ fn transactions(c: &Counters) -> String {
 fn line(c: &Counters) -> String {
     format!(
         "{} stores created, {} moved, {} removed, {} writes ({} refused, {} unknown), {} crashes, \
-         {} lost disks, {} pauses, {} partitions, {} transfers, {} checkpoints, {} snapshots",
+         {} lost disks ({} damaged), {} failed syncs, {} full disks, {} pauses, {} partitions, \
+         {} transfers, {} checkpoints, {} snapshots",
         c.stores,
         c.moves,
         c.purges,
@@ -286,6 +291,9 @@ fn line(c: &Counters) -> String {
         c.unknown,
         c.crashes,
         c.lost,
+        c.damaged,
+        c.failed_syncs,
+        c.full,
         c.pauses,
         c.partitions,
         c.transfers,

@@ -95,6 +95,8 @@ pub(super) enum NodeEvent {
     Deliver { from: NodeId, to: NodeId, packets: Vec<Packet> },
     /// The log thread's sync completes.
     LogDone,
+    /// The log thread checks whether its full disk has space again.
+    LogAgain,
     /// The apply thread processes its queue.
     Apply,
     /// The catch-up thread processes its queue.
@@ -167,6 +169,8 @@ pub(super) enum Event {
     Restart { machine: u64, life: u64 },
     /// A pause of a node ends.
     Resume { machine: u64 },
+    /// The full disk of a machine has space again.
+    Room { machine: u64 },
     /// A machine returns with an empty disk.
     Replace { machine: u64 },
     /// A new member begins to vote.

@@ -32,9 +32,15 @@ pub(super) enum Fault {
     Kill,
     /// A disk is lost.
     DiskLoss,
+    /// One of the next syncs of a log fails.
+    SyncFailure,
+    /// The disk of a log is full for a while.
+    Full,
+    /// A stored bit of a log flips.
+    Rot,
 }
 
-const ALL: [Fault; 9] = [
+const ALL: [Fault; 12] = [
     Fault::Crash,
     Fault::DiskCrash,
     Fault::Blackout,
@@ -44,6 +50,9 @@ const ALL: [Fault; 9] = [
     Fault::Transfer,
     Fault::Kill,
     Fault::DiskLoss,
+    Fault::SyncFailure,
+    Fault::Full,
+    Fault::Rot,
 ];
 
 impl World {
@@ -59,6 +68,9 @@ impl World {
             Fault::Transfer => faults.transfer_every,
             Fault::Kill => faults.kill_every,
             Fault::DiskLoss => faults.disk_loss_every,
+            Fault::SyncFailure => faults.sync_failure_every,
+            Fault::Full => faults.full_every,
+            Fault::Rot => faults.rot_every,
         }
     }
 
@@ -122,9 +134,35 @@ impl World {
                 return self.transfer(one, self.nodes[to].id());
             }
             Fault::Kill => node.kill(context),
+            Fault::SyncFailure => node.disk.fail_sync_in(self.faults.between(1, 4)),
+            Fault::Full => {
+                // With the limit 0, the disk also refuses to overwrite data.
+                let limit = if self.faults.bits() & 1 == 0 { 0 } else { node.disk.used_bytes() };
+                node.disk.limit(limit);
+                let until = draw(&mut self.faults, faults.full_max);
+                context.queue.push(until, Event::Room { machine: one });
+            }
+            Fault::DiskLoss | Fault::Rot if !self.can_lose_disk() => {}
             Fault::DiskLoss => self.lose_disk(one),
+            Fault::Rot => self.rot(one),
         }
         Ok(())
+    }
+
+    /// Flips a bit in the log of a running node, and opens the log again at once. If the log
+    /// finds the damage, the disk is replaced. At a later time, the groups might not
+    /// survive the loss of this disk.
+    fn rot(&mut self, machine: u64) {
+        let node = &mut self.nodes[machine as usize - 1];
+        if node.life.is_none() || node.disk.rot().is_none() {
+            return;
+        }
+        node.disk.cancel_faults();
+        node.kill(&mut self.context);
+        if node.finds_damage(&self.context) {
+            self.context.counters.damaged += 1;
+            self.lose_disk(machine);
+        }
     }
 
     /// Transfers the leadership of all groups that a node leads.
@@ -143,8 +181,8 @@ impl World {
         })
     }
 
-    /// Destroys the disk of a machine, but only if no group can lose data. Each group must meet
-    /// these conditions:
+    /// Whether any one disk can be lost, so that no group loses data. Each group must meet these
+    /// conditions:
     ///
     /// * It has at least three voters. A joint configuration also has at least three old voters.
     /// * All its members still have their disks.
@@ -158,7 +196,7 @@ impl World {
     /// conditions. During this time, the leader may be the only replica that knows that the change
     /// was chosen. If that leader loses its disk, the new voters cannot elect a leader without the
     /// old voters.
-    fn lose_disk(&mut self, machine: u64) {
+    fn can_lose_disk(&self) -> bool {
         let has_disk =
             |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);
         let affords = |membership: &Membership| {
@@ -172,13 +210,13 @@ impl World {
         };
         let keeps_data = |store: &Store| store.place_count > 2 && can_lose(store);
         let (members, nodes) = (&self.context.members, self.context.facts.catalog.nodes());
-        if nodes.iter().filter(|node| node.is_usable()).count() < 3
-            || !members.at(members.newest()).values().all(|member| member.votes)
-            || !self.context.facts.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
-            || !self.context.facts.catalog.stores().iter().all(|store| keeps_data(store))
-        {
-            return;
-        }
+        nodes.iter().filter(|node| node.is_usable()).count() >= 3
+            && members.at(members.newest()).values().all(|member| member.votes)
+            && self.context.facts.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
+            && self.context.facts.catalog.stores().iter().all(|store| keeps_data(store))
+    }
+
+    fn lose_disk(&mut self, machine: u64) {
         let node = &mut self.nodes[machine as usize - 1];
         self.context.counters.lost += 1;
         self.context.trace.note(self.context.now, machine, "disk loss", node.member.node, 0);

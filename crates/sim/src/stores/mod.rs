@@ -31,6 +31,9 @@
 //! leaders. The simulator uses events instead. The documentation of each module names the
 //! production code that the module replaces. In a real cluster, the store `default` determines the
 //! members of the cluster. In the simulator, the members are a plain list.
+//!
+//! [Bad disks](Run::bad_disks) affect only the log, and never lose a write that they have
+//! confirmed. Only [`world`](crate::world) simulates such writes, and faults of the state engine.
 
 mod across;
 mod context;
@@ -73,6 +76,8 @@ pub struct Run {
     /// calm run must pass even with a mutant (a deliberate bug), because the mutants need faults to
     /// cause a violation.
     pub calm: bool,
+    /// Whether the disks of the logs also become full, fail to sync, and flip stored bits.
+    pub bad_disks: bool,
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
@@ -106,6 +111,12 @@ pub struct Counters {
     pub crashes: u64,
     /// Number of lost disks.
     pub lost: u64,
+    /// Number of lost disks on which the log had found a flipped bit.
+    pub damaged: u64,
+    /// Number of times that a node has stopped because a sync of its log failed.
+    pub failed_syncs: u64,
+    /// Number of times that a log has run short of space.
+    pub full: u64,
     /// Number of pauses and clock jumps.
     pub pauses: u64,
     /// Number of network partitions.
@@ -158,6 +169,7 @@ impl Run {
             engine: Engine::ALL[(seed & 1) as usize],
             duration: 30 * SECOND,
             calm: false,
+            bad_disks: false,
             #[cfg(feature = "mutants")]
             mutant: None,
             teams: 0,
@@ -178,6 +190,9 @@ impl Counters {
         self.unknown += unknown;
         self.crashes += other.crashes;
         self.lost += other.lost;
+        self.damaged += other.damaged;
+        self.failed_syncs += other.failed_syncs;
+        self.full += other.full;
         self.pauses += other.pauses;
         self.partitions += other.partitions;
         self.transfers += other.transfers;
@@ -226,7 +241,7 @@ pub fn run_twice(plan: &Run) -> Outcome {
 
 fn live(run: &Run, seen: &mut Outcome) -> Result<(), Violation> {
     let mut rng = Rng::new(run.seed);
-    let mut options = draw_options(&mut rng, run.duration);
+    let mut options = draw_options(&mut rng, run);
     if run.calm {
         options.remove_faults();
     }

@@ -12,7 +12,7 @@ use conclave_consensus::{Ballot, Epoch, GroupId, NodeId, ProposalId, ReadId, Rep
 use conclave_kv::StoreObserver;
 use conclave_replica::{
     Applier, ApplyWork, BootError, Host, HostConfig, HostEffect, HostInput, LogBatch, ProposeError,
-    SnapshotTransfers, begin_epoch,
+    Room, SnapshotTransfers, begin_epoch,
 };
 use conclave_storage::{Job, LogError, MemoryEngine, Preparation, Wal, WalOptions};
 use conclave_transport::Lane;
@@ -75,6 +75,10 @@ pub(super) struct Life {
     pub(super) logs: LogBatch,
     /// The log operations that become durable when the current sync finishes.
     pub(super) syncing: Option<LogBatch>,
+    /// The free space of the log's disk.
+    pub(super) room: Room,
+    /// Whether the event [`NodeEvent::LogAgain`] is scheduled.
+    pub(super) looks_again: bool,
     pub(super) groups: BTreeMap<GroupId, Running>,
     pub(super) apply_busy: bool,
     pub(super) catchups: VecDeque<HostEffect>,
@@ -237,15 +241,26 @@ impl Node {
         self.drain(context)
     }
 
-    fn start(&mut self, context: &Context) -> Result<Life, BootError> {
-        let options = &context.options;
-        let wal = WalOptions {
+    fn open_log(&self, context: &Context) -> Result<Wal, LogError> {
+        let options = WalOptions {
             log_id: self.member.incarnation,
-            segment_bytes: options.node.segment_bytes,
+            segment_bytes: context.options.node.segment_bytes,
             preparation: Preparation::Inline,
             ..WalOptions::default()
         };
-        let log = Wal::open(self.disk.mount(), wal)?;
+        Wal::open(self.disk.mount(), options)
+    }
+
+    /// Whether the log of this stopped node refuses to open because it is damaged.
+    pub(super) fn finds_damage(&self, context: &Context) -> bool {
+        let opened = self.open_log(context).map(drop);
+        self.disk.exit();
+        // If the header is damaged, the log can look like the log of another node.
+        matches!(opened, Err(LogError::Damaged { .. } | LogError::Foreign { .. }))
+    }
+
+    fn start(&mut self, context: &Context) -> Result<Life, BootError> {
+        let (options, log) = (&context.options, self.open_log(context)?);
         let epoch = begin_epoch(&log, CLUSTER, self.id())?;
         let mut config = HostConfig::of(self.id(), epoch);
         if let Some(sleep) = options.sleep {
@@ -266,6 +281,8 @@ impl Node {
             log,
             logs: LogBatch::default(),
             syncing: None,
+            room: Room::Enough,
+            looks_again: false,
             groups: BTreeMap::new(),
             apply_busy: false,
             catchups: VecDeque::new(),
@@ -320,6 +337,7 @@ impl Node {
             // which lost its disk.
             NodeEvent::Deliver { .. } => Ok(()),
             NodeEvent::LogDone => self.log_done(context),
+            NodeEvent::LogAgain => self.log_again(context),
             NodeEvent::Apply => self.apply(context),
             NodeEvent::CatchUp => self.catch_up(context),
             NodeEvent::ServePieces => self.serve_pieces(context),
@@ -387,15 +405,21 @@ impl Node {
     }
 
     /// Handles an error of the log. If the power failed during the operation, the node crashes.
+    /// After a failed sync, the node stops. It also stops if it cannot boot on a full disk.
     pub(super) fn log_failed(
         &mut self,
         context: &mut Context,
         error: &LogError,
     ) -> Result<(), Violation> {
-        if !self.disk.is_dead() {
-            return Err(self.violation("recovery", &error.to_string()));
+        match error {
+            _ if self.disk.is_dead() => self.crash(context),
+            LogError::Full if self.disk.is_limited() => self.halt(context),
+            LogError::Io { .. } if self.disk.has_failed_sync() => {
+                context.counters.failed_syncs += 1;
+                self.halt(context);
+            }
+            _ => return Err(self.violation("recovery", &error.to_string())),
         }
-        self.crash(context);
         Ok(())
     }
 
@@ -415,11 +439,15 @@ impl Node {
     pub(super) fn kill(&mut self, context: &mut Context) {
         if self.life.is_some() {
             context.counters.crashes += 1;
-            self.end_life();
-            self.disk.exit();
-            context.trace.note(context.now, self.machine, "kill", 0, 0);
-            self.restart_later(context);
+            self.halt(context);
         }
+    }
+
+    fn halt(&mut self, context: &mut Context) {
+        self.end_life();
+        self.disk.exit();
+        context.trace.note(context.now, self.machine, "kill", 0, 0);
+        self.restart_later(context);
     }
 
     pub(super) fn end_life(&mut self) {

@@ -18,6 +18,7 @@ use super::{
     across::LeaseNews,
     context::{Context, NodeEvent, Proposed, Task},
     node::{Node, Reader, Running, SealObserver},
+    threads::FULL_PAUSE,
 };
 use crate::{
     check::Violation,
@@ -237,8 +238,17 @@ impl Node {
             Action::Join { store, replica } | Action::Reopen { store, replica } => {
                 self.host_store(context, &store, replica, false)?;
             }
-            Action::Destroy(_) => self.destroy(context, group)?,
-            Action::Forget(_) => self.forget(context, group)?,
+            Action::Destroy(_) | Action::Forget(_) => {
+                let is_done = match action {
+                    Action::Destroy(_) => self.destroy(context, group)?,
+                    _ => self.forget(context, group)?,
+                };
+                if !is_done {
+                    let again = NodeEvent::Act(group, action);
+                    context.later(self.machine, self.lives, FULL_PAUSE, again);
+                    return Ok(());
+                }
+            }
             Action::Report(command) => {
                 let (payload, until) = (command.encode(), context.now + 5 * SECOND);
                 let task = Task::Report(group);
@@ -274,37 +284,39 @@ impl Node {
         self.start_replica(context, Start { group, replica, initial, engine, leads_first })
     }
 
-    /// Stops a replica, and destroys its log and its state.
-    fn destroy(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
+    /// Stops a replica, and destroys its log and its state. Returns false if the disk is full.
+    fn destroy(&mut self, context: &mut Context, group: GroupId) -> Result<bool, Violation> {
         let is_purged = context.facts.catalog.store(group).is_none();
         context.facts.lives.destroyed(group, self.member.incarnation, is_purged)?;
         context.trace.note(context.now, self.machine, "destroy", group.0, 0);
         if self.life.as_ref().is_some_and(|life| life.groups.contains_key(&group)) {
             self.end_group(context, group)?;
         }
-        let Some(life) = &mut self.life else { return Ok(()) };
+        let Some(life) = &mut self.life else { return Ok(true) };
         life.groups.remove(&group);
-        let destroyed = match is_destroyed(&life.log.state(group)) {
-            true => Ok(()),
-            false => life.log.append(&[(group, destruction())]),
+        let is_recorded = match is_destroyed(&life.log.state(group)) {
+            true => Ok(true),
+            false => life.log.try_append(&[(group, destruction())]).map(|done| done.elements > 0),
         };
-        if let Err(error) = destroyed.and_then(|()| life.log.sync()) {
-            return self.log_failed(context, &error);
+        match is_recorded.and_then(|is_recorded| life.log.sync().map(|()| is_recorded)) {
+            Ok(true) => self.remove_state(group)?,
+            Ok(false) | Err(LogError::Full) => return Ok(false),
+            Err(error) => self.log_failed(context, &error)?,
         }
-        self.remove_state(group)
+        Ok(true)
     }
 
     /// Removes what is left of a destroyed replica: its state, if any, and its record in the node's
-    /// log.
-    fn forget(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
+    /// log. Returns false if the disk is full.
+    fn forget(&mut self, context: &mut Context, group: GroupId) -> Result<bool, Violation> {
         context.trace.note(context.now, self.machine, "forget", group.0, 0);
         self.remove_state(group)?;
-        let Some(life) = &mut self.life else { return Ok(()) };
-        let forgotten: Result<bool, LogError> = life.log.sync().map(|()| life.log.forget(group));
-        match forgotten {
-            Ok(true) => Ok(()),
+        let Some(life) = &mut self.life else { return Ok(true) };
+        match life.log.sync().map(|()| life.log.forget(group)) {
+            Ok(true) => Ok(true),
             Ok(false) => Err(self.violation("recovery", "forgets a log that is not destroyed")),
-            Err(error) => self.log_failed(context, &error),
+            Err(LogError::Full) => Ok(false),
+            Err(error) => self.log_failed(context, &error).map(|()| true),
         }
     }
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use conclave_catalog::CATALOG;
 use conclave_consensus::{Entry, GroupId, Mark, NodeId, SnapshotMeta};
-use conclave_replica::{ApplyWork, HostEffect, HostInput, Logged, SnapshotTurn};
-use conclave_storage::{LogStore as _, Replies};
+use conclave_replica::{ApplyWork, HostEffect, HostInput, Logged, Room, SnapshotTurn};
+use conclave_storage::{Appended, LogError, LogStore as _, Replies};
 use conclave_transport::{Lane, Packet};
 
 use super::{
@@ -18,11 +18,27 @@ use super::{
 };
 use crate::{
     check::{Violation, check_seal},
-    clock::SimTime,
+    clock::{MS, SimTime},
 };
 
 /// Mean time until a waiting task continues.
 const WAKE_UP: SimTime = 50_000;
+/// Mean pause before the next attempt to write to a full disk.
+pub(super) const FULL_PAUSE: SimTime = 100 * MS;
+
+impl Life {
+    /// Tells the host how much free space the disk has. If the disk is short of space, schedules
+    /// another check.
+    fn note_room(&mut self, context: &mut Context, machine: u64, room: Room) {
+        if std::mem::replace(&mut self.room, room) != room {
+            self.host.set_room(room);
+            context.counters.full += u64::from(room != Room::Enough);
+        }
+        if room != Room::Enough && !std::mem::replace(&mut self.looks_again, true) {
+            context.later(machine, self.number, FULL_PAUSE, NodeEvent::LogAgain);
+        }
+    }
+}
 
 impl Node {
     fn later(&self, context: &mut Context, mean: SimTime, event: NodeEvent) {
@@ -34,17 +50,20 @@ impl Node {
         self.later(context, WAKE_UP, event);
     }
 
-    /// Appends the queued operations to the log. Starts a sync if one of these operations must be
-    /// durable before the node can continue.
+    /// Appends the queued operations to the log, as far as the disk has room. Starts a sync if one
+    /// of these operations must be durable before the node can continue.
     pub(super) fn start_log(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
-        if life.syncing.is_some() || life.logs.is_empty() {
+        if life.syncing.is_some() || (life.logs.is_empty() && life.room == Room::Enough) {
             return Ok(());
         }
-        if let Err(error) = life.log.append(life.logs.operations()) {
-            return self.log_failed(context, &error);
-        }
-        let mut batch = std::mem::take(&mut life.logs);
+        let Appended { elements, has_reserve } = match life.log.try_append(life.logs.operations()) {
+            Ok(appended) => appended,
+            Err(error) => return self.log_failed(context, &error),
+        };
+        let mut batch = life.logs.split_to(elements);
+        let room = Room::after_write(life.logs.is_empty(), has_reserve);
+        life.note_room(context, self.machine, room);
         if !batch.must_sync() {
             return self.logged(context, batch.finish());
         }
@@ -58,11 +77,24 @@ impl Node {
         Ok(())
     }
 
+    pub(super) fn log_again(&mut self, context: &mut Context) -> Result<(), Violation> {
+        let Some(life) = &mut self.life else { return Ok(()) };
+        life.looks_again = false;
+        self.start_log(context)
+    }
+
     pub(super) fn log_done(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         let Some(mut batch) = life.syncing.take() else { return Ok(()) };
-        if let Err(error) = life.log.sync() {
-            return self.log_failed(context, &error);
+        match life.log.sync() {
+            Ok(()) => {}
+            Err(LogError::Full) => {
+                life.syncing = Some(batch);
+                life.note_room(context, self.machine, Room::None);
+                self.later(context, FULL_PAUSE, NodeEvent::LogDone);
+                return Ok(());
+            }
+            Err(error) => return self.log_failed(context, &error),
         }
         let logged = batch.finish();
         for group in logged.marks.keys() {

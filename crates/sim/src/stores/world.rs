@@ -61,8 +61,8 @@ pub(super) struct World {
 }
 
 /// Selects the options of a run.
-pub(super) fn draw_options(rng: &mut Rng, duration: SimTime) -> Options {
-    let mut options = Options::draw(rng, duration);
+pub(super) fn draw_options(rng: &mut Rng, run: &Run) -> Options {
+    let mut options = Options::draw(rng, run.duration);
     options.nodes = rng.between(4, 6);
     (options.quorums, options.lease_drift_ppm) = (None, None);
     options.sleep = rng.chance(700_000).then(|| {
@@ -70,6 +70,9 @@ pub(super) fn draw_options(rng: &mut Rng, duration: SimTime) -> Options {
         SleepOptions { alive_every: alive_for / rng.between(3, 8) as u32, alive_for }
     });
     options.faults.disk_loss_every = *rng.pick(&[0, 3, 6]) * SECOND;
+    let mut every = || if run.bad_disks { *rng.pick(&[0, 3, 6]) * SECOND } else { 0 };
+    let faults = &mut options.faults;
+    (faults.sync_failure_every, faults.full_every, faults.rot_every) = (every(), every(), every());
     options.node.stall = options.node.stall.min(SECOND);
     options
 }
@@ -170,6 +173,7 @@ impl World {
                 }
             }
             Event::Resume { machine } => return self.nodes[machine as usize - 1].resume(context),
+            Event::Room { machine } => self.nodes[machine as usize - 1].disk.limit(u64::MAX),
             Event::Replace { machine } => return self.replace(machine),
             Event::Promote { node } => context.members.promote(node),
             Event::Write => {
@@ -291,6 +295,7 @@ impl World {
         context.options.node.stall_ppm = 0;
         for node in &mut self.nodes {
             node.disk.cancel_faults();
+            node.disk.limit(u64::MAX);
             node.paused_until = 0;
             node.resume(context)?;
             if node.life.is_none() && !node.is_lost {

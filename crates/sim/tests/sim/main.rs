@@ -77,6 +77,22 @@ fn stores_survive_moves_and_lost_disks() {
     assert!(total.lost > 2 && total.answered > 2_000, "{total:?}");
 }
 
+/// The log that all stores of a node share runs out of space, fails to sync, and is damaged. Half
+/// of the runs have transactions over several stores.
+#[test]
+fn stores_survive_bad_disks() {
+    let mut total = stores::Counters::default();
+    for seed in 5100..5108 {
+        let teams = u32::from(seed % 4 > 1);
+        let run = stores::Run { bad_disks: true, teams, ..stores::Run::of(seed) };
+        let outcome = stores::run(&run);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        total.add(&outcome.counters);
+    }
+    assert!(total.full > 5 && total.failed_syncs > 5 && total.damaged > 0, "{total:?}");
+    assert!(total.moves > 20 && total.transactions > 200, "{total:?}");
+}
+
 /// On both engines, clients mix cross-store transactions with requests to single stores. Nodes
 /// crash and lose their disks, even while they coordinate a transaction.
 #[test]
