@@ -49,6 +49,7 @@ const COMMANDS: &[Command] = &[
     node::LIST,
     node::DRAIN,
     node::UNDRAIN,
+    node::SET_WEIGHT,
     node::SET,
     node::STOP,
     node::RESUME,

@@ -46,6 +46,15 @@ pub(super) const UNDRAIN: Command = Command {
     run: undrain,
 };
 
+pub(super) const SET_WEIGHT: Command = Command {
+    name: "node weight",
+    operands: &["NODE", "WEIGHT"],
+    summary: "Set a node's share of the replicas of stores. The usual weight is 1000.",
+    connects: true,
+    flags: &[PREVIEW],
+    run: set_weight,
+};
+
 pub(super) const SET: Command = Command {
     name: "node set",
     operands: &["NODE"],
@@ -230,6 +239,12 @@ fn drain(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn undrain(arguments: &Arguments) -> Result<ExitCode, Failure> {
     change(arguments, pb::SetNodeRequest { draining: Some(false), ..pb::SetNodeRequest::default() })
+}
+
+fn set_weight(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let not_a_number = |_| UsageError::Contradiction("WEIGHT must be a number from 1 to 1000000");
+    let weight = Some(arguments.operands()[1].parse().map_err(not_a_number)?);
+    change(arguments, pb::SetNodeRequest { weight, ..pb::SetNodeRequest::default() })
 }
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {

@@ -16,6 +16,9 @@ async fn nodes_are_listed_changed_and_drained() {
         ("node", 2, "use one of: conclave node list, conclave node drain"),
         ("node set n0", 2, "use --weight or --zone"),
         ("node set n0 --weight 0", 1, "the weight must be from 1 to 1000000"),
+        ("node weight n0", 2, "expected: conclave node weight NODE WEIGHT"),
+        ("node weight n0 heavy", 2, "WEIGHT must be a number from 1 to 1000000"),
+        ("node weight n0 0", 1, "the weight must be from 1 to 1000000"),
         ("node drain n9", 1, "there is no member \"n9\""),
         ("node list --store t1", 2, "unknown flag --store"),
     ] {
@@ -24,6 +27,8 @@ async fn nodes_are_listed_changed_and_drained() {
     }
     let set = shown(&run("node set n1 --weight 2000 --zone east --json").await);
     assert_eq!((&set["weight"], &set["zone"]), (&json!(2000), &json!("east")));
+    let set = shown(&run("node weight n1 1500 --json").await);
+    assert_eq!((&set["weight"], &set["zone"]), (&json!(1500), &json!("east")));
     shown(&run("store create t1 --json").await);
     let id =
         shown(&run("node list --json").await)["nodes"].as_array().unwrap().iter().find_map(
