@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{raising::PAUSE, *};
 use crate::{
-    backend::{Add, Backend as _, Change, Downgrade},
+    backend::{Add, Backend as _, Change, Downgrade, NewStore, StoreError, Stores as _},
     config::{ClusterState, Config, url::parse_members},
     datadir::{self, DataDir},
     identity, membership,
@@ -433,4 +433,24 @@ async fn a_growing_store_stays_readable_while_a_downgrade_is_enabled() {
     member.backend().downgrade(Downgrade::Cancel).await.unwrap();
     member.checkpoint().await;
     assert!(!member.backend().reader().is_readable_by_first_version());
+}
+
+/// An older member would skip the commands of stores, and would have no replicas.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_store_is_created_while_a_member_runs_the_first_release() {
+    let mut members = cluster_with(3, VERSION_MIN).await;
+    for step in 1..=3 {
+        let older = members.remove(0);
+        members.push(older.restart(VERSION_MAX).await);
+        until_connected(&members).await;
+        let store = NewStore { name: "a".to_owned(), ..NewStore::default() };
+        let created = members[2].running.stores.create(store).await;
+        if step < 3 {
+            let older = matches!(created, Err(StoreError::Feature(FeatureError::OlderVersion(_))));
+            assert!(older, "{created:?}");
+            assert!(members.iter().all(|member| member.levels() == (1, 1)));
+        } else {
+            created.unwrap();
+        }
+    }
 }

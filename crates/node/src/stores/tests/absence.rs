@@ -88,3 +88,30 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     };
     within("the member does not wait for the lost data", ready).await;
 }
+
+/// Without a quorum of the catalog, a member cannot know whether a store was just created. So the
+/// member must not claim that the store does not exist.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_serves_while_the_catalog_has_no_quorum() {
+    let mut cluster = Cluster::start(4).await;
+    let single = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
+    let node = cluster.stores(0).create(single).await.unwrap().replicas[0].node;
+    let holder = (0..4).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    let forwarder = (holder + 1) % 4;
+    for at in [holder, forwarder] {
+        within("the member knows the store", cluster.stores(at).list()).await.unwrap();
+    }
+    for at in [holder + 2, holder + 3] {
+        cluster.stop(at % 4).await;
+    }
+    let stores = cluster.stores(forwarder);
+    let other = NewStore { name: "b".to_owned(), ..NewStore::default() };
+    let (created, unknown) = tokio::join!(stores.create(other), stores.open("c"));
+    assert!(created.is_err());
+    assert!(unknown.is_err_and(|error| !matches!(error, StoreError::NotFound(_))));
+    for at in [holder, forwarder] {
+        let (a, value) = (cluster.client(at).in_store("a").unwrap(), at.to_string());
+        within("a put", a.put("k", value.clone())).await.unwrap();
+        assert_eq!(within("a get", a.get("k")).await.unwrap().unwrap().value, value);
+    }
+}

@@ -3,7 +3,7 @@
 use conclave_catalog::{PlaceError, Store};
 
 use super::*;
-use crate::backend::{NodeState, StoreChange};
+use crate::backend::{NodeChange, NodeState, StoreChange};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -165,4 +165,18 @@ async fn the_replicas_of_a_lost_member_are_replaced_until_it_returns() {
     let has_share = |of: &NodeState| !of.node.lost && of.share.replicas >= 2;
     cluster.wait_until_calm("the member has its share again", has_share).await;
     cluster.check_data(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_move_until_each_store_is_in_three_zones() {
+    let cluster = Cluster::start(4).await;
+    cluster.create_with_data().await;
+    for (at, zone) in ["east", "east", "north", "west"].into_iter().enumerate() {
+        let change = NodeChange { zone: Some(zone.to_owned()), ..NodeChange::default() };
+        cluster.stores(0).set_node(cluster.stores(at).place.node, change).await.unwrap();
+    }
+    // The two nodes in the east share the four stores. Each other node needs all of them.
+    let is_right = |of: &NodeState| of.node.zone == "east" || of.share.replicas == 4;
+    cluster.wait_until_calm("each zone has each store", is_right).await;
+    cluster.check_data(0).await;
 }

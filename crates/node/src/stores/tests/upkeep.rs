@@ -3,6 +3,11 @@
 use std::{ops::Bound, path::PathBuf};
 
 use bytes::Bytes;
+use conclave_api::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction,
+    maintenance_client::MaintenanceClient,
+};
+use tonic::transport::Endpoint;
 
 use super::*;
 use crate::{
@@ -40,6 +45,15 @@ async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
     named.into_iter().find(|store| store.name == name).unwrap()
 }
 
+/// Calls etcd's method `Alarm` in a store.
+async fn alarm(cluster: &Cluster, store: &str, request: AlarmRequest) -> Vec<AlarmMember> {
+    let address = cluster.nodes[0].as_ref().unwrap().client_addr();
+    let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await;
+    let mut request = tonic::Request::new(request);
+    request.metadata_mut().insert("conclave-store", store.parse().unwrap());
+    MaintenanceClient::new(channel.unwrap()).alarm(request).await.unwrap().into_inner().alarms
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_store_refuses_data_and_all_others_accept_it() {
     let cluster = Cluster::start_with(1, |config| {
@@ -75,6 +89,14 @@ async fn a_full_store_refuses_data_and_all_others_accept_it() {
         }
     };
     within("the history is compacted", compacted).await;
+
+    assert_eq!(alarm(&cluster, "b", AlarmRequest::default()).await, []);
+    let alarms = alarm(&cluster, "a", AlarmRequest::default()).await;
+    assert!(matches!(alarms[..], [only] if only.alarm() == AlarmType::Nospace), "{alarms:?}");
+    let AlarmMember { member_id, alarm: kind } = alarms[0];
+    let disarm = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm: kind };
+    assert_eq!(alarm(&cluster, "b", disarm).await, []);
+    assert_eq!(alarm(&cluster, "a", disarm).await, alarms);
 }
 
 #[tokio::test(flavor = "multi_thread")]
