@@ -92,22 +92,32 @@ pub(super) async fn run(
         row(&what, format!("{:.1} % of a core", cores * 1e2), "2 % or less");
     }
     if wants(Figure::FirstRequest) {
-        let woken = stores.min(WOKEN_MAX);
-        let (mut random, mut latencies_ms) = (Random::new(0), Vec::new());
-        for turn in 0..woken {
-            // Choose stores that were created at different times.
-            let store = name(1 + turn * stores / woken);
-            let mut connection = connections[turn % connections.len()].in_store(&store)?;
-            let request = Framed::new(&put(0, &mut random));
-            let sent = Instant::now();
-            connection.call(Call::Put, &request).await.with_context(|| store.clone())?;
-            latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
+        if !wants(Figure::Idle) {
+            tokio::time::sleep(sizes.idle / 2).await;
         }
-        let longest = latencies_ms.iter().copied().fold(0.0, f64::max);
-        let result = format!("{:.1} ms, at most {longest:.1} ms", middle(latencies_ms));
-        row(&format!("first put in an idle store, {woken} stores"), result, "at most 50 ms");
+        // Choose stores that were created at different times.
+        let woken = stores.min(WOKEN_MAX);
+        let names: Vec<String> = (0..woken).map(|turn| name(1 + turn * stores / woken)).collect();
+        first_puts(&running, &names, "an idle store without data").await?;
     }
     running.stop().await
+}
+
+/// Sends one put to each of these stores, and reports the durations.
+async fn first_puts(running: &Running, stores: &[String], what: &str) -> Result<()> {
+    let connections = running.connect(1).await?;
+    let (mut random, mut latencies_ms) = (Random::new(0), Vec::new());
+    for (store, connection) in stores.iter().zip(connections.iter().cycle()) {
+        let mut connection = connection.in_store(store)?;
+        let request = Framed::new(&put(0, &mut random));
+        let sent = Instant::now();
+        connection.call(Call::Put, &request).await.with_context(|| store.clone())?;
+        latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
+    }
+    let longest = latencies_ms.iter().copied().fold(0.0, f64::max);
+    let result = format!("{:.1} ms, at most {longest:.1} ms", middle(latencies_ms));
+    row(&format!("first put in {what}, {} stores", stores.len()), result, "at most 50 ms");
+    Ok(())
 }
 
 /// Measures how much memory and disk space the stores release after heavy writes. A node releases
@@ -129,6 +139,7 @@ pub(super) async fn used(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let idle = 2 * sizes.idle;
     tokio::time::sleep(idle).await;
     report(&format!("after {} idle seconds", idle.as_secs()))?;
+    first_puts(&running, &stores, "an idle store with data").await?;
     running.stop().await
 }
 

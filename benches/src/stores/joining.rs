@@ -58,15 +58,17 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let joined = Instant::now();
     let node = subject.join(&mut running).await?;
     let share = before.len() / (NODES + 1);
-    let moves = count_moves(&mut admin, before, node, share).await?;
+    let (moves, has) = count_moves(&mut admin, before, node, share).await?;
     let seconds = joined.elapsed().as_secs_f64();
     let (join_ms, failing_ms) = (writers.longest_ms(), writers.longest_failing_ms());
     writers.end()?;
 
     let what = format!("replicas that move when a node joins {NODES} others with {stores} stores");
+    // Each replica of the new node needs one move, up to its share. All other moves are wasted.
     let result = format!(
-        "{moves} in {seconds:.0} s, {:.3} times the minimum",
-        moves as f64 / share.max(1) as f64
+        "{moves} in {seconds:.0} s, {:.3} times the minimum; the new node has {has} replicas, and \
+         an equal share is {share}",
+        moves as f64 / has.min(share).max(1) as f64
     );
     row(&what, result, "at most 1.01 times");
     let what = "longest time for which the attempts of a write fail during these moves";
@@ -88,13 +90,13 @@ async fn replicas(admin: &mut Connection) -> Result<BTreeSet<(u64, u64)>> {
 }
 
 /// Waits until the new node has its share of the replicas, and no replica is moving. Returns the
-/// number of moves.
+/// number of moves, and the number of replicas on the new node.
 async fn count_moves(
     admin: &mut Connection,
     mut before: BTreeSet<(u64, u64)>,
     new: u64,
     share: usize,
-) -> Result<usize> {
+) -> Result<(usize, usize)> {
     let (mut moves, mut last) = (0, Instant::now());
     loop {
         tokio::time::sleep(POLL).await;
@@ -109,7 +111,7 @@ async fn count_moves(
         let has = before.iter().filter(|(_, node)| *node == new).count();
         // To avoid moves, the planner may give the new node slightly fewer replicas than its share.
         if is_calm && moved == 0 && has >= share * 9 / 10 {
-            return Ok(moves);
+            return Ok((moves, has));
         }
         ensure!(
             last.elapsed() < STALL_LIMIT,

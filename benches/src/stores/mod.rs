@@ -28,7 +28,8 @@ pub enum Figure {
     Idle,
     /// Needs `--stores`. Sends the first request to stores that have been idle.
     FirstRequest,
-    /// Needs `--stores`. Measures the memory and the disk space of idle stores after heavy writes.
+    /// Needs `--stores`. Measures the memory, the disk space and the first request of idle stores
+    /// after heavy writes.
     Used,
     /// Needs `--stores`. Measures the memory of idle etcd clusters, for comparison.
     IdleEtcd,
