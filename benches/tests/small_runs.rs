@@ -34,7 +34,8 @@ fn a_few_stores_are_created_and_used() {
     let rows: Vec<&str> = text.lines().skip(2).collect();
     assert_eq!(rows.len(), 2, "{text}");
     assert!(rows[0].starts_with("| creation of 3 stores | "), "{text}");
-    assert!(rows[1].starts_with("| first put in an idle store, 3 stores | "), "{text}");
+    let first_put = "| first put in an idle store without data, 3 stores | ";
+    assert!(rows[1].starts_with(first_put), "{text}");
 }
 
 #[test]
@@ -46,6 +47,7 @@ fn used_stores_are_measured_before_and_after_the_writes() {
         let (_, result) = text.split_once(&format!("3 stores, {when} | ")).expect(&text);
         assert!(result.split(' ').next().unwrap().parse::<u64>().unwrap() > 0, "{text}");
     }
+    assert!(text.contains("| first put in an idle store with data, 3 stores | "), "{text}");
 }
 
 #[test]
