@@ -33,7 +33,7 @@ pub fn prepare(txn: TxnId, part: &TxnRequest, patience: Patience) -> Bytes {
 }
 
 /// Like [`prepare`], but also names the node that coordinates the transaction. With this node id,
-/// the store's leader can detect that the coordinator has failed: see
+/// the store's replicas can detect that the coordinator has failed: see
 /// [`Reader::parts`](crate::Reader::parts).
 #[must_use]
 pub fn prepare_for(

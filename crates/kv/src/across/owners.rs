@@ -51,8 +51,8 @@ const CLIENTS_MAX: usize = 32;
 /// advances, because replicated state must not depend on a clock.
 ///
 /// The state machines need the time only to decide when a participant has waited long enough to ask
-/// for an outcome. In a store, the leader's node measures this waiting time, so the state machines
-/// need no clock.
+/// for an outcome. In a store, each replica's node measures this waiting time, so the state
+/// machines need no clock.
 const NO_TIME: Duration = Duration::ZERO;
 
 /// The kind of command that holds locks or waits for them.

@@ -16,8 +16,8 @@ pub(crate) struct Metrics {
     /// Number of times that a transaction was retried. The usual reason is that another transaction
     /// held the locks.
     pub(crate) repeated: Counter,
-    /// Number of times that this node resolved a prepared transaction after its coordinator was
-    /// lost.
+    /// Number of outcomes that this node has delivered in place of a coordinator. Another replica
+    /// may have delivered the same outcome before.
     pub(crate) resolved: Counter,
     pub(crate) durations: Histogram,
 }

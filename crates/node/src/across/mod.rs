@@ -7,8 +7,7 @@
 //!   the stores. A [`Route`] sends each command to a member with a replica of the store.
 //! - The store with the highest id is the *anchor* of a transaction: its log decides the outcome.
 //!   [`anchors`] has one transaction manager for each anchor that is in use.
-//! - [`recovery`] runs on the leaders of the stores, and finishes the transactions of lost
-//!   coordinators.
+//! - [`recovery`] finishes the transactions of lost coordinators.
 //! - [`rules`] has the rules that need neither a clock nor a network.
 
 mod anchors;
@@ -172,7 +171,7 @@ impl Across {
         self.anchors.running(txns)
     }
 
-    /// Stops coordinating all running transactions. The leaders of the stores then finish them.
+    /// Stops coordinating all running transactions. The replicas of the stores then finish them.
     pub(crate) fn stop(&self) {
         self.anchors.stop();
     }

@@ -1,5 +1,4 @@
-//! Finishes the transactions of lost coordinators. Each node does this for the stores that it
-//! leads.
+//! Finishes the transactions of lost coordinators.
 //!
 //! The *coordinator* of a transaction is the node that runs it for a client. The coordinator is
 //! *lost* if it does not answer, or no longer runs the transaction. The *anchor* is the store whose
@@ -10,7 +9,8 @@
 //! - *Parts.* If a part stays without an outcome for too long, it is *overdue*. The store's leader
 //!   then asks the coordinator whether the transaction is still running. If the answer is no, or if
 //!   there is no answer, the leader asks the anchor for the outcome. If the anchor has no outcome
-//!   yet, it records an abort. The store then applies the outcome.
+//!   yet, it records an abort. The store then applies the outcome. If the part stays even longer,
+//!   the followers do the same, because the leader may still be replaying its log.
 //! - *Commits.* If a commit stays unfinished for [`COMMIT_OVERDUE`], the anchor's leader sends the
 //!   outcome to the other stores.
 //!
@@ -89,8 +89,9 @@ pub(crate) struct PreparedPart {
 /// coordinator or a slow anchor delays only its own batch.
 enum Batch {
     /// Overdue parts of transactions with the same coordinator and the same anchor. The anchor is
-    /// the store that decides the outcome.
-    Parts { coordinator: u64, parts: Vec<Work> },
+    /// the store that decides the outcome. `leads` says whether this node leads the stores of the
+    /// parts.
+    Parts { coordinator: u64, leads: bool, parts: Vec<Work> },
     /// Overdue commits of an anchor.
     Commits { anchor: u64, commits: Vec<Unfinished> },
 }
@@ -160,8 +161,8 @@ impl Across {
         all
     }
 
-    /// Updates the ages of all unfinished transactions. Returns the overdue transactions of the
-    /// stores that this node leads, except those in `under_way`.
+    /// Updates the ages of all unfinished transactions. Returns the transactions that this node
+    /// must finish, except those in `under_way`.
     fn overdue(
         &self,
         busy: &[Arc<dyn Replica>],
@@ -180,12 +181,12 @@ impl Across {
         let (mut part_ages, mut commit_ages) = (part_ages.lock(), commit_ages.lock());
         part_ages.update(parts.iter().map(|(work, ..)| *work), now);
         commit_ages.update(commits.iter().map(|(work, ..)| *work), now);
-        let mut by_way: BTreeMap<(u64, u32), Vec<Work>> = BTreeMap::new();
+        let mut by_way: BTreeMap<(u64, u32, bool), Vec<Work>> = BTreeMap::new();
         let mut by_anchor: BTreeMap<u64, Vec<Unfinished>> = BTreeMap::new();
         for (work, coordinator, leads) in parts {
-            let is_overdue = part_ages.of(&work, now) >= pace.part_overdue;
-            if leads && is_overdue && !under_way.contains(&work) {
-                let way = (coordinator, work.1.epoch.log());
+            let overdue = if leads { pace.part_overdue } else { pace.follower_overdue };
+            if part_ages.of(&work, now) >= overdue && !under_way.contains(&work) {
+                let way = (coordinator, work.1.epoch.log(), leads);
                 by_way.entry(way).or_default().push(work);
             }
         }
@@ -195,8 +196,11 @@ impl Across {
                 by_anchor.entry(work.0).or_default().push(commit);
             }
         }
-        let parts =
-            by_way.into_iter().map(|((coordinator, _), parts)| Batch::Parts { coordinator, parts });
+        let parts = by_way.into_iter().map(|((coordinator, _, leads), parts)| Batch::Parts {
+            coordinator,
+            leads,
+            parts,
+        });
         let commits =
             by_anchor.into_iter().map(|(anchor, commits)| Batch::Commits { anchor, commits });
         parts.chain(commits).collect()
@@ -204,12 +208,14 @@ impl Across {
 
     async fn finish(&self, batch: Batch) {
         match batch {
-            Batch::Parts { coordinator, parts } => {
+            Batch::Parts { coordinator, leads, parts } => {
                 let txns = parts.iter().map(|(_, txn)| *txn).collect();
                 let running = self.running_at(coordinator, txns).await;
-                let lost = self.without_running(parts, &running, Instant::now());
+                let lost = self.without_running(parts, &running, leads);
                 stream::iter(lost)
-                    .for_each_concurrent(AT_ONCE, |(store, txn)| attempt(self.resolve(store, txn)))
+                    .for_each_concurrent(AT_ONCE, |(store, txn)| {
+                        attempt(self.resolve(store, txn, leads))
+                    })
                     .await;
             }
             Batch::Commits { anchor, commits } => {
@@ -239,13 +245,13 @@ impl Across {
 
     /// Removes the parts that the coordinator is still handling, and returns the rest. This node
     /// must ask the anchor for the outcomes of the returned parts.
-    fn without_running(&self, mut parts: Vec<Work>, running: &Running, now: Instant) -> Vec<Work> {
+    fn without_running(&self, mut parts: Vec<Work>, running: &Running, leads: bool) -> Vec<Work> {
         let Recovery { pace, parts: ages, .. } = &self.recovery;
-        let ages = ages.lock();
+        let (now, ages) = (Instant::now(), ages.lock());
         parts.retain(|work| {
             let is_delivered = || running.decided.contains(&work.1);
-            let is_young = ages.of(work, now) < pace.delivery_max;
-            let is_running = running.undecided.contains(&work.1) || (is_young && is_delivered());
+            let waits = !leads || ages.of(work, now) < pace.delivery_max;
+            let is_running = running.undecided.contains(&work.1) || (waits && is_delivered());
             !is_running
         });
         parts
@@ -253,14 +259,18 @@ impl Across {
 
     /// Asks the anchor for the outcome of a transaction, and sends the outcome to `store`. The
     /// anchor is the store whose log records the decision.
-    async fn resolve(&self, store: u64, txn: TxnId) -> Result<(), AnyError> {
+    async fn resolve(&self, store: u64, txn: TxnId, leads: bool) -> Result<(), AnyError> {
         let decision = self.anchors.store(txn.epoch.log().into()).resolve(txn).await?;
-        tracing::info!(
-            %txn,
-            store,
-            outcome = ?decision.outcome,
-            "a store learns the outcome of a transaction whose coordinator does not answer"
-        );
+        // A follower that lags can see a part that has committed long ago. The anchor has forgotten
+        // this commit, and answers with an abort. The store ignores this abort, so do not log it.
+        if leads {
+            tracing::info!(
+                %txn,
+                store,
+                outcome = ?decision.outcome,
+                "a store learns the outcome of a transaction whose coordinator does not answer"
+            );
+        }
         self.anchors.store(store).finish(txn, decision.outcome, Bytes::new()).await?;
         self.metrics.resolved.increment();
         Ok(())

@@ -24,6 +24,10 @@ pub(super) struct Pace {
     /// Age at which a prepared transaction is overdue. The store's leader then checks whether the
     /// coordinator is lost.
     pub(super) part_overdue: Duration,
+    /// Age at which a follower takes the same steps as the leader. A leader that has restarted can
+    /// be far behind its followers, because it must first replay its log. Such a leader does not
+    /// see the part yet. A leader that is up to date usually acts first.
+    pub(super) follower_overdue: Duration,
     /// A coordinator that does not answer within this time counts as lost.
     pub(super) answer_max: Duration,
     /// Maximum time for a coordinator to deliver an outcome that it has already decided. This
@@ -31,7 +35,7 @@ pub(super) struct Pace {
     /// period, the store's leader asks the anchor for the outcome.
     ///
     /// The leader does not ask earlier, because the client gets the store's response only if the
-    /// coordinator delivers the outcome.
+    /// coordinator delivers the outcome. A follower always leaves the delivery to the coordinator.
     pub(super) delivery_max: Duration,
 }
 
@@ -40,6 +44,7 @@ impl Pace {
         Self {
             pause: election_timeout / 4,
             part_overdue: election_timeout / 2,
+            follower_overdue: election_timeout * 3 / 2,
             answer_max: election_timeout / 2,
             delivery_max: 4 * election_timeout,
         }

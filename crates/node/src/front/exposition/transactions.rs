@@ -32,7 +32,7 @@ pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedP
     );
     out.counter(
         "conclave_transactions_resolved_total",
-        "The total number of prepared parts that were finished without their coordinator.",
+        "The total number of outcomes that this member delivered in place of a coordinator.",
         metrics.resolved.value(),
     );
     out.histogram(

@@ -38,6 +38,8 @@ pub(crate) struct Cluster {
     /// The settings of the only node.
     node: Mutex<Node>,
     moves_are_stopped: AtomicBool,
+    /// Whether other nodes lead all stores.
+    follows: AtomicBool,
     domain: Mutex<Option<Arc<str>>>,
     /// Whether this node is starting. While the node starts, it does not yet know the DNS domain of
     /// the stores.

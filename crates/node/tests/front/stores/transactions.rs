@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::conclave::v1::transactions_client::TransactionsClient;
 use conclave_api::conclave::v1::{ListTransactionsRequest, Part, TxnRequest};
 use conclave_api::errors::EtcdError;
-use conclave_api::etcdserverpb::{RequestOp, request_op};
+use conclave_api::etcdserverpb::{self, RequestOp, request_op};
 use conclave_kv::Reader;
 use conclave_kv::alarms::Alarm;
-use conclave_kv::command;
+use conclave_kv::{across, command};
 use conclave_node::backend::{Backend, BoxFuture, Replica, Replicas};
+use conclave_twopc::{Patience, TxnId};
 use expect_test::expect;
+use tokio::time::{sleep, timeout};
 use tonic::Request;
 
 use super::administration::ask;
@@ -21,7 +24,10 @@ use super::{Cluster, get, put, to_store};
 use crate::backend::{Fake, Running, lines, told};
 use crate::tls::Office;
 
-struct Here(Arc<Fake>);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// A replica, and whether it leads.
+struct Here(Arc<Fake>, bool);
 
 impl Replica for Here {
     fn store_id(&self) -> u64 {
@@ -43,7 +49,13 @@ impl Replica for Here {
     }
 
     fn leads(&self) -> bool {
-        true
+        self.1
+    }
+}
+
+impl Cluster {
+    fn here(&self, fake: &Arc<Fake>) -> Arc<dyn Replica> {
+        Arc::new(Here(Arc::clone(fake), !self.follows.load(Ordering::Relaxed)))
     }
 }
 
@@ -56,7 +68,7 @@ impl Replicas for Cluster {
     fn replica(&self, store: u64) -> Option<Arc<dyn Replica>> {
         let running = self.running.lock().unwrap();
         let fake = running.values().find(|fake| fake.store_id() == store)?;
-        Some(Arc::new(Here(Arc::clone(fake))))
+        Some(self.here(fake))
     }
 
     fn elsewhere(&self, _: u64) -> Vec<u64> {
@@ -74,11 +86,11 @@ impl Replicas for Cluster {
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>> {
         let running = self.running.lock().unwrap();
         let busy = running.values().filter(|fake| !fake.reader().prepared().is_empty());
-        busy.map(|fake| Arc::new(Here(Arc::clone(fake))) as _).collect()
+        busy.map(|fake| self.here(fake)).collect()
     }
 
     fn transactions_begin(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
+        Box::pin(sleep(LOOK_EVERY))
     }
 }
 
@@ -147,6 +159,34 @@ async fn all_stores_run_the_same_branch() {
     running.front.shutdown().await;
 }
 
+/// A leader that replays its log does not see the part yet, so it does nothing.
+#[tokio::test]
+async fn a_follower_finishes_a_lost_transaction_if_the_leader_does_nothing() {
+    let (running, cluster) = Cluster::start(|config| config.election_timeout = 10 * LOOK_EVERY);
+    cluster.follows.store(true, Ordering::Relaxed);
+    let (store, anchor) = (cluster.replica(16).unwrap(), cluster.replica(17).unwrap());
+    // The first transaction raises the feature levels of both stores.
+    let first = r#"txn {"parts": [
+        {"store": "t1", "success": [{"request_put": {"key": "YQ=="}}]},
+        {"store": "t2", "success": [{"request_put": {"key": "YQ=="}}]}]}"#;
+    let answer = ask(&running, "transactions", first).await;
+    assert!(answer.contains("succeeded"), "{answer}");
+    let opened = anchor.propose(across::open_epoch(17, b"lost")).await.unwrap();
+    let Ok(across::Answer::Epoch(epoch)) = across::Answer::decode(&opened) else { panic!() };
+    let txn = TxnId { epoch, sequence: 1 };
+    let part = etcdserverpb::TxnRequest { success: part("", "").success, ..Default::default() };
+    let vote = store.propose(across::prepare(txn, &part, Patience::None)).await.unwrap();
+    assert!(matches!(across::Answer::decode(&vote), Ok(across::Answer::Prepared(_))));
+
+    let unlocked = async {
+        while !store.reader().prepared().is_empty() {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    timeout(Duration::from_secs(30), unlocked).await.expect("the key stays locked");
+    assert_eq!(store.reader().range(&get()).unwrap().count, 0);
+}
+
 #[tokio::test]
 async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     let (running, cluster) = start();
@@ -156,13 +196,13 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     full_store.require(conclave_kv::feature::Feature::Alarms).await.unwrap();
     Backend::propose(&*full_store, full).await.unwrap();
     let mut past = part("t1", "");
-    let range = conclave_api::etcdserverpb::RangeRequest { revision: 1, ..get() };
+    let range = etcdserverpb::RangeRequest { revision: 1, ..get() };
     past.success.push(op(request_op::Request::RequestRange(range)));
     let mut many = part("t1", "");
     many.success = (0..129).map(|_| op(request_op::Request::RequestRange(get()))).collect();
     let mut large = part("t1", "");
     let value = vec![0; 1 << 21].into();
-    let put = conclave_api::etcdserverpb::PutRequest { value, ..put("") };
+    let put = etcdserverpb::PutRequest { value, ..put("") };
     large.success = vec![op(request_op::Request::RequestPut(put))];
     let mut replies = Vec::new();
     for request in [

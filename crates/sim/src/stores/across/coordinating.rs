@@ -71,7 +71,7 @@ pub(in crate::stores) enum Purpose {
     /// Asks the *anchor* to delete its records of finished transactions. The anchor is the store
     /// that decided these transactions. The number makes each call unique.
     Forget(u64),
-    /// The leader of a store asks a transaction's coordinator whether the transaction is still
+    /// A replica of a store asks a transaction's coordinator whether the transaction is still
     /// running.
     Question(TxnId, GroupId),
     /// The store needs the outcome of a transaction whose coordinator is lost.
@@ -191,7 +191,7 @@ impl Node {
                 purpose.map_or(Ok(()), |purpose| self.called(context, purpose, unknown))
             }
             AcrossEvent::IsRunning(coordinator, txn, asker) => {
-                self.answer_leader(context, coordinator, txn, asker)
+                self.answer_replica(context, coordinator, txn, asker)
             }
             AcrossEvent::Tick => self.tick_across(context),
             AcrossEvent::KeepLeases => self.keep_leases(context),

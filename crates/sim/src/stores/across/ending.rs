@@ -20,7 +20,7 @@ use crate::{
 /// Maximum time until all deleted stores are restored.
 const RESTORE_MAX: SimTime = 60 * SECOND;
 /// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
-/// when all stores have a leader again.
+/// when all stores serve requests again: see [`World::all_serve`].
 const LOCKED_MAX: SimTime = 3 * SECOND;
 /// Maximum time until all transactions have ended. The limit includes time for recovery, which can
 /// take several attempts. Recovery begins if a commit is still unfinished after five seconds. The
@@ -71,17 +71,17 @@ impl World {
     }
 
     /// Waits until all transactions have ended everywhere. Also measures how long keys stay locked
-    /// while all stores have a leader.
+    /// while all stores serve requests.
     fn await_end(&mut self) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
-        let mut led_since = None;
+        let mut served_since = None;
         while let Some(why) = self.unfinished() {
             let now = self.context.now;
             if now >= until {
                 return Err(Violation::new("nothing stays locked", why + &self.leaderless()));
             }
-            led_since = led_since.filter(|_| self.all_led()).or(self.all_led().then_some(now));
-            if let (Some(since), Some(part)) = (led_since, self.prepared()) {
+            served_since = self.all_serve().then(|| served_since.unwrap_or(now));
+            if let (Some(since), Some(part)) = (served_since, self.prepared()) {
                 let locked = &mut self.context.counters.longest_lock;
                 *locked = (*locked).max(now - since);
                 if now - since > LOCKED_MAX {
@@ -98,9 +98,21 @@ impl World {
         lives.flat_map(|life| &life.groups).filter(|(_, running)| !running.has_ended)
     }
 
-    /// Whether each store has a leader.
-    fn all_led(&self) -> bool {
+    /// Whether each store has a leader, and a replica that has replayed its log. Before that, a
+    /// store answers no request, whether its keys are locked or not.
+    fn all_serve(&self) -> bool {
+        let has_replayed = |store: &Arc<Store>| {
+            let last = self.context.facts.last_applied(GroupId(store.group));
+            self.newest_replica(store).is_some_and(|newest| newest.applier.applied() >= last)
+        };
         self.store_without_leader().is_none()
+            && self.context.facts.catalog.stores().iter().all(has_replayed)
+    }
+
+    /// The replica of a store that has applied the most entries.
+    fn newest_replica(&self, store: &Store) -> Option<&Running> {
+        let replicas = self.groups().filter(|(group, _)| group.0 == store.group);
+        replicas.map(|(_, running)| running).max_by_key(|running| running.applier.applied())
     }
 
     fn store_without_leader(&self) -> Option<Arc<Store>> {
@@ -121,14 +133,14 @@ impl World {
         replicas.fold(format!("\n  the catalog has {store:?}"), |text, line| text + &line)
     }
 
-    /// Describes a transaction part that is in the prepared state on the leader of a store. Returns
-    /// `None` if no leader has such a part.
+    /// Describes a prepared transaction part of some store. `None` if no store has such a part.
+    ///
+    /// Looks at the replica that has applied the most entries. The leader may still replay its log
+    /// after a crash, and then has parts that ended long ago.
     fn prepared(&self) -> Option<String> {
-        let led = self.groups().filter(|(_, running)| running.serving);
-        let mut stores = led.filter_map(|(group, running)| Some((group, running.store()?)));
-        stores.find_map(|(group, reader)| {
-            let part = reader.prepared().into_iter().next()?;
-            Some(format!("store {group} has {part:?}"))
+        self.context.facts.catalog.stores().iter().find_map(|store| {
+            let part = self.newest_replica(store)?.store()?.prepared().into_iter().next()?;
+            Some(format!("store {} has {part:?}", store.group))
         })
     }
 

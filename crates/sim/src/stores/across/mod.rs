@@ -99,7 +99,7 @@ pub(super) enum AcrossEvent {
     AskOthers(GroupId, Arc<calls::Call>, Asker),
     /// A store has answered a call of this node.
     Answered(u64, Result<Bytes, CallError>),
-    /// The leader of a store asks whether this node's coordinator still runs the given transaction.
+    /// A replica of a store asks whether this node's coordinator still runs the given transaction.
     IsRunning(NodeId, TxnId, Asker),
     /// The connection for a call breaks, or the call takes too long.
     Broken(u64),

@@ -1,5 +1,4 @@
-//! Finishes the transactions of lost coordinators. Each node does this for the stores that it
-//! leads. Mirrors `node::across::recovery`.
+//! Finishes the transactions of lost coordinators. Mirrors `node::across::recovery`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -42,20 +41,21 @@ pub(super) struct Ages {
 }
 
 /// Makes `known` contain exactly the transactions in `work`. A transaction that is already in
-/// `known` keeps its time. Returns the transactions that are older than `limit`.
+/// `known` keeps its time. Returns the transactions that are older than their `limit`.
 fn overdue(
     known: &mut BTreeMap<Work, Time>,
     work: impl Iterator<Item = Work>,
-    (now, limit): (Time, Duration),
+    now: Time,
+    limit: impl Fn(&Work) -> Duration,
 ) -> Vec<Work> {
     let before = std::mem::take(known);
     *known = work.map(|work| (work, before.get(&work).copied().unwrap_or(now))).collect();
-    let is_overdue = |(_, since): &(&Work, &Time)| now.since(**since) >= limit;
+    let is_overdue = |(work, since): &(&Work, &Time)| now.since(**since) >= limit(work);
     known.iter().filter(is_overdue).map(|(work, _)| *work).collect()
 }
 
 impl Node {
-    /// Looks for overdue transactions of the stores that this node leads.
+    /// Looks for overdue transactions.
     pub(in crate::stores) fn recover_transactions(
         &mut self,
         context: &mut Context,
@@ -71,14 +71,14 @@ impl Node {
             commits.extend(unfinished.map(|commit| ((*group, commit.txn), commit)));
         }
         // If a transaction stays prepared for half an election timeout, its coordinator has
-        // probably stopped.
-        let part_overdue = context.options.timing.election / 2;
-        let ages = &mut life.across.ages;
-        let late_parts = overdue(&mut ages.parts, parts.keys().copied(), (now, part_overdue));
-        let late = overdue(&mut ages.commits, commits.keys().copied(), (now, COMMIT_OVERDUE));
+        // probably stopped. A follower waits longer, so that usually only the leader acts.
+        let election = context.options.timing.election;
         let leads = |(group, _): &Work| life.groups.get(group).is_some_and(|of| of.serving);
-        let late_parts: Vec<Work> = late_parts.into_iter().filter(leads).collect();
-        let late: Vec<Work> = late.into_iter().filter(leads).collect();
+        let part_overdue = |work: &Work| if leads(work) { election / 2 } else { election * 3 / 2 };
+        let ages = &mut life.across.ages;
+        let late_parts = overdue(&mut ages.parts, parts.keys().copied(), now, part_overdue);
+        let mut late = overdue(&mut ages.commits, commits.keys().copied(), now, |_| COMMIT_OVERDUE);
+        late.retain(leads);
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::LostPartNeverAsks.is_on() {
             return Ok(());
@@ -123,8 +123,8 @@ impl Node {
         }
     }
 
-    /// Tells the leader of a store whether this node still runs a transaction.
-    pub(super) fn answer_leader(
+    /// Tells a replica of a store whether this node still runs a transaction.
+    pub(super) fn answer_replica(
         &mut self,
         context: &mut Context,
         coordinator: NodeId,
@@ -145,8 +145,8 @@ impl Node {
     }
 
     /// Handles `state`, the answer from a transaction's coordinator. If the coordinator is lost,
-    /// asks the transaction's *anchor* for the outcome. Does the same if the coordinator has
-    /// decided, but the store has already waited a long time for the outcome.
+    /// asks the transaction's *anchor* for the outcome. A leader does the same if the coordinator
+    /// has decided, but the store has already waited a long time for the outcome.
     pub(super) fn resolve(
         &mut self,
         context: &mut Context,
@@ -156,8 +156,9 @@ impl Node {
         let Some(life) = &self.life else { return Ok(()) };
         let now = self.clock.read(context.now);
         let since = life.across.ages.parts.get(&(store, txn)).copied().unwrap_or(now);
-        let is_young = now.since(since) < 4 * context.options.timing.election;
-        if state == UNDECIDED || (state == DECIDED && is_young) {
+        let leads = life.groups.get(&store).is_some_and(|of| of.serving);
+        let waits = !leads || now.since(since) < 4 * context.options.timing.election;
+        if state == UNDECIDED || (state == DECIDED && waits) {
             return Ok(());
         }
         let call = Call::Apply(across::resolve(txn));
