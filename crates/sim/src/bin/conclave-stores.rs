@@ -37,7 +37,7 @@ Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [-
   --threads N     number of seeds that run at a time (default 1)
   --once          run each seed once instead of twice
   --calm          no faults, and no store is deleted
-  --bad-disks     the disks of the logs also become full, fail to sync, and flip stored bits
+  --bad-disks     the disks of the logs also become full, fail to sync, flip bits and lose writes
   --transactions N  N teams of about 15 clients run transactions over several stores; each team \
                      has its own keys
   --committed N   stop after N transactions over several stores, even if seeds are left
@@ -280,11 +280,13 @@ fn transactions(c: &Counters) -> String {
 
 fn line(c: &Counters) -> String {
     format!(
-        "{} stores created, {} moved, {} removed, {} writes ({} refused, {} unknown), {} crashes, \
-         {} lost disks ({} damaged), {} failed syncs, {} full disks, {} pauses, {} partitions, \
+        "{} stores created, {} moved ({} new leaders of the catalog meanwhile), {} removed, \
+         {} writes ({} refused, {} unknown), {} crashes, {} lost disks ({} with flipped bits, \
+         {} with lost writes), {} failed syncs, {} full disks, {} pauses, {} partitions, \
          {} transfers, {} checkpoints, {} snapshots",
         c.stores,
         c.moves,
+        c.elections_in_moves,
         c.purges,
         c.answered,
         c.refused,
@@ -292,6 +294,7 @@ fn line(c: &Counters) -> String {
         c.crashes,
         c.lost,
         c.damaged,
+        c.lies,
         c.failed_syncs,
         c.full,
         c.pauses,

@@ -140,6 +140,14 @@ impl Image {
         self.lies.push(lied);
     }
 
+    pub(super) fn has_lied(&self) -> bool {
+        !self.lies.is_empty()
+    }
+
+    pub(super) fn forget_lies(&mut self) {
+        self.lies.clear();
+    }
+
     fn is_damageable(&self, sector: u64) -> bool {
         self.written.get(sector as usize).is_some_and(|batch| *batch < self.batches)
     }

@@ -225,6 +225,16 @@ impl SimDisk {
         self.lock().lie_after = Some((writes.max(1), lie));
     }
 
+    /// Whether the disk has falsely confirmed a write since the last power cut.
+    pub(crate) fn has_lied(&self) -> bool {
+        self.lock().files.values().any(Image::has_lied)
+    }
+
+    /// Repairs all falsely confirmed writes, so that they cause no damage.
+    pub(crate) fn forget_lies(&self) {
+        self.lock().files.values_mut().for_each(Image::forget_lies);
+    }
+
     /// Whether a flipped bit or a falsely confirmed write has damaged durable data.
     #[must_use]
     pub fn is_damaged(&self) -> bool {

@@ -171,6 +171,8 @@ pub(super) enum Event {
     Resume { machine: u64 },
     /// The full disk of a machine has space again.
     Room { machine: u64 },
+    /// A power cut shows that the disk of a machine has falsely confirmed a write.
+    Reveal { machine: u64 },
     /// A machine returns with an empty disk.
     Replace { machine: u64 },
     /// A new member begins to vote.

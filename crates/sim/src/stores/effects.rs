@@ -2,6 +2,7 @@
 //! also resumes the tasks that wait for a group.
 
 use bytes::Bytes;
+use conclave_catalog::CATALOG;
 use conclave_consensus::{ChangeError, GroupId, Proposal, ReadId, Time};
 use conclave_replica::{ApplyWork, HostEffect, HostInput, ProposeError, ReconfigureError};
 
@@ -119,7 +120,11 @@ impl Node {
             }
             HostEffect::Role { group, ballot, leader, serving } => {
                 if let Some(running) = life.groups.get_mut(&group) {
-                    running.serving = serving;
+                    let is_new = !std::mem::replace(&mut running.serving, serving) && serving;
+                    let is_moving = || context.facts.catalog.stores().iter().any(|s| s.is_moving());
+                    if is_new && group == CATALOG && is_moving() {
+                        context.counters.elections_in_moves += 1;
+                    }
                     let since = running.leads.filter(|(of, _)| *of == ballot);
                     let leads = leader == Some(own);
                     running.leads = leads.then(|| since.unwrap_or((ballot, now)));

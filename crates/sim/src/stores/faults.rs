@@ -8,6 +8,7 @@ use super::{context::Event, world::World};
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
+    disk::Lie,
     rng::Rng,
 };
 
@@ -38,9 +39,11 @@ pub(super) enum Fault {
     Full,
     /// A stored bit of a log flips.
     Rot,
+    /// The disk of a log confirms a write, but loses the data or puts it in a wrong place.
+    Lie,
 }
 
-const ALL: [Fault; 12] = [
+const ALL: [Fault; 13] = [
     Fault::Crash,
     Fault::DiskCrash,
     Fault::Blackout,
@@ -53,6 +56,7 @@ const ALL: [Fault; 12] = [
     Fault::SyncFailure,
     Fault::Full,
     Fault::Rot,
+    Fault::Lie,
 ];
 
 impl World {
@@ -71,6 +75,7 @@ impl World {
             Fault::SyncFailure => faults.sync_failure_every,
             Fault::Full => faults.full_every,
             Fault::Rot => faults.rot_every,
+            Fault::Lie => faults.lie_every,
         }
     }
 
@@ -142,6 +147,12 @@ impl World {
                 let until = draw(&mut self.faults, faults.full_max);
                 context.queue.push(until, Event::Room { machine: one });
             }
+            Fault::Lie => {
+                let shift = self.faults.below(16);
+                let lie = if shift < 8 { Lie::Lost } else { Lie::Misdirected(shift - 7) };
+                node.disk.lie_after(self.faults.between(1, 8), lie);
+                context.queue.push(draw(&mut self.faults, SECOND), Event::Reveal { machine: one });
+            }
             Fault::DiskLoss | Fault::Rot if !self.can_lose_disk() => {}
             Fault::DiskLoss => self.lose_disk(one),
             Fault::Rot => self.rot(one),
@@ -161,6 +172,21 @@ impl World {
         node.kill(&mut self.context);
         if node.finds_damage(&self.context) {
             self.context.counters.damaged += 1;
+            self.lose_disk(machine);
+        }
+    }
+
+    /// Cuts the power of a running node, so that its falsely confirmed writes cause damage. Then
+    /// continues like [`rot`](Self::rot).
+    pub(super) fn reveal(&mut self, machine: u64) {
+        let can_lose_disk = !self.context.healed && self.can_lose_disk();
+        let node = &mut self.nodes[machine as usize - 1];
+        if !can_lose_disk || node.life.is_none() || !node.disk.has_lied() {
+            return;
+        }
+        node.cut_power(&mut self.context);
+        if node.disk.is_damaged() && node.finds_damage(&self.context) {
+            self.context.counters.lies += 1;
             self.lose_disk(machine);
         }
     }

@@ -32,8 +32,8 @@
 //! production code that the module replaces. In a real cluster, the store `default` determines the
 //! members of the cluster. In the simulator, the members are a plain list.
 //!
-//! [Bad disks](Run::bad_disks) affect only the log, and never lose a write that they have
-//! confirmed. Only [`world`](crate::world) simulates such writes, and faults of the state engine.
+//! [Bad disks](Run::bad_disks) affect only the log. Only [`world`](crate::world) simulates faults
+//! of the state engine, apart from the loss of its newest data in a crash.
 
 mod across;
 mod context;
@@ -76,7 +76,8 @@ pub struct Run {
     /// calm run must pass even with a mutant (a deliberate bug), because the mutants need faults to
     /// cause a violation.
     pub calm: bool,
-    /// Whether the disks of the logs also become full, fail to sync, and flip stored bits.
+    /// Whether the disks of the logs also become full, fail to sync, flip stored bits, and lose or
+    /// misdirect writes that they have confirmed.
     pub bad_disks: bool,
     /// A mutant (a deliberate bug) that the checkers must detect.
     #[cfg(feature = "mutants")]
@@ -99,6 +100,8 @@ pub struct Counters {
     pub stores: u64,
     /// Number of replica moves that were started.
     pub moves: u64,
+    /// Number of times that the catalog has got a new leader while a replica was moving.
+    pub elections_in_moves: u64,
     /// Number of stores whose data was removed.
     pub purges: u64,
     /// Number of writes that succeeded.
@@ -113,6 +116,8 @@ pub struct Counters {
     pub lost: u64,
     /// Number of lost disks on which the log had found a flipped bit.
     pub damaged: u64,
+    /// Number of lost disks on which the log had found a lost or misdirected write.
+    pub lies: u64,
     /// Number of times that a node has stopped because a sync of its log failed.
     pub failed_syncs: u64,
     /// Number of times that a log has run short of space.
@@ -142,7 +147,8 @@ pub struct Counters {
     /// of the deciding store (the *anchor*).
     pub delivered: u64,
     /// The longest time for which keys stayed locked after the crash of all coordinators. The
-    /// measurement starts when all stores have a leader again.
+    /// measurement starts when each store has a leader again, and a replica that has replayed its
+    /// log.
     pub longest_lock: SimTime,
 }
 
@@ -191,6 +197,8 @@ impl Counters {
         self.crashes += other.crashes;
         self.lost += other.lost;
         self.damaged += other.damaged;
+        self.lies += other.lies;
+        self.elections_in_moves += other.elections_in_moves;
         self.failed_syncs += other.failed_syncs;
         self.full += other.full;
         self.pauses += other.pauses;

@@ -224,6 +224,10 @@ impl Node {
         context.trace.note(context.now, self.machine, "boot", self.lives, self.member.node);
         match self.start(context) {
             Ok(life) => self.life = Some(life),
+            Err(BootError::Log(LogError::Full)) if self.disk.is_limited() => {
+                self.halt(context);
+                return Ok(());
+            }
             Err(BootError::Log(error)) => return self.log_failed(context, &error),
             Err(error) => return Err(self.violation("recovery", &error.to_string())),
         }
@@ -405,7 +409,7 @@ impl Node {
     }
 
     /// Handles an error of the log. If the power failed during the operation, the node crashes.
-    /// After a failed sync, the node stops. It also stops if it cannot boot on a full disk.
+    /// After a failed sync, the node stops.
     pub(super) fn log_failed(
         &mut self,
         context: &mut Context,
@@ -413,7 +417,6 @@ impl Node {
     ) -> Result<(), Violation> {
         match error {
             _ if self.disk.is_dead() => self.crash(context),
-            LogError::Full if self.disk.is_limited() => self.halt(context),
             LogError::Io { .. } if self.disk.has_failed_sync() => {
                 context.counters.failed_syncs += 1;
                 self.halt(context);
@@ -424,7 +427,15 @@ impl Node {
     }
 
     /// Cuts the power. The process ends, and the disk loses some of its unsynced writes.
+    /// The simulator first repairs falsely confirmed writes, because the groups might not survive
+    /// the loss of this disk now.
     pub(super) fn crash(&mut self, context: &mut Context) {
+        self.disk.forget_lies();
+        self.cut_power(context);
+    }
+
+    /// Like [`crash`](Self::crash), but falsely confirmed writes damage the log.
+    pub(super) fn cut_power(&mut self, context: &mut Context) {
         if self.life.is_none() && !self.disk.is_dead() {
             return;
         }

@@ -233,27 +233,26 @@ impl Node {
         group: GroupId,
         action: Action,
     ) -> Result<(), Violation> {
-        match action {
-            Action::Found { store, replica } => self.host_store(context, &store, replica, true)?,
+        let is_done = match &action {
+            Action::Found { store, replica } => {
+                self.host_store(context, store, *replica, true)?;
+                true
+            }
             Action::Join { store, replica } | Action::Reopen { store, replica } => {
-                self.host_store(context, &store, replica, false)?;
+                self.host_store(context, store, *replica, false)?;
+                true
             }
-            Action::Destroy(_) | Action::Forget(_) => {
-                let is_done = match action {
-                    Action::Destroy(_) => self.destroy(context, group)?,
-                    _ => self.forget(context, group)?,
-                };
-                if !is_done {
-                    let again = NodeEvent::Act(group, action);
-                    context.later(self.machine, self.lives, FULL_PAUSE, again);
-                    return Ok(());
-                }
-            }
+            Action::Destroy(_) => self.destroy(context, group)?,
+            Action::Forget(_) => self.forget(context, group)?,
             Action::Report(command) => {
-                let (payload, until) = (command.encode(), context.now + 5 * SECOND);
+                let (payload, until) = (command.clone().encode(), context.now + 5 * SECOND);
                 let task = Task::Report(group);
                 return self.propose(context, Proposed { group: CATALOG, payload, until, task });
             }
+        };
+        if !is_done {
+            context.later(self.machine, self.lives, FULL_PAUSE, NodeEvent::Act(group, action));
+            return Ok(());
         }
         if let Some(life) = &mut self.life {
             life.busy.remove(&group);

@@ -73,6 +73,8 @@ pub(super) fn draw_options(rng: &mut Rng, run: &Run) -> Options {
     let mut every = || if run.bad_disks { *rng.pick(&[0, 3, 6]) * SECOND } else { 0 };
     let faults = &mut options.faults;
     (faults.sync_failure_every, faults.full_every, faults.rot_every) = (every(), every(), every());
+    // Most falsely confirmed writes are overwritten or removed before they can cause damage.
+    faults.lie_every = every() / 4;
     options.node.stall = options.node.stall.min(SECOND);
     options
 }
@@ -174,6 +176,7 @@ impl World {
             }
             Event::Resume { machine } => return self.nodes[machine as usize - 1].resume(context),
             Event::Room { machine } => self.nodes[machine as usize - 1].disk.limit(u64::MAX),
+            Event::Reveal { machine } => self.reveal(machine),
             Event::Replace { machine } => return self.replace(machine),
             Event::Promote { node } => context.members.promote(node),
             Event::Write => {

@@ -75,6 +75,7 @@ fn stores_survive_moves_and_lost_disks() {
     }
     assert!(total.stores > 20 && total.moves > 40 && total.purges > 10, "{total:?}");
     assert!(total.lost > 2 && total.answered > 2_000, "{total:?}");
+    assert!(total.elections_in_moves > 5, "{total:?}");
 }
 
 /// The log that all stores of a node share runs out of space, fails to sync, and is damaged. Half
@@ -90,7 +91,7 @@ fn stores_survive_bad_disks() {
         total.add(&outcome.counters);
     }
     assert!(total.full > 5 && total.failed_syncs > 5 && total.damaged > 0, "{total:?}");
-    assert!(total.moves > 20 && total.transactions > 200, "{total:?}");
+    assert!(total.lies > 0 && total.moves > 20 && total.transactions > 200, "{total:?}");
 }
 
 /// On both engines, clients mix cross-store transactions with requests to single stores. Nodes
