@@ -76,6 +76,8 @@ pub(super) enum UsageError {
     InvalidValue { flag: &'static str, value: String, expected: String },
     #[error("expected: conclave {0} [flags]")]
     Operands(String),
+    #[error("{operand} must be a number from 1 to {max}")]
+    NotInRange { operand: &'static str, max: u32 },
     #[error("the argument {} is not valid UTF-8", .0.display())]
     NotUnicode(OsString),
     /// Two settings contradict each other, or a setting requires another setting that is missing.

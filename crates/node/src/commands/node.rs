@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::nodes_client::NodesClient;
+use conclave_catalog::WEIGHT_MAX;
 use serde::Serialize;
 
 use super::arguments::{Arguments, Flag, UsageError};
@@ -242,7 +243,7 @@ fn undrain(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 fn set_weight(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let not_a_number = |_| UsageError::Contradiction("WEIGHT must be a number from 1 to 1000000");
+    let not_a_number = |_| UsageError::NotInRange { operand: "WEIGHT", max: WEIGHT_MAX };
     let weight = Some(arguments.operands()[1].parse().map_err(not_a_number)?);
     change(arguments, pb::SetNodeRequest { weight, ..pb::SetNodeRequest::default() })
 }
