@@ -36,12 +36,21 @@ pub(super) type Work = Arc<Mutex<Vec<GroupId>>>;
 struct Recorder {
     group: GroupId,
     pending_bytes: usize,
+    /// The duration of each call of `apply`.
+    takes: Duration,
     work: Work,
+}
+
+impl Recorder {
+    fn new(group: GroupId, work: &Work) -> Self {
+        Self { group, pending_bytes: 0, takes: Duration::ZERO, work: Arc::clone(work) }
+    }
 }
 
 impl StateMachine for Recorder {
     fn apply(&mut self, _: &[Entry], _: &dyn Fn(ProposalId) -> bool, _: &mut Replies) {
         self.work.lock().push(self.group);
+        std::thread::sleep(self.takes);
     }
 
     fn pending_bytes(&self) -> usize {
@@ -93,7 +102,7 @@ pub(super) fn setup(group: GroupId, work: &Work) -> GroupSetup {
         seed: 1,
     };
     let core = Box::new(Raft::new(boot, Settings::default()).unwrap());
-    let machine = Box::new(Recorder { group, pending_bytes: 0, work: Arc::clone(work) });
+    let machine = Box::new(Recorder::new(group, work));
     GroupSetup { group, core, machine, state: state() }
 }
 
@@ -166,7 +175,7 @@ fn a_group_whose_checkpoint_does_not_keep_up_does_not_delay_the_others() {
     // nothing until its checkpoint ends.
     let appliers =
         [(busy, 4 * policy.pending_bytes - 1), (FIRST, 0)].map(|(group, pending_bytes)| {
-            let machine = Recorder { group, pending_bytes, work: Arc::clone(&work) };
+            let machine = Recorder { pending_bytes, ..Recorder::new(group, &work) };
             (group, Applier::new(Box::new(machine), state(), policy))
         });
     for (group, first) in [(busy, 1), (busy, 101), (busy, 201), (FIRST, 1)] {
@@ -185,6 +194,25 @@ fn a_group_whose_checkpoint_does_not_keep_up_does_not_delay_the_others() {
     assert_eq!(turns, [busy, FIRST, busy]);
 }
 
+#[test]
+fn a_group_with_slow_entries_does_not_delay_the_others_until_its_batch_ends() {
+    let work = Work::default();
+    let (shared, busy) = (shell(1, &work), ADDED[0]);
+    let appliers = [(busy, 1), (FIRST, 0)].map(|(group, millis)| {
+        let machine =
+            Recorder { takes: Duration::from_millis(millis), ..Recorder::new(group, &work) };
+        shared.applies.push(ApplyJob::Work { group, work: entries(1) });
+        (group, Applier::new(Box::new(machine), state(), CheckpointPolicy::default()))
+    });
+    std::thread::scope(|scope| {
+        scope.spawn(|| apply::run(&shared, appliers.into(), None));
+        // The thread applies each batch in four parts.
+        wait_for(&work, 8);
+        shared.applies.close();
+    });
+    assert_eq!(work.lock()[..2], [busy, FIRST]);
+}
+
 /// Under Multi-Paxos, the new voters may need a removed replica for some time. That replica may be
 /// the only one that knows that the removal is chosen.
 #[tokio::test]
@@ -194,7 +222,7 @@ async fn a_removed_replica_runs_until_the_others_no_longer_need_it() {
     for is_released in [false, true] {
         let (work, group) = (Work::default(), ADDED[0]);
         let shared = shell(1, &work);
-        let machine = Box::new(Recorder { group, pending_bytes: 0, work });
+        let machine = Box::new(Recorder::new(group, &work));
         let applier = Applier::new(machine, state(), CheckpointPolicy::default());
         let removal = Entry {
             slot: Slot(1),

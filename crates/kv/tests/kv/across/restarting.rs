@@ -114,6 +114,11 @@ fn a_store_with_transactions_stays_loaded() {
     assert!(is_loaded(&mut store));
     store.abort(txn(1));
     assert!(!is_loaded(&mut store));
+
+    let mut anchor = busy();
+    finish(&mut anchor);
+    assert!(anchor.replica.reader.prepared().is_empty());
+    assert!(is_loaded(&mut anchor), "another store may still need the decisions");
 }
 
 #[derive(Debug, Default)]

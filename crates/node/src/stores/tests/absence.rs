@@ -19,7 +19,10 @@ async fn purge(cluster: &Cluster, name: &str) -> GroupId {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
-    let mut cluster = Cluster::start(3).await;
+    let short_logs = |config: &mut Config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (20, 2);
+    };
+    let mut cluster = Cluster::start_with(3, short_logs).await;
     for name in ["gone", "reborn", "kept"] {
         cluster.create(0, name).await;
         put(&cluster.open(2, name).await, "k", "old").await;
@@ -29,6 +32,16 @@ async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
     for name in ["reborn", "new"] {
         cluster.create(0, name).await;
     }
+    // Write until the other members have dropped log entries that the member lacks.
+    let kept = cluster.open(0, "kept").await;
+    let log = |at: usize| cluster.stores(at).node.durable.wal.state(GroupId(kept.store_id()));
+    let lacked = log(0).last.max(log(1).last).next();
+    let dropped = async {
+        while log(0).first <= lacked || log(1).first <= lacked {
+            put(&kept, "k", "newer").await;
+        }
+    };
+    within("the logs are shortened", dropped).await;
     for name in ["reborn", "new", "kept"] {
         put(&cluster.open(0, name).await, "k", name).await;
     }
@@ -37,6 +50,8 @@ async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
         let store = cluster.open(2, name).await;
         assert_eq!(get(&store, "k").await.as_deref(), Some(name));
     }
+    let snapshots = cluster.open(2, "kept").await.metrics().snapshots;
+    assert!(snapshots.begun > 0, "the member has caught up from the log");
     let missing = cluster.stores(2).open("gone").await.err();
     assert_eq!(missing, Some(StoreError::NotFound("gone".to_owned())));
     let state = |group: &GroupId| {
