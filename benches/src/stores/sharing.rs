@@ -102,10 +102,14 @@ pub(super) async fn quiet(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let (mut rates_alone, mut rates_beside) = (Vec::new(), Vec::new());
     for _ in 0..sizes.rounds {
         alone.add(ended(write_steadily(&running, &quiet, Duration::ZERO, sizes.duration))?)?;
-        rates_alone.push(write(&running, &busy, sizes).await?.operations_per_second);
         let writer = write_steadily(&running, &quiet, sizes.warm_up, sizes.duration);
         rates_beside.push(write(&running, &busy, sizes).await?.operations_per_second);
         beside.add(ended(writer)?)?;
+    }
+    // Measure this last. These writes cause merges some seconds later, which would change both
+    // latencies.
+    for _ in 0..sizes.rounds {
+        rates_alone.push(write(&running, &busy, sizes).await?.operations_per_second);
     }
     let p99_ms = |latencies: &Histogram<u32>| latencies.value_at_quantile(0.99) as f64 / 1e3;
     let (alone, beside) = (p99_ms(&alone), p99_ms(&beside));

@@ -37,7 +37,7 @@ use crate::{
         BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
         SnapshotMetrics,
     },
-    pacing::{Activity, Pacer},
+    pacing::{Activity, Bursts, Pacer},
     store::Store,
 };
 
@@ -52,6 +52,7 @@ pub(crate) struct Observer {
     checkpoint: Histogram,
     /// Tells which stores are busy. `None` if `pace_busy_stores` is off.
     activity: Option<Activity>,
+    bursts: Bursts,
     paced_writes: Counter,
 }
 
@@ -61,6 +62,7 @@ impl Observer {
             log_sync: Histogram::default(),
             checkpoint: Histogram::default(),
             activity: config.pace_busy_stores.then(Activity::new),
+            bursts: Bursts::of_this_machine(),
             paced_writes: Counter::default(),
         }
     }
@@ -87,7 +89,8 @@ impl ShellObserver for Observer {
         let Some(activity) = self.activity.as_ref().filter(|_| group != CATALOG) else { return };
         let is_write =
             |entry: &&Entry| entry.kind == Kind::Command && is_ordinary_write(&entry.payload);
-        activity.record(group, entries.iter().filter(is_write).count());
+        let weight = |entry: &Entry| Activity::weight(entry.payload.len());
+        activity.record(group, entries.iter().filter(is_write).map(weight).sum());
     }
 }
 
@@ -205,14 +208,14 @@ impl Replicated {
 
 impl Backend for Replicated {
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
-        let Observer { activity, paced_writes, .. } = &*self.node.observer;
+        let Observer { activity, bursts, paced_writes, .. } = &*self.node.observer;
         let store = self.store.group.id();
         let is_busy = move || activity.as_ref().is_some_and(|activity| activity.is_busy(store));
         let is_ordinary = is_ordinary_write(&command);
         if is_ordinary && is_busy() {
             paced_writes.increment();
             // The pacer would mistake the wait for a wave for a slow disk, and lower its limit.
-            return Box::pin(self.pacer.run(is_busy, self.replicate(command, false)));
+            return Box::pin(self.pacer.run(bursts, is_busy, self.replicate(command, false)));
         }
         Box::pin(self.replicate(command, is_ordinary))
     }

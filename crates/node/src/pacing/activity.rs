@@ -18,6 +18,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// A store is busy if it has at least `BUSY_FACTOR` times as many writes as another store. Stores
 /// with a similar load delay each other equally, so pacing would only lower their throughput.
 const BUSY_FACTOR: usize = 8;
+/// This many bytes delay other stores about as much as one small write.
+const BYTES_PER_WRITE: usize = 4 << 10;
 
 /// The recent writes of the stores that have a replica on this node.
 #[derive(Debug)]
@@ -48,6 +50,11 @@ impl Activity {
     pub(crate) fn new() -> Self {
         let counts = Counts { began: Instant::now(), stores: HashMap::new(), quietest: None };
         Self { is_shared: AtomicBool::new(false), counts: Mutex::new(counts) }
+    }
+
+    /// The number of small writes that cause the same load as one write of this size.
+    pub(crate) fn weight(size_bytes: usize) -> usize {
+        1 + size_bytes / BYTES_PER_WRITE
     }
 
     /// Counts newly chosen writes of a store.

@@ -9,9 +9,11 @@
 //! the limit regularly *restarts*: it returns to its lowest value, and the fastest write is
 //! measured again.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::Instant;
+
+use super::{next_multiple, until_multiple};
 
 /// Lowest limit, and also the initial limit.
 pub(super) const IN_FLIGHT_MIN: usize = 8;
@@ -19,7 +21,10 @@ pub(super) const IN_FLIGHT_MIN: usize = 8;
 pub(super) const RESTART_EVERY: Duration = Duration::from_secs(20);
 /// A write can raise the limit only if it takes at most `SLOWDOWN_MAX` times as long as the fastest
 /// write.
-const SLOWDOWN_MAX: u32 = 3;
+const SLOWDOWN_MAX: f64 = 3.0;
+/// Like [`SLOWDOWN_MAX`], for a write in a [burst](super::bursts). The cores are overloaded then, and
+/// a larger burst would make the slowest writes of quiet stores much slower.
+const SLOWDOWN_MAX_IN_BURST: f64 = 1.5;
 /// Number of writes that are needed to change the limit by one. The effect of a change shows only
 /// in later writes, so larger steps would make the limit oscillate.
 const WRITES_PER_STEP: usize = 8;
@@ -33,16 +38,11 @@ pub(super) struct Limit {
     next_restart: Instant,
 }
 
-/// The time of the next restart. It comes from the wall clock, so that all members restart their
-/// limits together. Otherwise, even the fastest write of a member would wait behind the many writes
-/// of the other members, and the measured duration would be too long.
+/// The time of the next restart. All members restart their limits together. Otherwise, even the
+/// fastest write of a member would wait behind the many writes of the other members, and the
+/// measured duration would be too long.
 pub(super) fn next_restart() -> Instant {
-    Instant::now() + until_restart(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
-}
-
-/// The time until the next restart. `elapsed` is the time since any earlier restart.
-fn until_restart(elapsed: Duration) -> Duration {
-    RESTART_EVERY - Duration::from_nanos((elapsed.as_nanos() % RESTART_EVERY.as_nanos()) as u64)
+    next_multiple(RESTART_EVERY)
 }
 
 impl Limit {
@@ -56,17 +56,18 @@ impl Limit {
     }
 
     /// Records a successful write. `has_queue` says whether other writes are waiting because of the
-    /// limit.
-    pub(super) fn adjust(&mut self, now: Instant, took: Duration, has_queue: bool) {
+    /// limit. `in_burst` says whether the write has started in a burst.
+    pub(super) fn adjust(&mut self, now: Instant, took: Duration, has_queue: bool, in_burst: bool) {
         if now >= self.next_restart {
-            *self = Self::new(now + until_restart(now - self.next_restart));
+            *self = Self::new(now + until_multiple(RESTART_EVERY, now - self.next_restart));
         }
         // A write that began before the last restart says nothing about the new limit.
         if took + (self.next_restart - now) > RESTART_EVERY {
             return;
         }
         self.fastest = self.fastest.min(took);
-        if took <= self.fastest * SLOWDOWN_MAX {
+        let slowdown_max = if in_burst { SLOWDOWN_MAX_IN_BURST } else { SLOWDOWN_MAX };
+        if took <= self.fastest.mul_f64(slowdown_max) {
             self.raised += usize::from(has_queue);
         } else {
             self.raised = self.raised.saturating_sub(1);

@@ -13,24 +13,26 @@
 //!
 //! - [`activity`] finds the busy stores.
 //! - [`limit`] decides how many writes of a busy store can be in flight.
+//! - [`bursts`] delays the queued writes further while the CPU cores are overloaded.
 
 mod activity;
+mod bursts;
 mod limit;
 
 use std::{
     pin::pin,
     sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 
-pub(crate) use self::activity::Activity;
 use self::limit::{IN_FLIGHT_MIN, Limit, next_restart};
+pub(crate) use self::{activity::Activity, bursts::Bursts};
 use crate::backend::ProposeError;
 
 /// Maximum number of writes in the queue of a store. The node refuses further writes.
@@ -38,6 +40,20 @@ const QUEUED_MAX: usize = 4_096;
 /// Maximum time for which a write counts as in flight. A write can wait for seconds, for example
 /// for the lock of a transaction. Such a write causes no load, and must not block the queue.
 const IN_FLIGHT_FOR: Duration = Duration::from_millis(100);
+/// A write that has been in the queue for this long does not wait for a burst. Otherwise, the
+/// bursts could make writes fail although the cluster is fast enough for them.
+const LATE_AFTER: Duration = Duration::from_secs(1);
+
+/// The next time at which the wall clock shows a multiple of `period`. All members get about the
+/// same result. If their clocks differ, the pacing only protects quiet stores less well.
+fn next_multiple(period: Duration) -> Instant {
+    Instant::now() + until_multiple(period, SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// The time from `elapsed` to the next multiple of `period`.
+fn until_multiple(period: Duration, elapsed: Duration) -> Duration {
+    period - Duration::from_nanos((elapsed.as_nanos() % period.as_nanos()) as u64)
+}
 
 /// The queue for the writes that this node's clients send to one store.
 #[derive(Debug)]
@@ -93,13 +109,14 @@ impl Pacer {
         self.queued.load(Ordering::Relaxed)
     }
 
-    /// Runs `write` after all earlier writes have started and the limit allows another write.
-    /// `is_busy` says whether the store still needs pacing.
+    /// Runs `write` when the limit allows another write. If `write` has to wait in the queue, it
+    /// starts with the next burst after that. `is_busy` says whether the store still needs pacing.
     ///
     /// # Errors
     /// `Overloaded` if the queue is full. All other errors come from `write`.
     pub(crate) async fn run<T>(
         &self,
+        bursts: &Bursts,
         is_busy: impl FnOnce() -> bool,
         write: impl Future<Output = Result<T, ProposeError>>,
     ) -> Result<T, ProposeError> {
@@ -108,14 +125,25 @@ impl Pacer {
         if ahead >= QUEUED_MAX {
             return Err(ProposeError::Overloaded);
         }
-        let in_flight = InFlight { pacer: self, permit: self.permits.acquire().await.ok() };
-        drop(queued);
+        let (permit, queued_at) = match self.permits.try_acquire() {
+            Ok(permit) => (Some(permit), None),
+            Err(_) => {
+                let queued_at = Instant::now();
+                (self.permits.acquire().await.ok(), Some(queued_at))
+            }
+        };
+        let in_flight = InFlight { pacer: self, permit };
         // When pacing ends, new writes skip the queue. Start the next queued write immediately, so
         // that the queued writes do not fall behind the new ones.
         if !is_busy() {
-            drop(in_flight);
+            drop((queued, in_flight));
             return write.await;
         }
+        let burst = queued_at.filter(|at| at.elapsed() < LATE_AFTER).and_then(|_| bursts.next());
+        if let Some(burst) = burst {
+            sleep_until(burst).await;
+        }
+        drop(queued);
 
         let (began, mut write) = (Instant::now(), pin!(write));
         let outcome = timeout(IN_FLIGHT_FOR, &mut write).await;
@@ -126,7 +154,7 @@ impl Pacer {
         };
 
         let (now, mut state) = (Instant::now(), self.state.lock());
-        state.limit.adjust(now, now - began, self.queued() > 0);
+        state.limit.adjust(now, now - began, self.queued() > 0, burst.is_some());
         let missing = state.limit.get().saturating_sub(state.issued);
         self.permits.add_permits(missing);
         state.issued += missing;
@@ -138,15 +166,23 @@ impl Pacer {
 mod tests {
     use std::{
         future::{pending, ready},
-        sync::Arc,
+        sync::{Arc, LazyLock},
     };
 
     use futures::{FutureExt as _, future::join_all};
-    use tokio::time::{sleep, sleep_until};
+    use tokio::time::sleep;
 
-    use super::{limit::RESTART_EVERY, *};
+    use super::{bursts::PERIOD_MAX, limit::RESTART_EVERY, *};
 
     const MS: Duration = Duration::from_millis(1);
+    /// A machine that never has bursts.
+    static FREE: LazyLock<Bursts> =
+        LazyLock::new(|| Bursts::new(Duration::ZERO, Box::new(|| None)));
+
+    /// A machine whose cores are never idle.
+    fn overloaded() -> Bursts {
+        Bursts::new(PERIOD_MAX, Box::new(|| Some(0)))
+    }
 
     /// A model of a cluster. It handles one write after the other, and each write takes `work`.
     /// Each answer then needs `delay`, which stands for the network and the disk.
@@ -179,9 +215,9 @@ mod tests {
             pacer.state.lock().limit = Limit::new(Instant::now() + RESTART_EVERY / 2);
             for _ in 0..512 {
                 let (cluster, pacer) = (Arc::clone(&cluster), Arc::clone(&pacer));
-                tokio::spawn(
-                    async move { while pacer.run(|| true, cluster.write()).await.is_ok() {} },
-                );
+                tokio::spawn(async move {
+                    while pacer.run(&FREE, || true, cluster.write()).await.is_ok() {}
+                });
             }
             cluster
         }
@@ -240,13 +276,43 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn overloaded_cores_rest_between_the_bursts_of_a_busy_store() {
+        let (pacer, bursts, began) = (Pacer::new(), overloaded(), Instant::now());
+        let write = || async {
+            let started = began.elapsed();
+            sleep(MS).await;
+            Ok(started)
+        };
+        let writes = (0..400).map(|_| pacer.run(&bursts, || true, write()));
+        let mut starts: Vec<_> = join_all(writes).await.into_iter().flatten().collect();
+        assert_eq!(starts.len(), 400);
+        // The first writes have found no queue, so they have not waited for a burst.
+        assert!(starts.drain(..IN_FLIGHT_MIN).all(|start| start.is_zero()));
+        starts.dedup();
+        assert!(starts.len() > 10, "{starts:?}");
+        assert!(starts.windows(2).all(|pair| pair[1] - pair[0] == PERIOD_MAX), "{starts:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_do_not_delay_a_long_queue_until_its_writes_fail() {
+        let (pacer, bursts, began) = (Pacer::new(), overloaded(), Instant::now());
+        // The first write is the fastest by far, so the limit stays at its lowest value.
+        pacer.run(&bursts, || true, ready(Ok(()))).await.unwrap();
+        let write = || async { sleep(MS).map(Ok).await };
+        let writes = (0..4_000).map(|_| pacer.run(&bursts, || true, write()));
+        join_all(writes).await;
+        assert!(began.elapsed() < 3 * LATE_AFTER, "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn writes_that_wait_for_a_lock_do_not_block_the_queue() {
         let (pacer, began) = (Pacer::new(), Instant::now());
-        let stuck = (0..IN_FLIGHT_MIN).map(|_| pacer.run(|| true, pending::<Result<(), _>>()));
+        let stuck =
+            (0..IN_FLIGHT_MIN).map(|_| pacer.run(&FREE, || true, pending::<Result<(), _>>()));
         tokio::select! {
             biased;
             _ = join_all(stuck) => unreachable!(),
-            next = timeout(10 * IN_FLIGHT_FOR, pacer.run(|| true, ready(Ok(7)))) => {
+            next = timeout(10 * IN_FLIGHT_FOR, pacer.run(&FREE, || true, ready(Ok(7)))) => {
                 assert_eq!(next, Ok(Ok(7)));
             }
         }
@@ -260,7 +326,7 @@ mod tests {
             sleep(10 * MS).await;
             Ok(())
         };
-        join_all((0..1_000).map(|_| pacer.run(|| began.elapsed() < 5 * MS, write()))).await;
+        join_all((0..1_000).map(|_| pacer.run(&FREE, || began.elapsed() < 5 * MS, write()))).await;
         assert!(began.elapsed() <= 20 * MS, "{:?}", began.elapsed());
     }
 
@@ -269,8 +335,8 @@ mod tests {
         let pacer = Pacer::new();
         pacer.permits.add_permits(2);
         pacer.state.lock().issued += 2;
-        pacer.run(|| true, sleep(2 * IN_FLIGHT_FOR).map(Ok)).await.unwrap();
-        pacer.run(|| true, ready(Err::<(), _>(ProposeError::Dropped))).await.unwrap_err();
+        pacer.run(&FREE, || true, sleep(2 * IN_FLIGHT_FOR).map(Ok)).await.unwrap();
+        pacer.run(&FREE, || true, ready(Err::<(), _>(ProposeError::Dropped))).await.unwrap_err();
         assert_eq!(pacer.permits.available_permits(), IN_FLIGHT_MIN);
     }
 
@@ -279,12 +345,13 @@ mod tests {
         let pacer = Pacer::new();
         let mut writes = Vec::new();
         for _ in 0..IN_FLIGHT_MIN + QUEUED_MAX {
-            let write = tokio::task::unconstrained(pacer.run(|| true, pending::<Result<(), _>>()));
+            let write =
+                tokio::task::unconstrained(pacer.run(&FREE, || true, pending::<Result<(), _>>()));
             let mut write = Box::pin(write);
             assert!(write.as_mut().now_or_never().is_none());
             writes.push(write);
         }
-        assert_eq!(pacer.run(|| true, ready(Ok(()))).await, Err(ProposeError::Overloaded));
+        assert_eq!(pacer.run(&FREE, || true, ready(Ok(()))).await, Err(ProposeError::Overloaded));
         drop(writes);
         assert_eq!(pacer.queued(), 0);
         assert_eq!(pacer.permits.available_permits(), IN_FLIGHT_MIN);

@@ -28,7 +28,6 @@ mod ending;
 mod fatal;
 mod group;
 mod handle;
-mod idle_time;
 mod known_groups;
 mod lifecycle;
 mod log;

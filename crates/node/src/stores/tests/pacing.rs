@@ -38,3 +38,18 @@ async fn a_busy_store_is_paced_while_a_quiet_store_has_writes_at_another_member(
     };
     within("the pacing ends after the last write of the quiet store", free).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_with_few_but_large_writes_is_paced() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "large").await;
+    let (large, quiet) = (cluster.open(0, "large").await, cluster.open(0, "default").await);
+    let value = "v".repeat(128 << 10);
+    let paced = async {
+        while paced_writes(&cluster, 0).await == 0 {
+            put(&quiet, "k", "v").await;
+            put(&large, "k", &value).await;
+        }
+    };
+    within("the store is paced", paced).await;
+}

@@ -25,14 +25,17 @@
 use std::time::Duration;
 
 use conclave_consensus::Time;
+use conclave_storage::scheduling::IdleTime;
 use conclave_transport::Packet;
 
-use super::{idle_time::IdleTime, proposals::Size};
+use super::proposals::Size;
 use crate::HostConfig;
 
 /// Interval at which the pause changes. The kernel counts the idle time in units of 10 ms, so a
 /// shorter interval would be too imprecise.
 const ADAPT_EVERY: Duration = Duration::from_millis(100);
+/// An older reading of the idle time says nothing about the current load.
+const READING_AGE_MAX: Duration = Duration::from_secs(1);
 /// The idle time at which the pause stays the same.
 const IDLE_PERCENT: u32 = 20;
 /// The change of the pause for each percent by which the idle time differs from [`IDLE_PERCENT`].
@@ -55,7 +58,7 @@ const COMMANDS_MAX: usize = 1_024;
 pub(super) const COMMAND_BYTES_MAX: usize = 8 << 10;
 
 /// Returns the recent idle time of the cores, in percent.
-type IdlePercent = Box<dyn FnMut(Time) -> Option<u32> + Send>;
+type IdlePercent = Box<dyn FnMut() -> Option<u32> + Send>;
 
 /// Decides when the host's task passes the held commands to the host.
 pub(super) struct Waves {
@@ -90,7 +93,7 @@ pub(super) fn is_wave(packets: &[Packet]) -> bool {
 impl Waves {
     pub(super) fn new(config: &HostConfig) -> Self {
         let mut idle = IdleTime::default();
-        Self::with_idle_percent(config, Box::new(move |now| idle.percent(now)))
+        Self::with_idle_percent(config, Box::new(move || idle.percent(READING_AGE_MAX)))
     }
 
     pub(super) fn with_idle_percent(config: &HostConfig, idle_percent: IdlePercent) -> Self {
@@ -143,7 +146,7 @@ impl Waves {
         }
         let sent = std::mem::replace(&mut self.sent, Sent { since: now, ..Sent::default() });
         if gathers || !self.pause.is_zero() {
-            let idle = (self.idle_percent)(now);
+            let idle = (self.idle_percent)();
             let pause = idle.map_or(Duration::ZERO, |idle| self.next_pause(now, idle, &sent));
             self.pause = if pause < PAUSE_MIN { Duration::ZERO } else { pause };
         }

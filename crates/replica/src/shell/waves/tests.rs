@@ -42,7 +42,7 @@ impl Node {
         let config = HostConfig { gather_for: PAUSE_MAX, ..HostConfig::of(NodeId(1), Epoch(1)) };
         let idle_percent = Arc::new(Mutex::new(Some(0)));
         let idle = Arc::clone(&idle_percent);
-        let waves = Waves::with_idle_percent(&config, Box::new(move |_| *idle.lock()));
+        let waves = Waves::with_idle_percent(&config, Box::new(move || *idle.lock()));
         let (now, clients) = (Time(0), usize::MAX);
         Self { waves, now, idle_percent, gathers: true, groups: 100, clients, held: 0 }
     }

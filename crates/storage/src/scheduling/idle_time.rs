@@ -3,17 +3,13 @@
 use std::{
     fs::File,
     io::{BufRead as _, BufReader},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use conclave_consensus::Time;
-
-/// An older reading says nothing about the current load.
-const AGE_MAX: Duration = Duration::from_secs(1);
-
-/// The last reading of the kernel's counters.
+/// Measures the idle time of all cores of the machine. Contains the last reading of the kernel's
+/// counters.
 #[derive(Debug, Default)]
-pub(super) struct IdleTime(Option<(Time, Ticks)>);
+pub struct IdleTime(Option<(Instant, Ticks)>);
 
 /// The time of all cores since the start of the machine, usually in units of 10 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,14 +20,26 @@ struct Ticks {
 
 impl IdleTime {
     /// The idle time since the last call, in percent. `None` if the kernel does not report it, or
-    /// if there was no recent call.
-    pub(super) fn percent(&mut self, now: Time) -> Option<u32> {
-        self.percent_until(now, read())
+    /// if there was no call within `age_max`.
+    pub fn percent(&mut self, age_max: Duration) -> Option<u32> {
+        self.percent_until(Instant::now(), read(), age_max)
     }
 
-    fn percent_until(&mut self, now: Time, ticks: Option<Ticks>) -> Option<u32> {
+    /// The number of cores that [`percent`](Self::percent) covers. In a container, this can be more
+    /// than the process may use. 0 if the kernel does not report it.
+    #[must_use]
+    pub fn cores() -> u32 {
+        count_cores(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
+    }
+
+    fn percent_until(
+        &mut self,
+        now: Instant,
+        ticks: Option<Ticks>,
+        age_max: Duration,
+    ) -> Option<u32> {
         let last = std::mem::replace(&mut self.0, ticks.map(|ticks| (now, ticks)));
-        let (_, before) = last.filter(|(at, _)| now.since(*at) <= AGE_MAX)?;
+        let (_, before) = last.filter(|(at, _)| now - *at <= age_max)?;
         let after = ticks?;
         // The kernel's counters can go backwards, for example if a core is switched off.
         let idle = after.idle.checked_sub(before.idle)?;
@@ -44,6 +52,11 @@ fn read() -> Option<Ticks> {
     let mut line = String::new();
     BufReader::new(File::open("/proc/stat").ok()?).read_line(&mut line).ok()?;
     parse(&line)
+}
+
+/// The first line of `/proc/stat` has the totals, and each core has one further line.
+fn count_cores(stat: &str) -> u32 {
+    stat.lines().skip(1).map(|line| u32::from(line.starts_with("cpu"))).sum()
 }
 
 /// Parses the first line of `/proc/stat`. A core that waits for a disk counts as idle.
@@ -71,11 +84,17 @@ mod tests {
     }
 
     #[test]
+    fn each_core_has_a_line() {
+        assert_eq!(count_cores("cpu  3 3\ncpu0 1 1\ncpu1 2 2\nintr 7\n"), 2);
+        assert_eq!(count_cores(""), 0);
+    }
+
+    #[test]
     fn a_percentage_needs_two_recent_readings_that_differ() {
-        let mut time = IdleTime::default();
+        let (mut time, began) = (IdleTime::default(), Instant::now());
         let mut percent = |millis, idle, total| {
-            let now = Time(0).after(Duration::from_millis(millis));
-            time.percent_until(now, Some(Ticks { idle, total }))
+            let now = began + Duration::from_millis(millis);
+            time.percent_until(now, Some(Ticks { idle, total }), Duration::from_secs(1))
         };
         assert_eq!(percent(0, 500, 1_000), None);
         assert_eq!(percent(100, 503, 1_020), Some(15));
