@@ -34,7 +34,8 @@ impl Started {
         ptr::addr_eq(Arc::as_ptr(&self.servers.serving.backend), Arc::as_ptr(backend))
     }
 
-    fn has_streams(&self) -> bool {
+    /// Whether a call waits for its answer, or a stream is open.
+    fn has_calls(&self) -> bool {
         Arc::strong_count(&self.servers) > 1
             || Arc::strong_count(&self.servers.serving) > self.references
     }
@@ -88,14 +89,14 @@ impl StartedServers {
     /// Removes the servers for this backend, unless one of the following holds:
     ///
     /// - A request has used them since the last call of this method.
-    /// - A stream is open.
+    /// - A call waits for its answer, or a stream is open.
     /// - The store requires authentication, so the servers hold the users' tokens.
     /// - The store has leases, and the servers have recorded which clients use leases. The console
     ///   shows these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)
-                && !started.has_streams()
+                && !started.has_calls()
                 && !backend.reader().requires_authentication()
                 && !started.knows_lease_clients()
         });

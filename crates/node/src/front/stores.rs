@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT_NAME, check_name};
+use futures::FutureExt as _;
 use http::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use http::uri::Authority;
 use http::{Request, Response};
@@ -197,7 +198,10 @@ impl OtherStores {
             return refused(status);
         }
         if let Some(backend) = running {
-            return self.servers(backend).answer(method, request);
+            // The future owns `servers`, so they count as used until the call has its answer.
+            let servers = self.servers(backend);
+            let answer = servers.answer(method, request);
+            return Box::pin(answer.inspect(move |_| drop(servers)));
         }
         let all = Arc::clone(self);
         Box::pin(async move {
