@@ -22,8 +22,8 @@ pub(super) const RESTART_EVERY: Duration = Duration::from_secs(20);
 /// A write can raise the limit only if it takes at most `SLOWDOWN_MAX` times as long as the fastest
 /// write.
 const SLOWDOWN_MAX: f64 = 3.0;
-/// Like [`SLOWDOWN_MAX`], for a write in a [burst](super::bursts). The cores are overloaded then, and
-/// a larger burst would make the slowest writes of quiet stores much slower.
+/// Like [`SLOWDOWN_MAX`], for a write in a [burst](super::bursts). The cores are overloaded then,
+/// and a larger burst would make the slowest writes of quiet stores much slower.
 const SLOWDOWN_MAX_IN_BURST: f64 = 1.5;
 /// Number of writes that are needed to change the limit by one. The effect of a change shows only
 /// in later writes, so larger steps would make the limit oscillate.
