@@ -75,7 +75,10 @@ async fn a_copy_of_a_running_nodes_directory_is_refused() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let mut solo = Solo::start(directories[0].path())?;
     let written = Written::keys(&mut solo.client()?, 50).await?;
+    // Pause the node, so that it does not rename or remove files during the copy.
+    solo.pause()?;
     workspace::copy_dir(&solo.data_dir(), &directories[1].path().join("n1"))?;
+    solo.resume()?;
     let mut copy = Solo::launch(directories[1].path(), &["--name=copy".to_owned()])?;
     let refusal = copy.ended(0)?;
     ensure!(refusal.line.contains("is already running at 127.0.0.1:"), "{refusal:?}");
