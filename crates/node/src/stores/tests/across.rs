@@ -2,11 +2,14 @@
 
 use conclave_api::{
     authpb::Permission,
-    conclave::v1::{Part, TxnRequest, TxnResponse, transactions_client::TransactionsClient},
+    conclave::v1::{
+        LeasesRequest, Part, TxnRequest, TxnResponse, console_client::ConsoleClient,
+        transactions_client::TransactionsClient,
+    },
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
         AuthUserGrantRoleRequest, Compare, RequestOp, auth_client::AuthClient, compare,
-        request_op::Request,
+        lease_client::LeaseClient, request_op::Request,
     },
 };
 use conclave_catalog::{DEFAULT, Engine};
@@ -549,4 +552,32 @@ async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_node
         assert!(error.contains("store a: etcdserver: permission denied"), "{error}");
     }
     cluster.settled().await;
+}
+
+/// A member drops the gRPC servers of an unused store. A call that waits for a lock still uses
+/// them: it records its client there when it ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_knows_the_client_of_a_lease_whose_grant_has_waited() {
+    const UNLOAD_AFTER: Duration = Duration::from_millis(10);
+    let cluster = Cluster::start_with(3, |config| config.unload_after = UNLOAD_AFTER).await;
+    cluster.create_both().await;
+    let lost = Lost::prepare(&cluster, 0).await;
+    let put = PutRequest { key: "leased".into(), lease: 7, ..PutRequest::default() };
+    let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+    let txn = TxnId { sequence: 2, ..lost.txn };
+    let locks_lease = part_of(Part { success, ..Part::default() });
+    step(&lost.a, across::prepare(txn, &locks_lease, Patience::None)).await;
+
+    let client = cluster.client(0).in_store("a").unwrap().with_timeout(LIMIT);
+    let grant = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };
+    let unlock = async {
+        sleep(20 * UNLOAD_AFTER).await;
+        step(&lost.a, across::finish(txn, &Outcome::Abort)).await;
+    };
+    let request = LeaseGrantRequest { id: 7, ttl: 3_600 };
+    tokio::join!(client.ask_once(request, grant), unlock).0.unwrap();
+
+    let list = |way, request| async move { ConsoleClient::new(way).leases(request).await };
+    let leases = client.ask(LeasesRequest::default(), list).await.unwrap().leases;
+    assert!(leases[0].client.as_ref().is_some_and(|client| client.grant_seen), "{leases:?}");
 }
