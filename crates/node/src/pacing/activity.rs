@@ -18,6 +18,9 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// A store is busy if it has at least `BUSY_FACTOR` times as many writes as another store. Stores
 /// with a similar load delay each other equally, so pacing would only lower their throughput.
 const BUSY_FACTOR: usize = 8;
+/// A busy store stays busy down to this factor, because the pacing itself lowers its number of
+/// writes. Otherwise the pacing would end, and the whole queue of the store would start at once.
+const STAYS_BUSY_FACTOR: usize = 2;
 /// This many bytes delay other stores about as much as one small write.
 const BYTES_PER_WRITE: usize = 4 << 10;
 
@@ -44,6 +47,8 @@ struct Counts {
 struct Writes {
     last_period: usize,
     this_period: usize,
+    /// The last result of [`Activity::is_busy`] for this store.
+    was_busy: bool,
 }
 
 impl Activity {
@@ -78,14 +83,25 @@ impl Activity {
         }
         let mut counts = self.counts.lock();
         counts.end_periods(Instant::now());
-        counts.fewest().is_some_and(|fewest| counts.recent(store) / BUSY_FACTOR >= fewest)
+        let (Some(fewest), Some(writes)) = (counts.fewest(), counts.stores.get_mut(&store)) else {
+            return false;
+        };
+        let factor = if writes.was_busy { STAYS_BUSY_FACTOR } else { BUSY_FACTOR };
+        writes.was_busy = writes.recent() / factor >= fewest;
+        writes.was_busy
+    }
+}
+
+impl Writes {
+    /// The number of writes in this period or in the last period, whichever is higher.
+    fn recent(&self) -> usize {
+        self.last_period.max(self.this_period)
     }
 }
 
 impl Counts {
-    /// The number of writes of a store in this period or in the last period, whichever is higher.
     fn recent(&self, store: GroupId) -> usize {
-        self.stores.get(&store).map_or(0, |of| of.last_period.max(of.this_period))
+        self.stores.get(&store).map_or(0, Writes::recent)
     }
 
     fn fewest(&self) -> Option<usize> {
@@ -129,6 +145,15 @@ mod tests {
         assert_eq!(busy_after(&activity, &[1_000, 300, 700]).await, [0; 0]);
         assert_eq!(busy_after(&activity, &[1_000, 1, 700, 3]).await, [0, 2]);
         assert_eq!(busy_after(&activity, &[1_000, 0, 700, 0]).await, [0; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_stays_busy_although_the_pacing_lowers_its_rate() {
+        let activity = Activity::new();
+        assert_eq!(busy_after(&activity, &[1_000, 10]).await, [0]);
+        assert_eq!(busy_after(&activity, &[25, 10]).await, [0]);
+        assert_eq!(busy_after(&activity, &[15, 10]).await, [0; 0]);
+        assert_eq!(busy_after(&activity, &[70, 10]).await, [0; 0]);
     }
 
     #[tokio::test(start_paused = true)]
