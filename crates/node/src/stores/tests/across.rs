@@ -559,23 +559,31 @@ async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_node
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_knows_the_client_of_a_lease_whose_grant_has_waited() {
     const UNLOAD_AFTER: Duration = Duration::from_millis(10);
-    let cluster = Cluster::start_with(3, |config| config.unload_after = UNLOAD_AFTER).await;
+    let cluster = Cluster::start_with(1, |config| {
+        patient(config);
+        config.unload_after = UNLOAD_AFTER;
+    })
+    .await;
     cluster.create_both().await;
     let lost = Lost::prepare(&cluster, 0).await;
     let put = PutRequest { key: "leased".into(), lease: 7, ..PutRequest::default() };
     let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
     let txn = TxnId { sequence: 2, ..lost.txn };
     let locks_lease = part_of(Part { success, ..Part::default() });
+    let began = Instant::now();
     step(&lost.a, across::prepare(txn, &locks_lease, Patience::None)).await;
 
     let client = cluster.client(0).in_store("a").unwrap().with_timeout(LIMIT);
     let grant = |way, request| async move { LeaseClient::new(way).lease_grant(request).await };
-    let unlock = async {
-        sleep(20 * UNLOAD_AFTER).await;
-        step(&lost.a, across::finish(txn, &Outcome::Abort)).await;
+    let mut granted = Box::pin(client.ask_once(LeaseGrantRequest { id: 7, ttl: 3_600 }, grant));
+    let early = timeout(20 * UNLOAD_AFTER, &mut granted).await;
+    // On a very slow machine, the leader may have aborted the part already.
+    assert!(early.is_err() || began.elapsed().as_secs() >= 2, "the grant has not waited");
+    step(&lost.a, across::finish(txn, &Outcome::Abort)).await;
+    match early {
+        Ok(outcome) => outcome.unwrap(),
+        Err(_) => granted.await.unwrap(),
     };
-    let request = LeaseGrantRequest { id: 7, ttl: 3_600 };
-    tokio::join!(client.ask_once(request, grant), unlock).0.unwrap();
 
     let list = |way, request| async move { ConsoleClient::new(way).leases(request).await };
     let leases = client.ask(LeasesRequest::default(), list).await.unwrap().leases;
