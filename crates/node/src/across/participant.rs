@@ -107,6 +107,13 @@ impl Store {
         read(decided.unwrap_or_else(|_| Err(Status::unavailable("no decision in time"))), user)
     }
 
+    /// Whether this store applies commands now, or is removed. Sends a command without an effect.
+    pub(super) async fn probe(&self, epoch: Epoch) -> bool {
+        let nothing = across::forget(&[], TxnId { epoch, sequence: 0 });
+        let reply = self.route.ask(self.id, nothing).await;
+        matches!(read(reply, &Credentials::Member), Ok(_) | Err(Failure::Gone))
+    }
+
     /// Tells the waiting request that the part was refused, and why. `status` comes from the member
     /// that serves the store.
     fn refuse(&self, txn: TxnId, status: Status) -> Refusal {

@@ -20,6 +20,14 @@
 //! Both rules are safe even if the coordinator is still running: a store applies each outcome only
 //! once, and the anchor's first decision is final. So an unnecessary recovery only costs time.
 //!
+//! Unnecessary commands would fill the logs, and so delay the recovery. Two checks prevent this:
+//!
+//! - A replica catches up before it sends a command. A replica that replays its log sees
+//!   transactions that ended long ago.
+//! - A replica asks for the outcomes of a batch only after the anchor has applied a probe. A new
+//!   leader can collect commands for seconds before it applies the first one. Without the probe,
+//!   each attempt during this time would add one command for each part.
+//!
 //! Every node with a replica tracks the ages of parts and commits with its own clock, even as a
 //! follower. So after an election, the new leader already knows the ages. Stores without unfinished
 //! transactions cause no work for the recovery.
@@ -85,25 +93,26 @@ pub(crate) struct PreparedPart {
     pub(crate) first_key: Bytes,
 }
 
-/// Unfinished transactions that one task handles together. Batches are independent, so a slow
-/// coordinator or a slow anchor delays only its own batch.
-enum Batch {
-    /// Overdue parts of transactions with the same coordinator and the same anchor. The anchor is
-    /// the store that decides the outcome. `leads` says whether this node leads the stores of the
-    /// parts.
-    Parts { coordinator: u64, leads: bool, parts: Vec<Work> },
-    /// Overdue commits of an anchor.
-    Commits { anchor: u64, commits: Vec<Unfinished> },
+/// Overdue transactions of one store that one task handles together. Batches are independent, so a
+/// slow store, coordinator or anchor delays only its own batches.
+struct Batch {
+    store: u64,
+    kind: Kind,
+    txns: Vec<TxnId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    /// Parts with the same coordinator and the same anchor. `leads` says whether this node leads
+    /// the store.
+    Parts { coordinator: u64, anchor: u32, leads: bool },
+    /// Commits that the store has decided.
+    Commits,
 }
 
 impl Batch {
     fn work(&self) -> Vec<Work> {
-        match self {
-            Self::Parts { parts, .. } => parts.clone(),
-            Self::Commits { anchor, commits } => {
-                commits.iter().map(|commit| (*anchor, commit.txn)).collect()
-            }
-        }
+        self.txns.iter().map(|txn| (self.store, *txn)).collect()
     }
 }
 
@@ -124,11 +133,10 @@ impl Across {
                 continue;
             }
             for batch in batches {
-                let work = batch.work();
-                under_way.extend(work.iter().copied());
+                under_way.extend(batch.work());
                 tasks.push(Box::pin(async move {
-                    self.finish(batch).await;
-                    work
+                    self.finish(replicas, &batch).await;
+                    batch.work()
                 }));
             }
             let mut pause = pin!(sleep(self.recovery.pace.pause));
@@ -169,63 +177,72 @@ impl Across {
         under_way: &BTreeSet<Work>,
         now: Instant,
     ) -> Vec<Batch> {
+        let Recovery { pace, parts: part_ages, commits: commit_ages } = &self.recovery;
         let (mut parts, mut commits) = (Vec::new(), Vec::new());
         for replica in busy {
             let (store, leads) = (replica.store_id(), replica.leads());
-            let known = replica.reader().parts().into_iter();
-            parts.extend(known.map(|(txn, coordinator)| ((store, txn), coordinator.0, leads)));
+            parts.extend(replica.reader().parts().into_iter().map(|(txn, coordinator)| {
+                let anchor = txn.epoch.log();
+                ((store, txn), Kind::Parts { coordinator: coordinator.0, anchor, leads }, leads)
+            }));
             let unfinished = replica.reader().commits(TxnId::default(), usize::MAX).into_iter();
-            commits.extend(unfinished.map(|commit| ((store, commit.txn), commit, leads)));
+            commits.extend(unfinished.map(|commit| ((store, commit.txn), leads)));
         }
-        let Recovery { pace, parts: part_ages, commits: commit_ages } = &self.recovery;
         let (mut part_ages, mut commit_ages) = (part_ages.lock(), commit_ages.lock());
         part_ages.update(parts.iter().map(|(work, ..)| *work), now);
-        commit_ages.update(commits.iter().map(|(work, ..)| *work), now);
-        let mut by_way: BTreeMap<(u64, u32, bool), Vec<Work>> = BTreeMap::new();
-        let mut by_anchor: BTreeMap<u64, Vec<Unfinished>> = BTreeMap::new();
-        for (work, coordinator, leads) in parts {
+        commit_ages.update(commits.iter().map(|(work, _)| *work), now);
+        let parts = parts.into_iter().filter_map(|(work, kind, leads)| {
             let overdue = if leads { pace.part_overdue } else { pace.follower_overdue };
-            if part_ages.of(&work, now) >= overdue && !under_way.contains(&work) {
-                let way = (coordinator, work.1.epoch.log(), leads);
-                by_way.entry(way).or_default().push(work);
-            }
-        }
-        for (work, commit, leads) in commits {
-            let is_overdue = commit_ages.of(&work, now) >= COMMIT_OVERDUE;
-            if leads && is_overdue && !under_way.contains(&work) {
-                by_anchor.entry(work.0).or_default().push(commit);
-            }
-        }
-        let parts = by_way.into_iter().map(|((coordinator, _, leads), parts)| Batch::Parts {
-            coordinator,
-            leads,
-            parts,
+            (part_ages.of(&work, now) >= overdue).then_some((work, kind))
         });
-        let commits =
-            by_anchor.into_iter().map(|(anchor, commits)| Batch::Commits { anchor, commits });
-        parts.chain(commits).collect()
+        let commits = commits.into_iter().filter_map(|(work, leads)| {
+            (leads && commit_ages.of(&work, now) >= COMMIT_OVERDUE).then_some((work, Kind::Commits))
+        });
+        let mut batches: BTreeMap<(u64, Kind), Vec<TxnId>> = BTreeMap::new();
+        for ((store, txn), kind) in parts.chain(commits) {
+            if !under_way.contains(&(store, txn)) {
+                batches.entry((store, kind)).or_default().push(txn);
+            }
+        }
+        batches.into_iter().map(|((store, kind), txns)| Batch { store, kind, txns }).collect()
     }
 
-    async fn finish(&self, batch: Batch) {
-        match batch {
-            Batch::Parts { coordinator, leads, parts } => {
-                let txns = parts.iter().map(|(_, txn)| *txn).collect();
-                let running = self.running_at(coordinator, txns).await;
-                let lost = self.without_running(parts, &running, leads);
-                stream::iter(lost)
-                    .for_each_concurrent(AT_ONCE, |(store, txn)| {
-                        attempt(self.resolve(store, txn, leads))
-                    })
+    async fn finish(&self, replicas: &dyn Replicas, batch: &Batch) {
+        let store = batch.store;
+        match batch.kind {
+            Kind::Parts { coordinator, anchor, leads } => {
+                let running = self.running_at(coordinator, batch.txns.clone()).await;
+                let lost = self.without_running(batch, &running, leads);
+                if lost.is_empty() {
+                    return;
+                }
+                let remaining = || {
+                    let parts = replicas.replica(store).map(|replica| replica.reader().parts());
+                    let txns = parts.into_iter().flatten().map(|(txn, _)| txn);
+                    txns.filter(|txn| lost.contains(txn))
+                };
+                catch_up(replicas, store).await;
+                let Some(first) = remaining().next() else { return };
+                if !self.anchors.store(anchor.into()).probe(first.epoch).await {
+                    return;
+                }
+                stream::iter(remaining())
+                    .for_each_concurrent(AT_ONCE, |txn| attempt(self.resolve(store, txn, leads)))
                     .await;
             }
-            Batch::Commits { anchor, commits } => {
-                let work: Vec<Work> = commits.iter().map(|commit| (anchor, commit.txn)).collect();
-                stream::iter(commits)
-                    .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(anchor, commit)))
+            Kind::Commits => {
+                catch_up(replicas, store).await;
+                let overdue: BTreeSet<TxnId> = batch.txns.iter().copied().collect();
+                let commits = replicas
+                    .replica(store)
+                    .map(|replica| replica.reader().commits(TxnId::default(), usize::MAX));
+                let commits = commits.into_iter().flatten();
+                stream::iter(commits.filter(|commit| overdue.contains(&commit.txn)))
+                    .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(store, commit)))
                     .await;
                 // Reset the ages of these commits. If a store did not answer, the next attempt then
                 // begins only when the commits are overdue again.
-                self.recovery.commits.lock().renew(&work, Instant::now());
+                self.recovery.commits.lock().renew(&batch.work(), Instant::now());
             }
         }
     }
@@ -243,18 +260,16 @@ impl Across {
         }
     }
 
-    /// Removes the parts that the coordinator is still handling, and returns the rest. This node
-    /// must ask the anchor for the outcomes of the returned parts.
-    fn without_running(&self, mut parts: Vec<Work>, running: &Running, leads: bool) -> Vec<Work> {
+    /// Returns the transactions of a batch that their coordinator is no longer handling. This node
+    /// must ask the anchor for their outcomes.
+    fn without_running(&self, batch: &Batch, running: &Running, leads: bool) -> BTreeSet<TxnId> {
         let Recovery { pace, parts: ages, .. } = &self.recovery;
         let (now, ages) = (Instant::now(), ages.lock());
-        parts.retain(|work| {
-            let is_delivered = || running.decided.contains(&work.1);
-            let waits = !leads || ages.of(work, now) < pace.delivery_max;
-            let is_running = running.undecided.contains(&work.1) || (waits && is_delivered());
-            !is_running
-        });
-        parts
+        let is_running = |txn: &TxnId| {
+            let waits = !leads || ages.of(&(batch.store, *txn), now) < pace.delivery_max;
+            running.undecided.contains(txn) || (waits && running.decided.contains(txn))
+        };
+        batch.txns.iter().copied().filter(|txn| !is_running(txn)).collect()
     }
 
     /// Asks the anchor for the outcome of a transaction, and sends the outcome to `store`. The
@@ -307,6 +322,14 @@ impl Across {
         // floor unchanged.
         let floor = TxnId { epoch: txn.epoch, sequence: 0 };
         Ok(self.anchors.store(anchor).forget(vec![txn], floor).await?)
+    }
+}
+
+/// Lets this node's replica of a store catch up. The recovery continues even if this fails.
+/// Otherwise, keys would stay locked for as long as all replicas are far behind.
+async fn catch_up(replicas: &dyn Replicas, store: u64) {
+    if let Some(replica) = replicas.replica(store) {
+        replica.catch_up().await;
     }
 }
 

@@ -59,6 +59,10 @@ pub trait Replica: Send + Sync {
     /// The errors of etcd.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, EtcdError>>;
 
+    /// Waits until this node has applied all entries that were committed before the call. Gives up
+    /// when the replica ends, or after the request timeout.
+    fn catch_up(&self) -> BoxFuture<'_, ()>;
+
     /// The reader of the store's state. The state contains only the entries that this node has
     /// applied.
     fn reader(&self) -> &Reader;

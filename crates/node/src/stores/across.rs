@@ -10,9 +10,15 @@ use conclave_commit::twopc::TxnId;
 use conclave_consensus::GroupId;
 use conclave_kv::{Reader, StoreObserver};
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
 
-use super::{NodeStores, catalog::propose};
+use super::{
+    NodeStores,
+    catalog::{catch_up, propose},
+};
 use crate::{
     backend::{Backend, BoxFuture, Replica, Replicas},
     group::Group,
@@ -89,6 +95,12 @@ impl Replica for NodeReplica {
                 return Err(EtcdError::Stopped);
             }
             propose(&self.group, command, Instant::now() + self.request_timeout).await
+        })
+    }
+
+    fn catch_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let _ = timeout(self.request_timeout, catch_up(&self.group)).await;
         })
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_catalog::{CATALOG, Command, Machine, Reader, State, read_reply};
-use conclave_consensus::{Entry, GroupId, Kind, Membership, NodeId, Slot};
+use conclave_consensus::{Entry, GroupId, Kind, Membership, NodeId};
 use conclave_storage::{MemoryEngine, StateEngine as _, StateMachine as _};
 
 use crate::{
@@ -78,11 +78,6 @@ impl Facts {
 
     pub(super) fn group(&mut self, group: GroupId) -> &mut GroupFacts {
         self.groups.entry(group).or_default()
-    }
-
-    /// The last slot that any replica of a group has ever applied.
-    pub(super) fn last_applied(&self, group: GroupId) -> Slot {
-        self.groups.get(&group).map(|of| of.machines.last()).unwrap_or_default()
     }
 
     /// Records the first membership of a group.

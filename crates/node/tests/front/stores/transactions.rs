@@ -12,8 +12,8 @@ use conclave_api::etcdserverpb::{self, RequestOp, request_op};
 use conclave_kv::Reader;
 use conclave_kv::alarms::Alarm;
 use conclave_kv::{across, command};
-use conclave_node::backend::{Backend, BoxFuture, Replica, Replicas};
-use conclave_twopc::{Patience, TxnId};
+use conclave_node::backend::{Backend, BoxFuture, ProposeError, Replica, Replicas};
+use conclave_twopc::{Outcome, Patience, TxnId};
 use expect_test::expect;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
@@ -21,7 +21,7 @@ use tonic::Request;
 use super::administration::ask;
 use super::permissions::{guard, token};
 use super::{Cluster, get, put, to_store};
-use crate::backend::{Fake, Running, lines, told};
+use crate::backend::{Fake, Fault, Running, lines, told};
 use crate::tls::Office;
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -42,6 +42,10 @@ impl Replica for Here {
         Box::pin(async move {
             Backend::propose(&*self.0, command).await.map_err(|_| EtcdError::Stopped)
         })
+    }
+
+    fn catch_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.0.catch_up() })
     }
 
     fn reader(&self) -> &Reader {
@@ -159,12 +163,12 @@ async fn all_stores_run_the_same_branch() {
     running.front.shutdown().await;
 }
 
-/// A leader that replays its log does not see the part yet, so it does nothing.
-#[tokio::test]
-async fn a_follower_finishes_a_lost_transaction_if_the_leader_does_nothing() {
+/// Starts a node that follows in all stores. Prepares a part in the store `t1`, for a transaction
+/// that has no coordinator. The store `t2` decides the transaction.
+async fn start_with_lost_part() -> (Running, [Arc<Fake>; 2], TxnId) {
     let (running, cluster) = Cluster::start(|config| config.election_timeout = 10 * LOOK_EVERY);
     cluster.follows.store(true, Ordering::Relaxed);
-    let (store, anchor) = (cluster.replica(16).unwrap(), cluster.replica(17).unwrap());
+    let [store, anchor] = ["t1", "t2"].map(|name| cluster.running.lock().unwrap()[name].clone());
     // The first transaction raises the feature levels of both stores.
     let first = r#"txn {"parts": [
         {"store": "t1", "success": [{"request_put": {"key": "YQ=="}}]},
@@ -177,14 +181,43 @@ async fn a_follower_finishes_a_lost_transaction_if_the_leader_does_nothing() {
     let part = etcdserverpb::TxnRequest { success: part("", "").success, ..Default::default() };
     let vote = store.propose(across::prepare(txn, &part, Patience::None)).await.unwrap();
     assert!(matches!(across::Answer::decode(&vote), Ok(across::Answer::Prepared(_))));
+    (running, [store, anchor], txn)
+}
 
+async fn unlocked(store: &Fake) {
     let unlocked = async {
         while !store.reader().prepared().is_empty() {
             sleep(LOOK_EVERY).await;
         }
     };
     timeout(Duration::from_secs(30), unlocked).await.expect("the key stays locked");
+}
+
+/// A leader that replays its log does not see the part yet, so it does nothing.
+#[tokio::test]
+async fn a_follower_finishes_a_lost_transaction_if_the_leader_does_nothing() {
+    let (_running, [store, _], _) = start_with_lost_part().await;
+    unlocked(&store).await;
     assert_eq!(store.reader().range(&get()).unwrap().count, 0);
+}
+
+#[tokio::test]
+async fn a_replica_that_lags_sends_no_command_for_a_transaction_that_has_ended() {
+    let (_running, [store, anchor], txn) = start_with_lost_part().await;
+    store.miss(across::finish(txn, &Outcome::Abort));
+    unlocked(&store).await;
+    assert!(!anchor.proposed.lock().unwrap().contains(&across::resolve(txn)));
+}
+
+#[tokio::test]
+async fn a_replica_asks_for_outcomes_only_after_the_anchor_has_applied_a_probe() {
+    let (_running, [store, anchor], txn) = start_with_lost_part().await;
+    anchor.fail(Fault::Propose(ProposeError::Stopped));
+    unlocked(&store).await;
+    let proposed = anchor.proposed.lock().unwrap();
+    let at = |command: Bytes| proposed.iter().position(|known| *known == command);
+    let probe = at(across::forget(&[], TxnId { sequence: 0, ..txn })).expect("a second probe");
+    assert!(Some(probe) < at(across::resolve(txn)));
 }
 
 #[tokio::test]

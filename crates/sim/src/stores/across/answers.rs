@@ -72,8 +72,10 @@ impl Node {
                 self.step_anchor(context, anchor_of(txn), input)
             }
             Purpose::Question(txn, store) => {
-                self.resolve(context, (store, txn), &answer.unwrap_or_default())
+                self.hear_coordinator(context, (store, txn), &answer.unwrap_or_default())
             }
+            Purpose::CatchUp(txn, store) => self.caught_up(context, (store, txn)),
+            Purpose::Probe(anchor, store) => self.probed(context, anchor, store, answer.is_ok()),
             Purpose::Decide(txn) => {
                 let input = match step() {
                     Some(Step::Decided(decision)) => Input::Decided { txn, decision },

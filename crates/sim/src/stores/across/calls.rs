@@ -46,6 +46,8 @@ pub(in crate::stores) enum Call {
     Read(RangeRequest),
     /// Renews a lease. Only the leader of the store can do this.
     Renew(i64),
+    /// Waits until the replica has applied all entries that are committed now.
+    CatchUp,
 }
 
 /// Why a call has no answer.
@@ -62,6 +64,8 @@ pub(in crate::stores) enum CallError {
 pub(in crate::stores) enum AcrossTask {
     /// Passes the reply to the node that made the call.
     Reply(Asker),
+    /// Tells the node that made the call that the replica has caught up.
+    CaughtUp(Asker),
     /// Reads keys.
     Read(Box<Read>),
     /// Continues a read whose keys were locked. The node has sent a command that waited for the
@@ -105,11 +109,17 @@ impl Node {
             | Purpose::Read(_)
             | Purpose::Renewal(_)
             | Purpose::Decide(_)
+            | Purpose::Probe(..)
             | Purpose::Resolve(..) => 4 * SECOND,
             _ => 2 * election,
         };
-        let until = context.now + self.rng.between(300 * MS, longest.max(300 * MS));
-        let asks_others = matches!(purpose, Purpose::Resolve(..));
+        let wait = match purpose {
+            // This call uses no connection that could break. It ends with the request timeout.
+            Purpose::CatchUp(..) => 5 * SECOND + 2 * election,
+            _ => self.rng.between(300 * MS, longest.max(300 * MS)),
+        };
+        let until = context.now + wait;
+        let asks_others = matches!(purpose, Purpose::Probe(..) | Purpose::Resolve(..));
         let Some(asker) = self.begin_call(context, purpose, until) else { return Ok(()) };
         let call = Arc::new(call);
         if asks_others {
@@ -224,6 +234,9 @@ impl Node {
                 let renewal = AcrossTask::Renew(group, *lease, now, asker);
                 self.barrier(context, group, Task::Across(renewal))
             }
+            Call::CatchUp => {
+                self.barrier(context, group, Task::Across(AcrossTask::CaughtUp(asker)))
+            }
         }
     }
 
@@ -252,6 +265,7 @@ impl Node {
     ) -> Result<(), Violation> {
         match task {
             AcrossTask::Read(read) => self.read_unlocked(context, *read),
+            AcrossTask::CaughtUp(asker) => self.answer_call(context, asker, Ok(Bytes::new())),
             AcrossTask::Renew(group, lease, asked, asker) => {
                 self.renew(context, group, lease, asked, asker)
             }

@@ -2,7 +2,7 @@
 //! code in `conclave-commit` that carries out a coordinator's effects.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -27,7 +27,7 @@ use super::{
     AcrossEvent, Ask, Outcome, Wanted,
     calls::{Call, CallError, Read},
     clients::ClientEvent,
-    recovering::Ages,
+    recovering::{Ages, Work},
 };
 use crate::{
     check::Violation,
@@ -74,6 +74,11 @@ pub(in crate::stores) enum Purpose {
     /// A replica of a store asks a transaction's coordinator whether the transaction is still
     /// running.
     Question(TxnId, GroupId),
+    /// A replica of the store catches up before it finishes an overdue transaction.
+    CatchUp(TxnId, GroupId),
+    /// Checks that the first store, an *anchor*, applies commands. The second store has parts
+    /// whose outcomes this anchor must tell.
+    Probe(GroupId, GroupId),
     /// The store needs the outcome of a transaction whose coordinator is lost.
     Resolve(TxnId, GroupId),
     /// Sends the outcome of a committed transaction to one of its stores, because the coordinator
@@ -106,9 +111,10 @@ pub(in crate::stores) struct Across {
     forgotten: u64,
     /// The reads that wait because a transaction has locked their keys.
     pub(super) blocked: Vec<Read>,
-    /// When this node first saw each unfinished transaction. Covers only the stores that the node
-    /// leads.
+    /// When this node first saw each unfinished transaction.
     pub(super) ages: Ages,
+    /// The parts whose coordinators are lost, and that wait for the probe of their anchor.
+    pub(super) lost: BTreeSet<Work>,
     tick_at: SimTime,
 }
 
@@ -123,6 +129,7 @@ impl Default for Across {
             forgotten: 0,
             blocked: Vec::new(),
             ages: Ages::default(),
+            lost: BTreeSet::new(),
             tick_at: SimTime::MAX,
         }
     }

@@ -1,9 +1,9 @@
 //! Checks the end of a run: after the faults, all transactions end, and nothing stays locked.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_catalog::{State, Store};
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, Slot};
 use conclave_twopc::TxnId;
 
 use super::Clients;
@@ -26,6 +26,11 @@ const LOCKED_MAX: SimTime = 3 * SECOND;
 /// take several attempts. Recovery begins if a commit is still unfinished after five seconds. The
 /// leader of the *anchor* then sends the outcome to the other stores.
 const END_MAX: SimTime = 60 * SECOND;
+/// Time between two checks of the stores.
+const STEP: SimTime = 50 * MS;
+
+/// For each store, the last slot that it must replay after the crash of all nodes.
+type Replays = BTreeMap<GroupId, Slot>;
 
 impl World {
     /// Restores all stores, and waits until all transactions have ended. Then checks the whole
@@ -35,14 +40,15 @@ impl World {
         clients.is_stopped = true;
         // Crash all nodes, so that all running transactions lose their coordinators.
         self.nodes.iter_mut().for_each(|node| node.crash(&mut self.context));
-        self.restore_stores()?;
-        self.await_end()?;
-        self.audit()?;
+        let mut replays = Replays::new();
+        self.restore_stores(&mut replays)?;
+        self.await_end(&mut replays)?;
+        self.audit(&mut replays)?;
         let ended = self.context.facts.ended_leases.iter().map(|(lease, at)| (*lease, *at));
         self.clients.as_mut().map_or(Ok(()), |clients| clients.check(ended))
     }
 
-    fn restore_stores(&mut self) -> Result<(), Violation> {
+    fn restore_stores(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + RESTORE_MAX;
         loop {
             let stores = self.context.facts.catalog.stores();
@@ -53,16 +59,19 @@ impl World {
                 return Err(Violation::new("liveness", what));
             }
             self.request(NodeEvent::Ask(Wish::Restore(GroupId(deleted.group))))?;
-            self.run_until(self.context.now + 2 * SECOND)?;
+            for _ in 0..2 * SECOND / STEP {
+                self.note_replays(replays);
+                self.run_until(self.context.now + STEP)?;
+            }
         }
     }
 
     /// Lets each team of clients read all accounts once more.
-    fn audit(&mut self) -> Result<(), Violation> {
+    fn audit(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
         self.clients.iter_mut().for_each(Clients::begin_audit);
         while self.clients.as_mut().is_some_and(|clients| clients.audit(&mut self.context)) {
-            self.await_end()?;
+            self.await_end(replays)?;
             if self.context.now >= until {
                 return Err(Violation::new("liveness", "no client can read all accounts"));
             }
@@ -72,7 +81,7 @@ impl World {
 
     /// Waits until all transactions have ended everywhere. Also measures how long keys stay locked
     /// while all stores serve requests.
-    fn await_end(&mut self) -> Result<(), Violation> {
+    fn await_end(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
         let mut served_since = None;
         while let Some(why) = self.unfinished() {
@@ -80,7 +89,8 @@ impl World {
             if now >= until {
                 return Err(Violation::new("nothing stays locked", why + &self.leaderless()));
             }
-            served_since = self.all_serve().then(|| served_since.unwrap_or(now));
+            self.note_replays(replays);
+            served_since = self.all_serve(replays).then(|| served_since.unwrap_or(now));
             if let (Some(since), Some(part)) = (served_since, self.prepared()) {
                 let locked = &mut self.context.counters.longest_lock;
                 *locked = (*locked).max(now - since);
@@ -88,7 +98,7 @@ impl World {
                     return Err(Violation::new("locks end soon", part));
                 }
             }
-            self.run_until(now + 50 * MS)?;
+            self.run_until(now + STEP)?;
         }
         Ok(())
     }
@@ -98,12 +108,25 @@ impl World {
         lives.flat_map(|life| &life.groups).filter(|(_, running)| !running.has_ended)
     }
 
+    /// Records where the replay of each store's log ends: at the commit index of the store's first
+    /// leader. A store that was overloaded before the crash has committed entries that no replica
+    /// has applied yet. Later entries, such as those of the recovery, are not part of the replay.
+    fn note_replays(&self, replays: &mut Replays) {
+        for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
+            for (group, _) in life.groups.iter().filter(|(_, running)| running.serving) {
+                if let Some(status) = life.host.status(*group) {
+                    replays.entry(*group).or_insert(status.committed);
+                }
+            }
+        }
+    }
+
     /// Whether each store has a leader, and a replica that has replayed its log. Before that, a
     /// store answers no request, whether its keys are locked or not.
-    fn all_serve(&self) -> bool {
+    fn all_serve(&self, replays: &Replays) -> bool {
         let has_replayed = |store: &Arc<Store>| {
-            let last = self.context.facts.last_applied(GroupId(store.group));
-            self.newest_replica(store).is_some_and(|newest| newest.applier.applied() >= last)
+            let applied = self.newest_replica(store).map(|newest| newest.applier.applied());
+            replays.get(&GroupId(store.group)).is_some_and(|end| applied >= Some(*end))
         };
         self.store_without_leader().is_none()
             && self.context.facts.catalog.stores().iter().all(has_replayed)

@@ -1,6 +1,10 @@
 //! Finishes the transactions of lost coordinators. Mirrors `node::across::recovery`.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_consensus::{GroupId, NodeId, Time};
@@ -15,7 +19,7 @@ use crate::{
     stores::{
         context::{Asker, Context, NodeEvent},
         members::machine_of,
-        node::Node,
+        node::{Node, Running},
     },
 };
 
@@ -31,7 +35,7 @@ const UNDECIDED: &[u8] = b"undecided";
 const DECIDED: &[u8] = b"decided";
 
 /// A store, and a transaction in which this store takes part.
-type Work = (GroupId, TxnId);
+pub(super) type Work = (GroupId, TxnId);
 
 /// The time at which a node first saw each unfinished transaction, on the node's own clock.
 #[derive(Debug, Default)]
@@ -62,13 +66,13 @@ impl Node {
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let (mut parts, mut commits) = (BTreeMap::new(), BTreeMap::new());
+        let (mut parts, mut commits) = (BTreeMap::new(), Vec::new());
         for (group, running) in &life.groups {
             let Some(reader) = running.store() else { continue };
             let known = reader.parts().into_iter();
             parts.extend(known.map(|(txn, coordinator)| ((*group, txn), coordinator)));
             let unfinished = reader.commits(TxnId::default(), COMMITS_MAX).into_iter();
-            commits.extend(unfinished.map(|commit| ((*group, commit.txn), commit)));
+            commits.extend(unfinished.map(|commit| (*group, commit.txn)));
         }
         // If a transaction stays prepared for half an election timeout, its coordinator has
         // probably stopped. A follower waits longer, so that usually only the leader acts.
@@ -77,7 +81,7 @@ impl Node {
         let part_overdue = |work: &Work| if leads(work) { election / 2 } else { election * 3 / 2 };
         let ages = &mut life.across.ages;
         let late_parts = overdue(&mut ages.parts, parts.keys().copied(), now, part_overdue);
-        let mut late = overdue(&mut ages.commits, commits.keys().copied(), now, |_| COMMIT_OVERDUE);
+        let mut late = overdue(&mut ages.commits, commits.into_iter(), now, |_| COMMIT_OVERDUE);
         late.retain(leads);
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::LostPartNeverAsks.is_on() {
@@ -93,12 +97,7 @@ impl Node {
                 self.ask_coordinator(context, *coordinator, txn, store);
             }
         }
-        for work in late {
-            if let Some(commit) = commits.remove(&work) {
-                self.deliver(context, work.0, Arc::new(commit), 0)?;
-            }
-        }
-        Ok(())
+        late.into_iter().try_for_each(|work| self.recover(context, work))
     }
 
     /// Asks the coordinator of a prepared transaction whether it still runs this transaction. A
@@ -145,9 +144,9 @@ impl Node {
     }
 
     /// Handles `state`, the answer from a transaction's coordinator. If the coordinator is lost,
-    /// asks the transaction's *anchor* for the outcome. A leader does the same if the coordinator
-    /// has decided, but the store has already waited a long time for the outcome.
-    pub(super) fn resolve(
+    /// the replica finishes the transaction. A leader does the same if the coordinator has decided,
+    /// but the store has already waited a long time for the outcome.
+    pub(super) fn hear_coordinator(
         &mut self,
         context: &mut Context,
         (store, txn): (GroupId, TxnId),
@@ -161,8 +160,56 @@ impl Node {
         if state == UNDECIDED || (state == DECIDED && waits) {
             return Ok(());
         }
-        let call = Call::Apply(across::resolve(txn));
-        self.call(context, GroupId(txn.epoch.log().into()), call, Purpose::Resolve(txn, store))
+        self.recover(context, (store, txn))
+    }
+
+    /// Lets the replica catch up, because a replica that replays its log sees transactions that
+    /// ended long ago. [`caught_up`](Self::caught_up) continues.
+    fn recover(&mut self, context: &mut Context, (store, txn): Work) -> Result<(), Violation> {
+        self.call(context, store, Call::CatchUp, Purpose::CatchUp(txn, store))
+    }
+
+    /// Finishes a transaction, if the store still has its part or its commit.
+    pub(super) fn caught_up(
+        &mut self,
+        context: &mut Context,
+        (store, txn): Work,
+    ) -> Result<(), Violation> {
+        let now = self.clock.read(context.now);
+        let Some(life) = &mut self.life else { return Ok(()) };
+        let Some(reader) = life.groups.get(&store).and_then(Running::store) else { return Ok(()) };
+        if reader.parts().iter().any(|(part, _)| *part == txn) {
+            life.across.lost.insert((store, txn));
+            let anchor = GroupId(txn.epoch.log().into());
+            let probe = across::forget(&[], TxnId { sequence: 0, ..txn });
+            return self.call(context, anchor, Call::Apply(probe), Purpose::Probe(anchor, store));
+        }
+        let mut commits = reader.commits(TxnId::default(), COMMITS_MAX).into_iter();
+        let Some(commit) = commits.find(|commit| commit.txn == txn) else { return Ok(()) };
+        // The next attempt begins only when the commit is overdue again.
+        life.across.ages.commits.insert((store, txn), now);
+        self.deliver(context, store, Arc::new(commit), 0)
+    }
+
+    /// Handles the end of a probe. If the anchor has answered, asks it for the outcomes of the lost
+    /// parts of `store`.
+    pub(super) fn probed(
+        &mut self,
+        context: &mut Context,
+        anchor: GroupId,
+        store: GroupId,
+        has_answered: bool,
+    ) -> Result<(), Violation> {
+        let Some(life) = &mut self.life else { return Ok(()) };
+        let waits = |(of, txn): &Work| *of == store && u64::from(txn.epoch.log()) == anchor.0;
+        let lost: BTreeSet<Work> = life.across.lost.extract_if(.., waits).collect();
+        let reader = life.groups.get(&store).and_then(Running::store);
+        let Some(reader) = reader.filter(|_| has_answered) else { return Ok(()) };
+        let parts = reader.parts().into_iter().map(|(txn, _)| (store, txn));
+        parts.filter(|work| lost.contains(work)).try_for_each(|(_, txn)| {
+            let call = Call::Apply(across::resolve(txn));
+            self.call(context, anchor, call, Purpose::Resolve(txn, store))
+        })
     }
 
     /// Sends the outcome of a commit to one store. `at` is the index of this store among the stores
