@@ -1,13 +1,18 @@
-//! Tests small runs of the benchmarks.
+//! Tests small runs of the benchmarks, and the demonstration with stores.
 
 use std::{path::PathBuf, process::Command};
 
-/// Runs the benchmarks on Conclave, and returns their output. Uses the program in `CONCLAVE_BIN`,
-/// or else the debug build of the workspace.
+/// Runs the benchmarks on Conclave, and returns their output.
 fn run(arguments: &[&str]) -> String {
+    output_of(env!("CARGO_BIN_EXE_conclave-benches"), arguments)
+}
+
+/// Runs a program of this package. Its nodes use the program in `CONCLAVE_BIN`, or else the debug
+/// build of the workspace.
+fn output_of(program: &str, arguments: &[&str]) -> String {
     let node = std::env::var_os("CONCLAVE_BIN")
         .map_or_else(|| xtask::workspace::target().join("debug").join("conclave"), PathBuf::from);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_conclave-benches"));
+    let mut command = Command::new(program);
     let output = command.arg("--conclave").arg(node).args(arguments).output();
     let output = output.expect("the program starts");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -87,4 +92,11 @@ fn each_view_of_the_console_is_measured() {
     let text = run(&["--console", "--keys", "1000", "--view-seconds", "0.2"]);
     assert!(text.starts_with("1000 keys, 100 leases, 2 locks, 10 watches, 1 stores"), "{text}");
     assert_eq!(text.matches("| additional CPU time with the view ").count(), 7, "{text}");
+}
+
+#[test]
+fn the_demonstration_with_stores_loses_no_write() {
+    let text = output_of(env!("CARGO_BIN_EXE_conclave-demo"), &["--stores"]);
+    assert!(text.contains("kill -9 of ") && text.contains(" is empty after "), "{text}");
+    assert!(text.ends_with("No acknowledged write is lost.\n"), "{text}");
 }
