@@ -2,9 +2,9 @@
 //! state of each group.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -14,10 +14,9 @@ use conclave_consensus::{
 };
 use conclave_replica::{GroupSetup, begin_epoch, boot_group, boot_time};
 use conclave_storage::{
-    Disk, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateEngine, StateError,
-    StateMachine, StateStore, Wal, WalObserver, WalOptions,
+    DirectoryLock, Disk, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateEngine,
+    StateError, StateMachine, StateStore, Wal, WalObserver, WalOptions,
 };
-use parking_lot::Mutex;
 
 use crate::{
     datadir::DataDir,
@@ -42,9 +41,8 @@ pub(crate) struct Durable {
     pub(crate) epoch: Epoch,
     engine: LsmEngine,
     node: NodeId,
-    /// The states of all groups that this node has opened. The data directory is in use as long as
-    /// one of these states is open, even if the log is already closed.
-    states: Mutex<Vec<Weak<dyn StateStore>>>,
+    /// The directories of the log and of the states.
+    directories: [PathBuf; 2],
     /// Number of times that the node has opened a group since its start.
     opened: AtomicU64,
 }
@@ -89,20 +87,14 @@ impl Durable {
         let epoch = begin_epoch(wal.as_ref(), cluster_id, NodeId(member_id))?;
         let engine =
             LsmEngine::open(path.join(STATE), &LsmOptions { cache_bytes: BLOCK_CACHE_BYTES })?;
-        let (node, states, opened) = (NodeId(member_id), Mutex::default(), AtomicU64::new(0));
-        Ok(Self { wal, epoch, engine, node, states, opened })
+        let (node, directories) = (NodeId(member_id), [data_dir.log_dir(), path.join(STATE)]);
+        Ok(Self { wal, epoch, engine, node, directories, opened: AtomicU64::new(0) })
     }
 
     /// Opens the state of a group.
     pub(crate) fn group(&self, id: GroupId) -> Result<DurableGroup, NodeError> {
         let generation = self.wal.state(id).reset.map_or(0, |reset| reset.generation);
         let state = self.engine.store(id, generation)?;
-        let mut states = self.states.lock();
-        if states.len() == states.capacity() {
-            states.retain(|state| state.strong_count() > 0);
-        }
-        states.push(Arc::downgrade(&state));
-        drop(states);
         let checkpoint = state.checkpoint().map(|checkpoint| checkpoint.meta);
         // The seed is different on each node, after each start, and each time that a group is
         // opened.
@@ -115,8 +107,10 @@ impl Durable {
     /// Returns a closure that tells whether the data directory is still in use. The directory is in
     /// use until the log and all states are closed. The closure can outlive `self`.
     pub(crate) fn in_use(&self) -> impl Fn() -> bool + Send + 'static {
-        let (wal, states) = (Arc::downgrade(&self.wal), self.states.lock().clone());
-        move || wal.strong_count() > 0 || states.iter().any(|state| state.strong_count() > 0)
+        // Check the locks, not the references. After the last reference is gone, the log still has
+        // to wait for its thread before it closes.
+        let directories = self.directories.clone();
+        move || directories.iter().any(|directory| DirectoryLock::is_held(directory))
     }
 
     /// Deletes the state of a group. Call this only after the group's log is destroyed and the
@@ -200,4 +194,43 @@ fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, NodeError> {
         return Ok(Arc::new(conclave_storage::VolatileDisk::open(path).map_err(failed)?));
     }
     Ok(Arc::new(RealDisk::open(path).map_err(failed)?.with_neighbour(state)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        thread,
+        time::{Duration, Instant},
+    };
+
+    use super::*;
+    use crate::{config::Config, identity};
+
+    #[test]
+    fn the_data_directory_is_in_use_until_its_locks_are_free() {
+        let root = tempfile::tempdir().unwrap();
+        let config = Config::default();
+        let bootstrap = identity::bootstrap(&config).unwrap();
+        let data_dir = DataDir::open(root.path(), &bootstrap, &config).unwrap();
+        let durable = Durable::open(&bootstrap, &data_dir, None).unwrap();
+        let (in_use, state) = (durable.in_use(), durable.group(DATA).unwrap().state);
+        drop(durable);
+        assert!(in_use(), "a state is open");
+        drop(state);
+        // A thread of the engine, or a child process of another test, can hold a lock for a moment.
+        let await_release = || {
+            let until = Instant::now() + Duration::from_secs(30);
+            while in_use() {
+                assert!(Instant::now() < until, "the directory stays in use");
+                thread::sleep(Duration::from_millis(1));
+            }
+        };
+        await_release();
+
+        // This lock stands for a log that has no references, and is still closing.
+        let closing = DirectoryLock::acquire(&data_dir.log_dir()).unwrap();
+        assert!(in_use());
+        drop(closing);
+        await_release();
+    }
 }

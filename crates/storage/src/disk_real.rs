@@ -22,7 +22,7 @@ const ZEROS_BYTES: usize = 64 << 10;
 /// Maximum number of zero bytes that are written between two syncs. Without these intermediate
 /// syncs, a whole segment of zeros could pile up and delay the next sync of the log.
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
-const LOCK_NAME: &str = "LOCK";
+pub(crate) const LOCK_NAME: &str = "LOCK";
 
 /// A lock that this process holds on a directory. Dropping this value releases the lock. When the
 /// process ends for any reason, the operating system releases the lock, although the lock file
@@ -50,6 +50,20 @@ impl DirectoryLock {
             )),
             Err(TryLockError::Error(error)) => Err(error),
         }
+    }
+
+    /// Whether this process or another process holds the lock of a directory. A [`RealDisk`] and
+    /// the engine for states on disk hold this lock while they are open.
+    ///
+    /// If the lock is free, the check holds it for a moment. So a concurrent
+    /// [`acquire`](Self::acquire) can fail.
+    #[must_use]
+    pub fn is_held(directory: &Path) -> bool {
+        let Ok(file) = File::open(directory.join(LOCK_NAME)) else { return false };
+        let is_held = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+        // Closing the file is not enough, because a new child process may have a copy of it.
+        let _ = file.unlock();
+        is_held
     }
 }
 

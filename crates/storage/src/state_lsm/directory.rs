@@ -14,7 +14,7 @@ use crate::{DiskSpace, StateError};
 
 const MARKER: &str = "CONCLAVE-STATE";
 const MARKER_NEW: &str = "CONCLAVE-STATE.new";
-const LOCK: &str = "LOCK";
+const LOCK: &str = crate::disk_real::LOCK_NAME;
 const MARKER_TEXT: &str = "conclave state directory, format 1\n";
 
 /// A locked state directory. The lock is released when the value is dropped.
