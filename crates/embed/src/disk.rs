@@ -2,16 +2,16 @@
 
 use std::{
     fs, io,
-    path::Path,
-    sync::{Arc, Weak},
+    path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use conclave_consensus::{Epoch, NodeId};
 use conclave_replica::begin_epoch;
 use conclave_storage::{
-    HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateEngine, StateError, StateStore,
-    Wal, WalOptions,
+    DirectoryLock, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateEngine, StateError,
+    StateStore, Wal, WalOptions,
 };
 use tokio::time::{Instant, sleep};
 
@@ -45,15 +45,12 @@ pub(crate) struct Disk {
     /// The number of times that the node has started.
     pub(crate) epoch: Epoch,
     pub(crate) generation: u64,
+    pub(crate) files: Files,
 }
 
-/// Weak references to the files of a node. They show whether the files are still open, and do not
-/// keep them open.
+/// The directories of the log and of the state. Each is locked while its files are open.
 #[derive(Debug)]
-pub(crate) struct Files {
-    log: Weak<Wal>,
-    state: Weak<dyn StateStore>,
-}
+pub(crate) struct Files([PathBuf; 2]);
 
 impl Disk {
     /// Opens the files in a directory. `is_new` is true if the node has never run its replica. The
@@ -106,17 +103,16 @@ impl Disk {
         let epoch = begin_epoch(log.as_ref(), assignment.group, NodeId(identity.node))?;
         let generation = log.state(GROUP).reset.map_or(0, |reset| reset.generation);
         let state = engine.store(GROUP, generation)?;
-        Ok(Self { log, state, epoch, generation })
-    }
-
-    pub(crate) fn files(&self) -> Files {
-        Files { log: Arc::downgrade(&self.log), state: Arc::downgrade(&self.state) }
+        let files = Files([directory.join(LOG), directory.join(STATE)]);
+        Ok(Self { log, state, epoch, generation, files })
     }
 }
 
 impl Files {
     pub(crate) async fn wait_until_closed(&self) {
-        while self.log.strong_count() > 0 || self.state.strong_count() > 0 {
+        // Check the locks, not the references. After the last reference is gone, the log still has
+        // to wait for its thread before it closes.
+        while self.0.iter().any(|directory| DirectoryLock::is_held(directory)) {
             sleep(Duration::from_millis(1)).await;
         }
     }

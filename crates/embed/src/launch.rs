@@ -67,7 +67,7 @@ pub(crate) async fn launch<M: Machine>(
     let transport = Arc::new(TcpTransport::bind(options).await?);
     let config = shell_config(&builder, &assignment, own, disk.epoch);
     let prepared = Prepared::new(config, vec![setup], None);
-    let (inbound, files) = (prepared.inbound(), disk.files());
+    let (inbound, files) = (prepared.inbound(), disk.files);
     let shell = prepared
         .start(disk.log, Arc::clone(&transport) as _, &tokio::runtime::Handle::current())
         .map_err(StartError::Threads)?;

@@ -2,7 +2,7 @@
 //! identifies it as a state directory.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
 };
@@ -10,18 +10,17 @@ use std::{
 use conclave_consensus::GroupId;
 
 use super::from_io;
-use crate::{DiskSpace, StateError};
+use crate::{DirectoryLock, DiskSpace, StateError, disk_real::LOCK_NAME};
 
 const MARKER: &str = "CONCLAVE-STATE";
 const MARKER_NEW: &str = "CONCLAVE-STATE.new";
-const LOCK: &str = crate::disk_real::LOCK_NAME;
 const MARKER_TEXT: &str = "conclave state directory, format 1\n";
 
 /// A locked state directory. The lock is released when the value is dropped.
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
-    _lock: File,
+    _lock: DirectoryLock,
     /// Whether a test pretends that the disk is full.
     #[cfg(test)]
     pub(super) is_full: std::sync::atomic::AtomicBool,
@@ -47,7 +46,10 @@ impl Directory {
         } else if let Some(file) = other_file(path).map_err(from_io)? {
             return Err(foreign(path, format!("it holds {file:?} and no {MARKER}")));
         }
-        let lock = lock(path)?;
+        let lock = DirectoryLock::acquire(path).map_err(|error| match error.kind() {
+            io::ErrorKind::ResourceBusy => StateError::Locked(path.display().to_string()),
+            _ => from_io(error),
+        })?;
         if !marked {
             write_marker(path).map_err(from_io)?;
         }
@@ -167,25 +169,11 @@ fn foreign(path: &Path, why: String) -> StateError {
 fn other_file(path: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != LOCK && name != MARKER_NEW {
+        if name != LOCK_NAME && name != MARKER_NEW {
             return Ok(Some(name));
         }
     }
     Ok(None)
-}
-
-fn lock(path: &Path) -> Result<File, StateError> {
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(path.join(LOCK))
-        .map_err(from_io)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(StateError::Locked(path.display().to_string())),
-        Err(TryLockError::Error(error)) => Err(from_io(error)),
-    }
 }
 
 fn write_marker(path: &Path) -> io::Result<()> {
