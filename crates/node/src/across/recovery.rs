@@ -183,17 +183,17 @@ impl Across {
             let (store, leads) = (replica.store_id(), replica.leads());
             parts.extend(replica.reader().parts().into_iter().map(|(txn, coordinator)| {
                 let anchor = txn.epoch.log();
-                ((store, txn), Kind::Parts { coordinator: coordinator.0, anchor, leads }, leads)
+                ((store, txn), Kind::Parts { coordinator: coordinator.0, anchor, leads })
             }));
             let unfinished = replica.reader().commits(TxnId::default(), usize::MAX).into_iter();
             commits.extend(unfinished.map(|commit| ((store, commit.txn), leads)));
         }
         let (mut part_ages, mut commit_ages) = (part_ages.lock(), commit_ages.lock());
-        part_ages.update(parts.iter().map(|(work, ..)| *work), now);
+        part_ages.update(parts.iter().map(|(work, _)| *work), now);
         commit_ages.update(commits.iter().map(|(work, _)| *work), now);
-        let parts = parts.into_iter().filter_map(|(work, kind, leads)| {
-            let overdue = if leads { pace.part_overdue } else { pace.follower_overdue };
-            (part_ages.of(&work, now) >= overdue).then_some((work, kind))
+        let parts = parts.into_iter().filter(|(work, kind)| {
+            let leads = matches!(kind, Kind::Parts { leads: true, .. });
+            part_ages.of(work, now) >= if leads { pace.part_overdue } else { pace.follower_overdue }
         });
         let commits = commits.into_iter().filter_map(|(work, leads)| {
             (leads && commit_ages.of(&work, now) >= COMMIT_OVERDUE).then_some((work, Kind::Commits))
@@ -208,43 +208,54 @@ impl Across {
     }
 
     async fn finish(&self, replicas: &dyn Replicas, batch: &Batch) {
-        let store = batch.store;
         match batch.kind {
             Kind::Parts { coordinator, anchor, leads } => {
                 let running = self.running_at(coordinator, batch.txns.clone()).await;
                 let lost = self.without_running(batch, &running, leads);
-                if lost.is_empty() {
-                    return;
+                if !lost.is_empty() {
+                    self.finish_parts(replicas, batch.store, anchor, &lost, leads).await;
                 }
-                let remaining = || {
-                    let parts = replicas.replica(store).map(|replica| replica.reader().parts());
-                    let txns = parts.into_iter().flatten().map(|(txn, _)| txn);
-                    txns.filter(|txn| lost.contains(txn))
-                };
-                catch_up(replicas, store).await;
-                let Some(first) = remaining().next() else { return };
-                if !self.anchors.store(anchor.into()).probe(first.epoch).await {
-                    return;
-                }
-                stream::iter(remaining())
-                    .for_each_concurrent(AT_ONCE, |txn| attempt(self.resolve(store, txn, leads)))
-                    .await;
             }
-            Kind::Commits => {
-                catch_up(replicas, store).await;
-                let overdue: BTreeSet<TxnId> = batch.txns.iter().copied().collect();
-                let commits = replicas
-                    .replica(store)
-                    .map(|replica| replica.reader().commits(TxnId::default(), usize::MAX));
-                let commits = commits.into_iter().flatten();
-                stream::iter(commits.filter(|commit| overdue.contains(&commit.txn)))
-                    .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(store, commit)))
-                    .await;
-                // Reset the ages of these commits. If a store did not answer, the next attempt then
-                // begins only when the commits are overdue again.
-                self.recovery.commits.lock().renew(&batch.work(), Instant::now());
-            }
+            Kind::Commits => self.finish_commits(replicas, batch).await,
         }
+    }
+
+    /// Gets the outcomes of the `lost` transactions from their anchor, and applies them in `store`.
+    async fn finish_parts(
+        &self,
+        replicas: &dyn Replicas,
+        store: u64,
+        anchor: u32,
+        lost: &BTreeSet<TxnId>,
+        leads: bool,
+    ) {
+        let remaining = || {
+            let parts = replicas.replica(store).map(|replica| replica.reader().parts());
+            parts.into_iter().flatten().map(|(txn, _)| txn).filter(|txn| lost.contains(txn))
+        };
+        catch_up(replicas, store).await;
+        let Some(first) = remaining().next() else { return };
+        if self.anchors.store(anchor.into()).probe(first.epoch).await {
+            stream::iter(remaining())
+                .for_each_concurrent(AT_ONCE, |txn| attempt(self.resolve(store, txn, leads)))
+                .await;
+        }
+    }
+
+    /// Sends the commits of a batch to their other stores.
+    async fn finish_commits(&self, replicas: &dyn Replicas, batch: &Batch) {
+        let store = batch.store;
+        catch_up(replicas, store).await;
+        let overdue: BTreeSet<TxnId> = batch.txns.iter().copied().collect();
+        let commits = replicas
+            .replica(store)
+            .map(|replica| replica.reader().commits(TxnId::default(), usize::MAX));
+        stream::iter(commits.into_iter().flatten().filter(|commit| overdue.contains(&commit.txn)))
+            .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(store, commit)))
+            .await;
+        // Reset the ages of these commits. If a store did not answer, the next attempt then begins
+        // only when the commits are overdue again.
+        self.recovery.commits.lock().renew(&batch.work(), Instant::now());
     }
 
     /// Asks a coordinator which of the transactions in `txns` it still runs. If the coordinator

@@ -103,20 +103,17 @@ impl Node {
         let runs_here = self.runs(group);
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
         let election = context.options.timing.election.as_nanos() as SimTime;
-        // The caller waits for an answer for a random time, from 300 ms to `max(longest, 300 ms)`.
-        let longest = match purpose {
+        // A connection can break at any time, so most calls wait for a random time.
+        let wait = match purpose {
+            // This call uses no connection that could break. It ends with the request timeout.
+            Purpose::CatchUp(..) => 5 * SECOND + 2 * election,
             Purpose::Command(_)
             | Purpose::Read(_)
             | Purpose::Renewal(_)
             | Purpose::Decide(_)
             | Purpose::Probe(..)
-            | Purpose::Resolve(..) => 4 * SECOND,
-            _ => 2 * election,
-        };
-        let wait = match purpose {
-            // This call uses no connection that could break. It ends with the request timeout.
-            Purpose::CatchUp(..) => 5 * SECOND + 2 * election,
-            _ => self.rng.between(300 * MS, longest.max(300 * MS)),
+            | Purpose::Resolve(..) => self.rng.between(300 * MS, 4 * SECOND),
+            _ => self.rng.between(300 * MS, (2 * election).max(300 * MS)),
         };
         let until = context.now + wait;
         let asks_others = matches!(purpose, Purpose::Probe(..) | Purpose::Resolve(..));
