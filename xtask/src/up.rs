@@ -43,6 +43,9 @@ pub(crate) struct Args {
     /// Run the optimised build. Optimised nodes are faster, but the first build takes many minutes.
     #[arg(long)]
     release: bool,
+    /// Run this `conclave` program, and build nothing.
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "release")]
+    conclave: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -52,8 +55,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         None => Ports::customary(nodes)?,
     };
     let data_dir = workspace::root().join(&args.data_dir);
-    let program =
-        if args.release { workspace::release_node()? } else { workspace::development_node()? };
+    let program = match &args.conclave {
+        Some(program) => program.clone(),
+        None if args.release => workspace::release_node()?,
+        None => workspace::development_node()?,
+    };
     command::interrupted();
     let certificates = data_dir.join("certs");
     if args.tls && !certificates.join("root.pem").exists() {
@@ -71,7 +77,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     println!("console: {}/console/", cluster.servers()[0].endpoint());
     println!("data and logs: {}", args.data_dir.display());
-    if !args.release {
+    if !args.release && args.conclave.is_none() {
         println!("This is a development build. `--release` runs the fast one.");
     }
     let proof: Vec<String> = certificates.map_or(Vec::new(), |dir| {
