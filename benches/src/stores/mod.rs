@@ -15,6 +15,7 @@ use conclave_api::conclave::v1::{CreateRequest, Store};
 
 use crate::connection::{Call, Connection};
 use crate::subject::Subject;
+use crate::workload::Workload;
 
 /// Number of requests that create stores at the same time.
 const CREATORS: usize = 64;
@@ -37,6 +38,8 @@ pub enum Figure {
     Spread,
     /// Needs `--stores`. Writes to a quiet store while another store is under full load.
     QuietStore,
+    /// Needs `--stores`. Writes to a quiet store while another store is under a full load of reads.
+    QuietStoreReads,
     /// Needs `--stores`. Measures how stores move to a node that joins a cluster of five nodes.
     Join,
 }
@@ -82,7 +85,12 @@ pub async fn run(subjects: &[Subject], figures: &[Figure], sizes: &Sizes) -> Res
             sharing::spread(conclave, sizes).await.context("puts in many stores")?;
         }
         if wants(Figure::QuietStore) {
-            sharing::quiet(conclave, sizes).await.context("a quiet store")?;
+            sharing::quiet(conclave, Workload::Put, sizes).await.context("a quiet store")?;
+        }
+        if wants(Figure::QuietStoreReads) {
+            for reads in [Workload::Get, Workload::SerializableGet] {
+                sharing::quiet(conclave, reads, sizes).await.context("a quiet store")?;
+            }
         }
         if wants(Figure::Join) {
             joining::run(conclave, sizes).await.context("a node joins")?;

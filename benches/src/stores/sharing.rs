@@ -24,10 +24,20 @@ const CLIENTS_A_CONNECTION: usize = 32;
 
 /// Measures writes to these stores under full load.
 pub(super) async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<Measured> {
+    run(running, stores, Workload::Put, sizes).await
+}
+
+/// Measures a workload in these stores under full load.
+async fn run(
+    running: &Running,
+    stores: &[String],
+    workload: Workload,
+    sizes: &Sizes,
+) -> Result<Measured> {
     let nodes = running.cluster.servers().len();
     let each = sizes.clients.div_ceil(nodes * CLIENTS_A_CONNECTION);
     let plan = Plan {
-        workload: Workload::Put,
+        workload,
         clients: sizes.clients,
         keys: keys_per_store(stores.len(), sizes),
         leases: Arc::default(),
@@ -37,11 +47,11 @@ pub(super) async fn write(running: &Running, stores: &[String], sizes: &Sizes) -
     };
     let measured = load::run(&plan, &running.connect(each).await?, &running.pids()).await?;
     let error = measured.error.as_deref().unwrap_or_default();
-    ensure!(measured.errors == 0, "{} puts failed: {error}", measured.errors);
+    ensure!(measured.errors == 0, "{} requests failed: {error}", measured.errors);
     let threads = measured.threads.iter().filter(|(_, cpu_us, _)| *cpu_us >= THREAD_CPU_US_MIN);
     let threads: Vec<_> = threads.map(|(name, cpu_us, _)| format!("{name} {cpu_us:.1}")).collect();
     eprintln!(
-        "  {} stores: {:.0} puts/s, CPU {:.1} us ({})",
+        "  {} stores: {:.0} requests/s, CPU {:.1} us ({})",
         stores.len(),
         measured.operations_per_second,
         measured.server_cpu_us,
@@ -93,33 +103,39 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
 }
 
 /// Measures the latency of puts in a quiet store: first alone, and then while another store is
-/// under full load. Also measures how much the quiet store slows down the busy store.
-pub(super) async fn quiet(subject: &Subject, sizes: &Sizes) -> Result<()> {
+/// under the full load of `workload`. Also measures how much the quiet store slows down the busy
+/// store.
+pub(super) async fn quiet(subject: &Subject, workload: Workload, sizes: &Sizes) -> Result<()> {
     let running = subject.start()?;
     let (quiet, busy) = (name(0), [name(1)]);
-    create(&running.connect(1).await?, 0..2).await?;
+    let connections = running.connect(1).await?;
+    create(&connections, 0..2).await?;
+    if workload != Workload::Put {
+        fill(&Connection::all_in_store(&connections, &busy[0])?, sizes.keys, &Arc::default())
+            .await?;
+    }
     let (mut alone, mut beside) = (Histogram::<u32>::new(3)?, Histogram::<u32>::new(3)?);
     let (mut rates_alone, mut rates_beside) = (Vec::new(), Vec::new());
     for _ in 0..sizes.rounds {
         alone.add(ended(write_steadily(&running, &quiet, Duration::ZERO, sizes.duration))?)?;
         let writer = write_steadily(&running, &quiet, sizes.warm_up, sizes.duration);
-        rates_beside.push(write(&running, &busy, sizes).await?.operations_per_second);
+        rates_beside.push(run(&running, &busy, workload, sizes).await?.operations_per_second);
         beside.add(ended(writer)?)?;
     }
-    // Measure this last. These writes cause merges some seconds later, which would change both
-    // latencies.
+    // Measure this last. Writes cause merges some seconds later, which would change both latencies.
     for _ in 0..sizes.rounds {
-        rates_alone.push(write(&running, &busy, sizes).await?.operations_per_second);
+        rates_alone.push(run(&running, &busy, workload, sizes).await?.operations_per_second);
     }
     let p99_ms = |latencies: &Histogram<u32>| latencies.value_at_quantile(0.99) as f64 / 1e3;
     let (alone, beside) = (p99_ms(&alone), p99_ms(&beside));
     let what = format!(
-        "p99 of puts in a quiet store: alone, and while {} clients write to another store",
+        "p99 of puts in a quiet store: alone, and while {} clients run `{workload}` in another \
+         store",
         sizes.clients
     );
     let result = format!("{alone:.1} ms and {beside:.1} ms ({:.1} times)", beside / alone);
     row(&what, result, "at most 3 times");
-    let what = "puts per second in the busy store: alone, and while the quiet store has writes";
+    let what = "requests per second in the busy store: alone, and while the quiet store has writes";
     row(what, format!("{:.0} and {:.0}", middle(rates_alone), middle(rates_beside)), "");
     running.stop().await
 }

@@ -25,7 +25,7 @@
 //! console                          the page for operators, and its API
 //! service                          clients: etcd's services
 //! across                           transactions across stores
-//! pacing                           a limit for the writes of busy stores
+//! pacing                           a limit for the requests of busy stores
 //! backend                          the traits behind the services
 //! auth                             clients: their users, by token or certificate
 //! load                             the requests of clients, as the console shows them

@@ -285,6 +285,8 @@ pub struct StoresMetrics {
     /// waits if its store already has too many writes in flight. Unlike the other numbers, this
     /// number includes the store `default`.
     pub paced_writes: u64,
+    /// Like `paced_writes`, for reads. A paced read can wait if the CPU cores are overloaded.
+    pub paced_reads: u64,
     /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups contain all writes
     /// from before the time `saved_at`. This holds for every store.
     pub backups: Option<BackupMetrics>,

@@ -37,7 +37,7 @@ use crate::{
         BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
         SnapshotMetrics,
     },
-    pacing::{Activity, Bursts, Pacer},
+    pacing::{Activity, Bursts, Pacer, ReadPacer},
     store::Store,
 };
 
@@ -54,6 +54,7 @@ pub(crate) struct Observer {
     activity: Option<Activity>,
     bursts: Bursts,
     paced_writes: Counter,
+    paced_reads: Counter,
 }
 
 impl Observer {
@@ -64,6 +65,7 @@ impl Observer {
             activity: config.pace_busy_stores.then(Activity::new),
             bursts: Bursts::of_this_machine(),
             paced_writes: Counter::default(),
+            paced_reads: Counter::default(),
         }
     }
 
@@ -71,6 +73,11 @@ impl Observer {
     /// waits if its store already has too many writes in flight.
     pub(crate) fn paced_writes(&self) -> u64 {
         self.paced_writes.value()
+    }
+
+    /// Number of reads that this member has paced because their store was busy.
+    pub(crate) fn paced_reads(&self) -> u64 {
+        self.paced_reads.value()
     }
 }
 
@@ -111,6 +118,7 @@ pub(crate) struct Replicated {
     pub(crate) store: Store,
     barriers_failed: Counter,
     pacer: Pacer,
+    read_pacer: ReadPacer,
     /// The store's own quota in bytes. 0 means that the quota in the node's flags applies.
     quota_bytes: AtomicU64,
     /// Whether this node has stopped serving the store.
@@ -134,6 +142,7 @@ impl Replicated {
             store,
             barriers_failed: Counter::default(),
             pacer: Pacer::new(),
+            read_pacer: ReadPacer::new(),
             quota_bytes: AtomicU64::new(0),
             stopped: watch::Sender::new(false),
         }
@@ -218,6 +227,15 @@ impl Backend for Replicated {
             return Box::pin(self.pacer.run(bursts, is_busy, self.replicate(command, false)));
         }
         Box::pin(self.replicate(command, is_ordinary))
+    }
+
+    fn read_delay(&self) -> Option<Duration> {
+        let Observer { activity, bursts, paced_reads, .. } = &*self.node.observer;
+        if !activity.as_ref()?.record_read(self.store.group.id()) {
+            return None;
+        }
+        paced_reads.increment();
+        self.read_pacer.delay(bursts)
     }
 
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {

@@ -48,6 +48,12 @@ pub trait Backend: Send + Sync {
     /// See [`ProposeError`]. The error says whether the command can still take effect.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>>;
 
+    /// Call this once before each permitted read of a client. Returns the time for which the read
+    /// must wait, so that a busy store does not delay other stores. The default is `None`.
+    fn read_delay(&self) -> Option<Duration> {
+        None
+    }
+
     /// Waits until [`reader`](Self::reader) shows every write that any member acknowledged up to
     /// the time `now - age`. Here, `now` is the time of this call. With an `age` of zero, a read
     /// after the barrier is linearizable.

@@ -222,7 +222,7 @@ pub struct Config {
     /// Whether to serve the console (a web page for operators) and the console's API. Default:
     /// true.
     pub console: bool,
-    /// Whether to limit the writes of a busy store while a much quieter store also has writes.
+    /// Whether to limit the requests of a busy store while a much quieter store has writes.
     /// Default: true.
     pub pace_busy_stores: bool,
     /// Origins of the web pages that are allowed to read responses of the HTTP endpoints. An empty

@@ -212,7 +212,7 @@ pub static FLAGS: &[Flag] = &[
         Member,
         Bool,
         "true",
-        "Limit the writes of a busy store while a much quieter store also has writes.",
+        "Limit the requests of a busy store while a much quieter store has writes.",
     ),
     ignored("grpc-keepalive-min-time", Member, Span, "5s"),
     ignored("raft-read-timeout", Member, Span, "5s"),

@@ -1,7 +1,10 @@
-//! Counts the recent writes of each store, and finds the busy stores.
+//! Measures the recent load of each store, and finds the busy stores.
 //!
-//! The counts come from the chosen log entries. So they include the writes that clients have sent
-//! to other members.
+//! The counts of writes come from the chosen log entries. So they include the writes that clients
+//! have sent to other members. Reads count only at the member that serves them.
+//!
+//! Only a store with writes makes other stores busy. Otherwise, the reads of a monitoring system
+//! would keep the pacing on.
 
 use std::{
     collections::HashMap,
@@ -13,21 +16,23 @@ use conclave_consensus::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Length of a counting period. A write counts in its own period and in the next period.
+/// Length of a counting period. A request counts in its own period and in the next period.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A store is busy if it has at least `BUSY_FACTOR` times as many writes as another store. Stores
-/// with a similar load delay each other equally, so pacing would only lower their throughput.
+/// A store is busy if it has at least `BUSY_FACTOR` times the load of another store. Stores with a
+/// similar load delay each other equally, so pacing would only lower their throughput.
 const BUSY_FACTOR: usize = 8;
-/// A busy store stays busy down to this factor, because the pacing itself lowers its number of
-/// writes. Otherwise the pacing would end, and the whole queue of the store would start at once.
+/// A busy store stays busy down to this factor, because the pacing itself lowers its load.
+/// Otherwise the pacing would end, and the whole queue of the store would start at once.
 const STAYS_BUSY_FACTOR: usize = 2;
 /// This many bytes delay other stores about as much as one small write.
 const BYTES_PER_WRITE: usize = 4 << 10;
+/// This many reads delay other stores about as much as one small write.
+const READS_PER_WRITE: usize = 4;
 
-/// The recent writes of the stores that have a replica on this node.
+/// The recent requests of the stores that have a replica on this node.
 #[derive(Debug)]
 pub(crate) struct Activity {
-    /// Whether several stores have recent writes. If not, a write does not need to lock `counts`.
+    /// Whether several stores have recent requests. If not, a write does not need to lock `counts`.
     is_shared: AtomicBool,
     counts: Mutex<Counts>,
 }
@@ -35,20 +40,26 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 struct Counts {
     began: Instant,
-    /// Contains only stores with recent writes.
-    stores: HashMap<GroupId, Writes>,
-    /// The store with the fewest recent writes. `None` if `stores` is empty. The value can be out
-    /// of date: this store may now have more writes than another store. The next write of the other
+    /// Contains only stores with recent requests.
+    stores: HashMap<GroupId, Recent>,
+    /// Of the stores with recent writes, the store with the lowest load. The value can be out of
+    /// date: this store may now have a higher load than another store. The next write of the other
     /// store corrects the value.
     quietest: Option<GroupId>,
 }
 
 #[derive(Debug, Default)]
-struct Writes {
-    last_period: usize,
-    this_period: usize,
+struct Recent {
+    last_period: Requests,
+    this_period: Requests,
     /// The last result of [`Activity::is_busy`] for this store.
     was_busy: bool,
+}
+
+#[derive(Debug, Default)]
+struct Requests {
+    writes: usize,
+    reads: usize,
 }
 
 impl Activity {
@@ -69,43 +80,62 @@ impl Activity {
         }
         let mut counts = self.counts.lock();
         counts.end_periods(Instant::now());
-        counts.stores.entry(store).or_default().this_period += writes;
-        if counts.fewest().is_none_or(|fewest| counts.recent(store) < fewest) {
+        counts.stores.entry(store).or_default().this_period.writes += writes;
+        if counts.lowest_load().is_none_or(|lowest| counts.load(store) < lowest) {
             counts.quietest = Some(store);
         }
         self.is_shared.store(counts.stores.len() > 1, Ordering::Relaxed);
     }
 
-    /// Whether the store has many more recent writes than another store.
+    /// Counts a read of a store. Returns whether the store [is busy](Self::is_busy).
+    pub(crate) fn record_read(&self, store: GroupId) -> bool {
+        let mut counts = self.counts.lock();
+        counts.end_periods(Instant::now());
+        counts.stores.entry(store).or_default().this_period.reads += 1;
+        counts.stores.len() > 1 && counts.is_busy(store)
+    }
+
+    /// Whether the store has a much higher load than another store with writes.
     pub(crate) fn is_busy(&self, store: GroupId) -> bool {
         if !self.is_shared.load(Ordering::Relaxed) {
             return false;
         }
         let mut counts = self.counts.lock();
         counts.end_periods(Instant::now());
-        let (Some(fewest), Some(writes)) = (counts.fewest(), counts.stores.get_mut(&store)) else {
-            return false;
-        };
-        let factor = if writes.was_busy { STAYS_BUSY_FACTOR } else { BUSY_FACTOR };
-        writes.was_busy = writes.recent() / factor >= fewest;
-        writes.was_busy
+        counts.is_busy(store)
     }
 }
 
-impl Writes {
-    /// The number of writes in this period or in the last period, whichever is higher.
-    fn recent(&self) -> usize {
-        self.last_period.max(self.this_period)
+impl Requests {
+    /// The number of small writes that cause the same load.
+    fn load(&self) -> usize {
+        self.writes + self.reads / READS_PER_WRITE
+    }
+}
+
+impl Recent {
+    /// The load in this period or in the last period, whichever is higher.
+    fn load(&self) -> usize {
+        self.last_period.load().max(self.this_period.load())
     }
 }
 
 impl Counts {
-    fn recent(&self, store: GroupId) -> usize {
-        self.stores.get(&store).map_or(0, Writes::recent)
+    fn load(&self, store: GroupId) -> usize {
+        self.stores.get(&store).map_or(0, Recent::load)
     }
 
-    fn fewest(&self) -> Option<usize> {
-        self.quietest.map(|store| self.recent(store))
+    fn lowest_load(&self) -> Option<usize> {
+        self.quietest.map(|store| self.load(store))
+    }
+
+    fn is_busy(&mut self, store: GroupId) -> bool {
+        let (lowest, Some(recent)) = (self.lowest_load(), self.stores.get_mut(&store)) else {
+            return false;
+        };
+        let factor = if recent.was_busy { STAYS_BUSY_FACTOR } else { BUSY_FACTOR };
+        recent.was_busy = lowest.is_some_and(|lowest| recent.load() / factor >= lowest);
+        recent.was_busy
     }
 
     fn end_periods(&mut self, now: Instant) {
@@ -113,11 +143,12 @@ impl Counts {
         if elapsed < PERIOD {
             return;
         }
-        self.stores.retain(|_, writes| {
-            writes.last_period = std::mem::take(&mut writes.this_period);
-            writes.last_period > 0 && elapsed < 2 * PERIOD
+        self.stores.retain(|_, recent| {
+            recent.last_period = std::mem::take(&mut recent.this_period);
+            recent.load() > 0 && elapsed < 2 * PERIOD
         });
-        let quietest = self.stores.iter().min_by_key(|(_, writes)| writes.last_period);
+        let writing = self.stores.iter().filter(|(_, recent)| recent.last_period.writes > 0);
+        let quietest = writing.min_by_key(|(_, recent)| recent.load());
         (self.began, self.quietest) = (now, quietest.map(|(store, _)| *store));
     }
 }
@@ -145,6 +176,30 @@ mod tests {
         assert_eq!(busy_after(&activity, &[1_000, 300, 700]).await, [0; 0]);
         assert_eq!(busy_after(&activity, &[1_000, 1, 700, 3]).await, [0, 2]);
         assert_eq!(busy_after(&activity, &[1_000, 0, 700, 0]).await, [0; 0]);
+    }
+
+    /// Like [`busy_after`], but each store has a number of writes and a number of reads. Returns
+    /// the ids of the stores whose last read has found them busy.
+    async fn busy_readers_after(rates: &[(usize, usize)]) -> Vec<u64> {
+        let (activity, mut busy) = (Activity::new(), Vec::new());
+        for _ in 0..=30 {
+            busy.clear();
+            for (id, (writes, reads)) in (0..).zip(rates) {
+                activity.record(GroupId(id), *writes);
+                let is_busy = (0..*reads).fold(false, |_, _| activity.record_read(GroupId(id)));
+                busy.extend(is_busy.then_some(id));
+            }
+            advance(PERIOD / 10).await;
+        }
+        busy
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_make_a_store_busy_only_beside_a_much_quieter_store_with_writes() {
+        assert_eq!(busy_readers_after(&[(0, 1_000), (1, 1)]).await, [0]);
+        assert_eq!(busy_readers_after(&[(1, 1_000), (0, 4)]).await, [0; 0]);
+        assert_eq!(busy_readers_after(&[(1, 1_000), (1, 1_000)]).await, [0; 0]);
+        assert_eq!(busy_readers_after(&[(0, 1_000), (100, 0)]).await, [0; 0]);
     }
 
     #[tokio::test(start_paused = true)]

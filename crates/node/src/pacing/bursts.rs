@@ -1,7 +1,7 @@
 //! Keeps the CPU cores free for quiet stores.
 //!
 //! On a small or crowded machine, even a few writes in flight keep all cores busy. A write of a
-//! quiet store then waits for a core at every step. So the queued writes of busy stores start in
+//! quiet store then waits for a core at every step. So the queued requests of busy stores start in
 //! *bursts*, and the cores rest between two bursts. The *period* is the time from one burst to the
 //! next. It shrinks as long as enough cores stay idle, so a machine with spare cores has no bursts.
 //!
@@ -32,7 +32,7 @@ const CORES_WANTED: u32 = 2;
 /// Returns the idle time since its last call: see [`of_wanted_cores`].
 type IdlePercent = Box<dyn FnMut() -> Option<u32> + Send>;
 
-/// Decides when the queued writes of this node's busy stores can start.
+/// Decides when the queued requests of this node's busy stores can start.
 pub(crate) struct Bursts(Mutex<State>);
 
 struct State {
@@ -56,7 +56,7 @@ impl fmt::Debug for Bursts {
 impl Bursts {
     pub(crate) fn of_this_machine() -> Self {
         let (mut idle, cores) = (IdleTime::default(), IdleTime::cores());
-        // Only queued writes cause readings, so two readings can be far apart.
+        // Only paced requests cause readings, so two readings can be far apart.
         let mut idle_percent = move || Some(of_wanted_cores(idle.percent(Duration::MAX)?, cores));
         idle_percent();
         Self::new(PERIOD_MAX, Box::new(idle_percent))
@@ -70,13 +70,19 @@ impl Bursts {
 
     /// The start of the next burst. `None` if there are no bursts.
     pub(super) fn next(&self) -> Option<Instant> {
+        self.next_with_period().map(|(next, _)| next)
+    }
+
+    /// Like [`next`](Self::next), but also returns the period.
+    pub(super) fn next_with_period(&self) -> Option<(Instant, Duration)> {
         let (now, mut state) = (Instant::now(), self.0.lock());
         if now >= state.adapted_at + ADAPT_EVERY {
             state.adapt(now);
         }
         // Add a whole period, because `origin` can be in the future.
         let elapsed = now + PERIOD_MAX - state.origin;
-        (!state.period.is_zero()).then(|| now + until_multiple(state.period, elapsed))
+        let period = state.period;
+        (!period.is_zero()).then(|| (now + until_multiple(period, elapsed), period))
     }
 }
 

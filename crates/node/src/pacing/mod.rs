@@ -1,4 +1,4 @@
-//! Prevents a busy store's writes from delaying the writes of quiet stores.
+//! Prevents a busy store from delaying the writes of quiet stores.
 //!
 //! All stores of a node share the log, the connections and the threads. If a store has hundreds of
 //! writes in flight, a write of another store waits behind them at each of these shared resources.
@@ -8,16 +8,19 @@
 //! Pacing lowers the throughput of the busy store, because its batches become smaller. So the node
 //! paces a store only while a much quieter store has writes too.
 //!
-//! Pacing counts and delays only the ordinary writes of clients. In particular, it ignores the
-//! steps of transactions across stores: a delayed step would keep keys locked in other stores.
+//! Pacing counts and delays only the reads and the ordinary writes of clients. In particular, it
+//! ignores the steps of transactions across stores: a delayed step would keep keys locked in other
+//! stores.
 //!
 //! - [`activity`] finds the busy stores.
 //! - [`limit`] decides how many writes of a busy store can be in flight.
 //! - [`bursts`] delays the queued writes further while the CPU cores are overloaded.
+//! - [`reads`] delays the reads of a busy store while the CPU cores are overloaded.
 
 mod activity;
 mod bursts;
 mod limit;
+mod reads;
 
 use std::{
     pin::pin,
@@ -32,7 +35,7 @@ use tokio::{
 };
 
 use self::limit::{IN_FLIGHT_MIN, Limit, next_restart};
-pub(crate) use self::{activity::Activity, bursts::Bursts};
+pub(crate) use self::{activity::Activity, bursts::Bursts, reads::ReadPacer};
 use crate::backend::ProposeError;
 
 /// Maximum number of writes in the queue of a store. The node refuses further writes.

@@ -1,5 +1,4 @@
-//! Tests when the members pace the writes of a busy store. The module `crate::pacing` tests how the
-//! pacing works.
+//! Tests when the members pace a busy store. The module `crate::pacing` tests how the pacing works.
 
 use super::*;
 
@@ -52,4 +51,26 @@ async fn a_store_with_few_but_large_writes_is_paced() {
         }
     };
     within("the store is paced", paced).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reads_of_a_busy_store_are_paced_while_a_quiet_store_has_writes() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "busy").await;
+    let (quiet, busy) = (cluster.client(0), cluster.client(0).in_store("busy").unwrap());
+    let paced_reads = async || cluster.stores(0).collect_metrics().await.paced_reads;
+    let flood = async || {
+        let answers = join_all((0..256).map(|_| busy.get("k"))).await;
+        assert!(answers.iter().all(|answer| matches!(answer, Ok(None))), "{answers:?}");
+    };
+    quiet.get("k").await.unwrap();
+    flood().await;
+    assert_eq!(paced_reads().await, 0, "no store has writes");
+    let paced = async {
+        while paced_reads().await == 0 {
+            quiet.put("k", "v").await.unwrap();
+            flood().await;
+        }
+    };
+    within("the reads are paced", paced).await;
 }

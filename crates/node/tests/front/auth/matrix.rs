@@ -20,7 +20,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use super::{USERS, start_with_users};
+use super::{USERS, by, start_guarded, start_with_users};
 use crate::backend::Running;
 
 /// A codec that passes messages through unchanged, because they are already encoded.
@@ -191,7 +191,7 @@ async fn every_method_accepts_exactly_the_users_with_its_permission() {
         running.add_user_with("all-reader", Type::Read, "\0", "\0").await;
         running.enable().await;
         let put = PutRequest { key: "k/leader".into(), ..PutRequest::default() };
-        running.kv().put(super::by(&running.token("root").await, put)).await.unwrap();
+        running.kv().put(by(&running.token("root").await, put)).await.unwrap();
         for user in &users {
             let refusal = refusal(&running, path, user).await;
             let expected = may(user, needed(path));
@@ -202,4 +202,16 @@ async fn every_method_accepts_exactly_the_users_with_its_permission() {
         }
         running.front.shutdown().await;
     }
+}
+
+/// Otherwise, a client without permission could slow down the other clients of the store.
+#[tokio::test]
+async fn a_refused_read_does_not_count_for_the_pacing() {
+    let running = start_guarded().await;
+    let token = running.token("without-role").await;
+    *running.fake.read_delay.lock().unwrap() = Some(std::time::Duration::ZERO);
+    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    assert!(running.kv().range(by(&token, get)).await.is_err());
+    assert!(running.fake.read_delay.lock().unwrap().is_some());
+    running.front.shutdown().await;
 }
