@@ -13,7 +13,7 @@ use conclave_kv::Reader;
 use conclave_kv::alarms::Alarm;
 use conclave_kv::{across, command};
 use conclave_node::backend::{Backend, BoxFuture, ProposeError, Replica, Replicas};
-use conclave_twopc::{Outcome, Patience, TxnId};
+use conclave_twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict};
 use expect_test::expect;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
@@ -63,6 +63,10 @@ impl Cluster {
     }
 }
 
+fn is_in_transaction(store: &Fake) -> bool {
+    !store.reader().prepared().is_empty() || !store.reader().commits(TxnId::default(), 1).is_empty()
+}
+
 impl Replicas for Cluster {
     fn name(&self, store: u64) -> Option<String> {
         let running = self.running.lock().unwrap();
@@ -89,7 +93,7 @@ impl Replicas for Cluster {
 
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>> {
         let running = self.running.lock().unwrap();
-        let busy = running.values().filter(|fake| !fake.reader().prepared().is_empty());
+        let busy = running.values().filter(|fake| is_in_transaction(fake));
         busy.map(|fake| self.here(fake)).collect()
     }
 
@@ -163,11 +167,11 @@ async fn all_stores_run_the_same_branch() {
     running.front.shutdown().await;
 }
 
-/// Starts a node that follows in all stores. Prepares a part in the store `t1`, for a transaction
-/// that has no coordinator. The store `t2` decides the transaction.
-async fn start_with_lost_part() -> (Running, [Arc<Fake>; 2], TxnId) {
+/// Starts a node with the stores `t1` and `t2`. Returns the id of a new transaction that has no
+/// coordinator. The store `t2` decides this transaction.
+async fn start_with_lost_coordinator(follows: bool) -> (Running, [Arc<Fake>; 2], TxnId) {
     let (running, cluster) = Cluster::start(|config| config.election_timeout = 10 * LOOK_EVERY);
-    cluster.follows.store(true, Ordering::Relaxed);
+    cluster.follows.store(follows, Ordering::Relaxed);
     let [store, anchor] = ["t1", "t2"].map(|name| cluster.running.lock().unwrap()[name].clone());
     // The first transaction raises the feature levels of both stores.
     let first = r#"txn {"parts": [
@@ -177,7 +181,12 @@ async fn start_with_lost_part() -> (Running, [Arc<Fake>; 2], TxnId) {
     assert!(answer.contains("succeeded"), "{answer}");
     let opened = anchor.propose(across::open_epoch(17, b"lost")).await.unwrap();
     let Ok(across::Answer::Epoch(epoch)) = across::Answer::decode(&opened) else { panic!() };
-    let txn = TxnId { epoch, sequence: 1 };
+    (running, [store, anchor], TxnId { epoch, sequence: 1 })
+}
+
+/// Starts a node that follows in all stores, and prepares a part of a lost transaction in `t1`.
+async fn start_with_lost_part() -> (Running, [Arc<Fake>; 2], TxnId) {
+    let (running, [store, anchor], txn) = start_with_lost_coordinator(true).await;
     let part = etcdserverpb::TxnRequest { success: part("", "").success, ..Default::default() };
     let vote = store.propose(across::prepare(txn, &part, Patience::None)).await.unwrap();
     assert!(matches!(across::Answer::decode(&vote), Ok(across::Answer::Prepared(_))));
@@ -207,6 +216,26 @@ async fn a_replica_that_lags_sends_no_command_for_a_transaction_that_has_ended()
     store.miss(across::finish(txn, &Outcome::Abort));
     unlocked(&store).await;
     assert!(!anchor.proposed.lock().unwrap().contains(&across::resolve(txn)));
+}
+
+#[tokio::test]
+async fn an_anchor_that_lags_does_not_deliver_a_commit_that_has_ended() {
+    let (_running, [store, anchor], txn) = start_with_lost_coordinator(false).await;
+    let is_settled = async || {
+        while is_in_transaction(&anchor) {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    // Wait for the end of the first transaction, because its last command lets `anchor` catch up.
+    timeout(Duration::from_secs(30), is_settled()).await.unwrap();
+    let (outcome, listener) = (Outcome::Commit(Bytes::new()), ParticipantId(store.store_id()));
+    let verdict = Verdict::Outcome(outcome.clone());
+    let proposal = Proposal { txn, floor: txn, listeners: vec![listener.into()], verdict };
+    anchor.propose(across::decide(&proposal, None)).await.unwrap();
+    assert!(is_in_transaction(&anchor));
+    anchor.miss(across::forget(&[txn], txn));
+    timeout(Duration::from_secs(30), is_settled()).await.expect("the commit stays unfinished");
+    assert!(!store.proposed.lock().unwrap().contains(&across::finish(txn, &outcome)));
 }
 
 #[tokio::test]
