@@ -1,17 +1,15 @@
 //! Tests small runs of the benchmarks, and the demonstration with stores.
 
-use std::{path::PathBuf, process::Command};
+use std::process::Command;
 
 /// Runs the benchmarks on Conclave, and returns their output.
 fn run(arguments: &[&str]) -> String {
     output_of(env!("CARGO_BIN_EXE_conclave-benches"), arguments)
 }
 
-/// Runs a program of this package. Its nodes use the program in `CONCLAVE_BIN`, or else the debug
-/// build of the workspace.
+/// Runs a program of this package, and returns its output.
 fn output_of(program: &str, arguments: &[&str]) -> String {
-    let node = std::env::var_os("CONCLAVE_BIN")
-        .map_or_else(|| xtask::workspace::target().join("debug").join("conclave"), PathBuf::from);
+    let node = xtask::workspace::tested_node().expect("the node is built");
     let mut command = Command::new(program);
     let output = command.arg("--conclave").arg(node).args(arguments).output();
     let output = output.expect("the program starts");

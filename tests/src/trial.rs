@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 use xtask::engine::Engine;
 use xtask::server::{Cluster, Launch, Ports};
+pub use xtask::workspace::tested_node as program;
 
 use crate::{load::Load, proxy::Proxies};
 
@@ -73,19 +74,6 @@ pub struct Trial {
     pub engine: Engine,
     dir: TempDir,
     ports: Vec<Ports>,
-}
-
-/// The path of the program that the nodes run: the value of the variable `CONCLAVE_BIN`, or else
-/// the debug build of the workspace.
-///
-/// # Errors
-/// Fails if the program does not exist.
-pub fn program() -> Result<PathBuf> {
-    let path = std::env::var_os("CONCLAVE_BIN")
-        .map(PathBuf::from)
-        .unwrap_or_else(|| xtask::workspace::target().join("debug").join("conclave"));
-    ensure!(path.exists(), "{} is not built; run `cargo xtask cluster`", path.display());
-    Ok(path)
 }
 
 impl Trial {

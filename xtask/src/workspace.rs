@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::command;
 
@@ -57,6 +57,18 @@ pub fn release_node() -> Result<PathBuf> {
 /// If the build fails.
 pub fn development_node() -> Result<PathBuf> {
     node(&[], "debug")
+}
+
+/// The program that tests run as their nodes: the program that the variable `CONCLAVE_BIN` names,
+/// or else the development build of the binary `conclave`. This function builds nothing.
+///
+/// # Errors
+/// If the program does not exist.
+pub fn tested_node() -> Result<PathBuf> {
+    let built = || target().join("debug").join("conclave");
+    let path = env::var_os("CONCLAVE_BIN").map_or_else(built, PathBuf::from);
+    ensure!(path.exists(), "{} is not built; run `cargo build -p conclave-node`", path.display());
+    Ok(path)
 }
 
 fn node(profile: &[&str], folder: &str) -> Result<PathBuf> {

@@ -1,4 +1,4 @@
-//! Tests `cargo xtask up` with the debug build of the node.
+//! Tests `cargo xtask up`.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines};
@@ -13,9 +13,7 @@ const NODES: usize = 5;
 const STORES: usize = 20;
 
 fn node() -> PathBuf {
-    let node = workspace::target().join("debug").join("conclave");
-    assert!(node.exists(), "the node is not built: run `cargo build -p conclave-node`");
-    node
+    workspace::tested_node().expect("the node is built")
 }
 
 /// Finds free ports for all nodes. No other test uses ports below 10,000.

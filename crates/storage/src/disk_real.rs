@@ -68,7 +68,7 @@ impl DirectoryLock {
 }
 
 /// Creates a directory and its parents, and makes each name durable.
-fn create_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }

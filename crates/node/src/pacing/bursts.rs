@@ -68,6 +68,12 @@ impl Bursts {
         Self(Mutex::new(State { period, origin, adapted_at: now, shrink_at, idle_percent }))
     }
 
+    /// The bursts of a machine whose cores are never idle.
+    #[cfg(test)]
+    pub(super) fn overloaded() -> Self {
+        Self::new(PERIOD_MAX, Box::new(|| Some(0)))
+    }
+
     /// The start of the next burst. `None` if there are no bursts.
     pub(super) fn next(&self) -> Option<Instant> {
         self.next_with_period().map(|(next, _)| next)

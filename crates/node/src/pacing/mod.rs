@@ -182,11 +182,6 @@ mod tests {
     static FREE: LazyLock<Bursts> =
         LazyLock::new(|| Bursts::new(Duration::ZERO, Box::new(|| None)));
 
-    /// A machine whose cores are never idle.
-    fn overloaded() -> Bursts {
-        Bursts::new(PERIOD_MAX, Box::new(|| Some(0)))
-    }
-
     /// A model of a cluster. It handles one write after the other, and each write takes `work`.
     /// Each answer then needs `delay`, which stands for the network and the disk.
     struct Cluster {
@@ -280,7 +275,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overloaded_cores_rest_between_the_bursts_of_a_busy_store() {
-        let (pacer, bursts, began) = (Pacer::new(), overloaded(), Instant::now());
+        let (pacer, bursts, began) = (Pacer::new(), Bursts::overloaded(), Instant::now());
         let write = || async {
             let started = began.elapsed();
             sleep(MS).await;
@@ -298,7 +293,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bursts_do_not_delay_a_long_queue_until_its_writes_fail() {
-        let (pacer, bursts, began) = (Pacer::new(), overloaded(), Instant::now());
+        let (pacer, bursts, began) = (Pacer::new(), Bursts::overloaded(), Instant::now());
         // The first write is the fastest by far, so the limit stays at its lowest value.
         pacer.run(&bursts, || true, ready(Ok(()))).await.unwrap();
         let write = || async { sleep(MS).map(Ok).await };

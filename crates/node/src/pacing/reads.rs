@@ -58,13 +58,9 @@ mod tests {
 
     use super::{super::bursts::PERIOD_MAX, *};
 
-    fn overloaded() -> Bursts {
-        Bursts::new(PERIOD_MAX, Box::new(|| Some(0)))
-    }
-
     #[tokio::test(start_paused = true)]
     async fn each_burst_starts_a_limited_number_of_reads() {
-        let (pacer, bursts) = (ReadPacer::new(), overloaded());
+        let (pacer, bursts) = (ReadPacer::new(), Bursts::overloaded());
         for _ in 0..2 {
             let first = bursts.next().unwrap() - Instant::now();
             let expected = [None, Some(first), Some(first + PERIOD_MAX)];
@@ -83,7 +79,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_has_a_limit_and_ends_after_the_load() {
-        let (pacer, bursts) = (ReadPacer::new(), overloaded());
+        let (pacer, bursts) = (ReadPacer::new(), Bursts::overloaded());
         let longest = (0..100_000).filter_map(|_| pacer.delay(&bursts)).max().unwrap();
         assert!((WAIT_MAX..WAIT_MAX + PERIOD_MAX).contains(&longest), "{longest:?}");
         advance(longest + PERIOD_MAX).await;

@@ -10,7 +10,10 @@ use std::{
 use conclave_consensus::GroupId;
 
 use super::from_io;
-use crate::{DirectoryLock, DiskSpace, StateError, disk_real::LOCK_NAME};
+use crate::{
+    DirectoryLock, DiskSpace, StateError,
+    disk_real::{LOCK_NAME, create_directory},
+};
 
 const MARKER: &str = "CONCLAVE-STATE";
 const MARKER_NEW: &str = "CONCLAVE-STATE.new";
@@ -30,12 +33,7 @@ impl Directory {
     /// Opens and locks a state directory. If the directory is missing or empty, this creates a new
     /// state directory.
     pub(super) fn open(path: &Path) -> Result<Self, StateError> {
-        if !path.try_exists().map_err(from_io)? {
-            fs::create_dir_all(path).map_err(from_io)?;
-            if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-                sync_directory(parent).map_err(from_io)?;
-            }
-        }
+        create_directory(path).map_err(from_io)?;
         let marker = path.join(MARKER);
         let marked = marker.try_exists().map_err(from_io)?;
         if marked {
