@@ -7,13 +7,13 @@
 //! would keep the pacing on.
 
 use std::{
-    collections::HashMap,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use conclave_consensus::GroupId;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 /// Length of a counting period. A request counts in its own period and in the next period.
@@ -41,7 +41,7 @@ pub(crate) struct Activity {
 struct Counts {
     began: Instant,
     /// Contains only stores with recent requests.
-    stores: HashMap<GroupId, Recent>,
+    stores: FxHashMap<GroupId, Recent>,
     /// Of the stores with recent writes, the store with the lowest load. The value can be out of
     /// date: this store may now have a higher load than another store. The next write of the other
     /// store corrects the value.
@@ -64,7 +64,7 @@ struct Requests {
 
 impl Activity {
     pub(crate) fn new() -> Self {
-        let counts = Counts { began: Instant::now(), stores: HashMap::new(), quietest: None };
+        let counts = Counts { began: Instant::now(), stores: FxHashMap::default(), quietest: None };
         Self { is_shared: AtomicBool::new(false), counts: Mutex::new(counts) }
     }
 

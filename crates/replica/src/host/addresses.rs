@@ -22,7 +22,9 @@ const REMEMBERED_MAX: usize = MEMBERS_MAX;
 /// Maps the replicas of one group to their nodes, as far as this host knows them.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    in_force: Membership,
+    /// Members of the current configuration. The host searches this list for each message, which
+    /// reads less memory than a search in [`Membership::nodes`].
+    in_force: VecDeque<(ReplicaId, NodeId)>,
     /// Members of earlier configurations.
     former: VecDeque<(ReplicaId, NodeId)>,
     /// Replicas that sent messages but are in no known configuration.
@@ -31,29 +33,29 @@ pub(super) struct Addresses {
 
 impl Addresses {
     pub(super) fn new(in_force: Membership) -> Self {
-        Self { in_force, ..Self::default() }
+        Self { in_force: in_force.nodes.into_iter().collect(), ..Self::default() }
     }
 
     /// Records that another configuration is now in force.
     pub(super) fn enter(&mut self, membership: Membership) {
-        let before = std::mem::replace(&mut self.in_force, membership);
-        for (replica, node) in before.nodes {
+        let before = std::mem::replace(&mut self.in_force, membership.nodes.into_iter().collect());
+        for (replica, node) in before {
             remember(&mut self.former, replica, node);
         }
         let Self { in_force, former, heard } = self;
-        former.retain(|(replica, _)| !in_force.nodes.contains_key(replica));
-        heard.retain(|(replica, _)| !in_force.nodes.contains_key(replica));
+        former.retain(|(replica, _)| find(in_force, *replica).is_none());
+        heard.retain(|(replica, _)| find(in_force, *replica).is_none());
     }
 
     /// Returns the node of a replica, if the host knows it.
     pub(super) fn of(&self, replica: ReplicaId) -> Option<NodeId> {
-        let known = self.in_force.nodes.get(&replica).copied();
+        let known = find(&self.in_force, replica);
         known.or_else(|| find(&self.former, replica)).or_else(|| find(&self.heard, replica))
     }
 
     /// Whether the current or an earlier configuration names the replica.
     pub(super) fn names(&self, replica: ReplicaId) -> bool {
-        self.in_force.nodes.contains_key(&replica) || find(&self.former, replica).is_some()
+        find(&self.in_force, replica).is_some() || find(&self.former, replica).is_some()
     }
 
     /// Records that `replica` is on `node`. Call this after the core has accepted a message that
@@ -66,18 +68,17 @@ impl Addresses {
 
     /// The nodes of the current membership.
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.in_force.nodes.values().copied()
+        self.in_force.iter().map(|(_, node)| *node)
     }
 
     /// The replica on `node`, according to the current membership.
     pub(super) fn member_on(&self, node: NodeId) -> Option<ReplicaId> {
-        self.in_force.nodes.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica)
+        self.in_force.iter().find(|(_, at)| *at == node).map(|(replica, _)| *replica)
     }
 
     /// Whether any known replica is on `node`.
     pub(super) fn has_node(&self, node: NodeId) -> bool {
-        let others = self.former.iter().chain(&self.heard).map(|(_, at)| at);
-        self.in_force.nodes.values().chain(others).any(|at| *at == node)
+        self.in_force.iter().chain(&self.former).chain(&self.heard).any(|(_, at)| *at == node)
     }
 }
 

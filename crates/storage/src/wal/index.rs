@@ -168,12 +168,15 @@ impl GroupLog {
         if slot < self.first {
             return;
         }
-        let chunk = self.chunks.entry(slot.0 / CHUNK_SLOTS).or_insert_with(|| {
-            Box::new(Chunk {
-                present: 0,
-                places: [RecordLocation::default(); CHUNK_SLOTS as usize],
-            })
-        });
+        let key = slot.0 / CHUNK_SLOTS;
+        // Most entries belong to the last chunk, which needs no search.
+        let chunk = match self.chunks.last_entry().filter(|last| *last.key() == key) {
+            Some(last) => last.into_mut(),
+            None => self.chunks.entry(key).or_insert_with(|| {
+                let places = [RecordLocation::default(); CHUNK_SLOTS as usize];
+                Box::new(Chunk { present: 0, places })
+            }),
+        };
         let at = slot.0 % CHUNK_SLOTS;
         chunk.remove(1 << at, usage);
         chunk.present |= 1 << at;
