@@ -146,3 +146,44 @@ async fn all_locks_are_lost_with_the_first_lease() -> Result<()> {
     drop(guard);
     until_clean(&stores).await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_with_too_many_locks_is_refused_and_leaves_nothing() -> Result<()> {
+    let servers = Servers::one()?;
+    let stores = stores_of(&servers).await?;
+    let each = |count: usize| -> Vec<Mutex> {
+        let of = |store| (0..count).map(move |number| Mutex::new(store, format!("m/{number}")));
+        stores.iter().flat_map(of).collect()
+    };
+    lock_all(&each(64)).await?.unlock().await?;
+    let refused = lock_all(&each(65)).await.err().context("65 locks in one store")?;
+    ensure!(refused.to_string().contains("too many operations"), "{refused}");
+    until_clean(&stores).await
+}
+
+/// Each server is killed once, so every store loses its leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_holder_and_a_waiting_call_keep_their_places_while_servers_fail() -> Result<()> {
+    let mut servers = Servers::three()?;
+    let stores = stores_of(&servers).await?;
+    let all: Vec<Mutex> =
+        stores.iter().map(|store| Mutex::new(store, "m/a").ttl(2 * PATIENCE)).collect();
+    let first = lock_all(&all).await?;
+    let second = tokio::spawn(async move { lock_all(&all).await });
+    until_keys(&stores[0], "m/a/", 2).await?;
+    for server in 0..3 {
+        servers.bounce(server)?;
+        for store in &stores {
+            until(async || Ok(store.put("k", "0").await.is_ok())).await?;
+        }
+        ensure!(!second.is_finished(), "the first call holds the locks");
+    }
+    let still_held = || MultiTxn::new().while_held(&first).run();
+    until(async || Ok(still_held().await.is_ok_and(|answer| answer.succeeded))).await?;
+    let tokens = first.tokens().to_vec();
+    first.unlock().await?;
+    let second = timeout(PATIENCE, second).await???;
+    ensure!(second.tokens().iter().zip(&tokens).all(|(now, before)| now > before));
+    second.unlock().await?;
+    until_clean(&stores).await
+}

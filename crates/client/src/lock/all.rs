@@ -39,9 +39,9 @@ use super::{
 /// call overtakes a waiting call. But a program can still cause a deadlock if it holds one lock
 /// while it waits for another one.
 ///
-/// A mutex that occurs twice in `mutexes` is locked once. With the server's default settings, one
-/// call can lock at most 64 mutexes per store. If the future is dropped, the client leaves all
-/// queues in the background.
+/// A mutex that occurs twice in `mutexes` is locked once. One call can use at most 32 stores. It
+/// needs two operations for each mutex, so the server's default for `--max-txn-ops` allows 64
+/// mutexes per store. If the future is dropped, the client leaves all queues in the background.
 ///
 /// ```no_run
 /// use conclave_client::{Client, Mutex, lock_all};

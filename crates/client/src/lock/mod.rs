@@ -38,12 +38,6 @@
 //! # Names
 //!
 //! The keys of lock `a` begin with `a/`.
-//!
-//! A store can distribute its keys over several groups of replicas. Keys stay in one group if they
-//! contain the same text in braces, such as `{text}`. Use the same `{text}` in the lock's name and
-//! in the keys that it protects. For example, protect `{orders}/…` with the lock `{orders}/lock`. A
-//! transaction that checks the lock and uses these keys then needs only one group. `Guard::txn`
-//! runs such transactions.
 
 mod all;
 mod entry;

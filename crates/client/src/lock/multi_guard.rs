@@ -106,7 +106,9 @@ impl MultiGuard {
         self.holds.iter().map(|hold| (&hold.store, hold.still_held()))
     }
 
-    /// Releases all locks, and waits until the servers confirm it.
+    /// Releases all locks, and waits until the servers confirm it. The locks of one store are
+    /// released in one step. The stores release their locks in parallel, so a store that does not
+    /// answer cannot delay the other stores.
     ///
     /// # Errors
     /// See [`Error`]. After an error, the client keeps trying to release the locks in the

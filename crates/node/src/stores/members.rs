@@ -200,10 +200,19 @@ impl NodeStores {
     /// this store waits for the decision to commit or abort. It is also unfinished while another
     /// store needs the decision from this store's log. Only the store itself knows whether it has
     /// such a transaction. If the store does not answer, the result is false, and the store's data
-    /// is kept.
+    /// is kept. But a store that can never answer again counts as settled, because its transactions
+    /// would otherwise keep keys locked forever.
     pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
         // A store that still waits for its snapshot has never taken part in a transaction.
-        if store.awaits_snapshot || can_never_answer(store, nodes) {
+        if store.awaits_snapshot {
+            return true;
+        }
+        if can_never_answer(store, nodes) {
+            tracing::warn!(
+                store = store.name,
+                "a deleted store has lost its quorum: other stores abort the transactions that \
+                 still wait for its decision, so check their data"
+            );
             return true;
         }
         match timeout(SETTLED_MAX, self.seal(store)).await {

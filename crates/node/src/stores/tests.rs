@@ -150,6 +150,38 @@ impl Cluster {
         self.start_all().await;
     }
 
+    /// Removes a deleted store and its data, as if the retention time had passed.
+    async fn purge(&self, at: usize, group: GroupId) {
+        let stores = self.stores(at);
+        let purged = async {
+            loop {
+                let version = stores.catalog().await.reader.store(group).unwrap().version;
+                if stores.change(Command::Purge { group: group.0, version }).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        within("the store is purged", purged).await;
+    }
+
+    /// Stops a member, and then removes it.
+    async fn lose(&mut self, at: usize) {
+        let id = self.stores(at).place.node;
+        self.stop(at).await;
+        self.remove_stopped(id).await;
+    }
+
+    async fn remove_stopped(&self, id: u64) {
+        let other = self.nodes.iter().position(Option::is_some).unwrap();
+        let default = self.open(other, "default").await;
+        let removed = async {
+            while default.change_members(Change::Remove(id)).await.is_err() {
+                sleep(PAUSE).await;
+            }
+        };
+        within("the member is removed", removed).await;
+    }
+
     /// Removes a member, and waits until it stops.
     async fn remove(&mut self, at: usize) {
         let node = self.nodes[at].take().unwrap();
@@ -395,16 +427,8 @@ async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
 async fn a_member_that_is_down_can_be_removed_and_its_replicas_too() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
-    let gone = cluster.stores(2).place.node;
-    cluster.stop(2).await;
-    let default = cluster.open(0, "default").await;
-    let removed = async {
-        while default.change_members(Change::Remove(gone)).await.is_err() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the member is removed", removed).await;
-    // This removal works only if the store has dropped its replica on the member `gone`. Otherwise
+    cluster.lose(2).await;
+    // This removal works only if the store has dropped its replica on the lost member. Otherwise
     // the last member would hold only one of three replicas, which is not a quorum.
     cluster.remove(1).await;
     put(&cluster.open(0, "a").await, "k", "1").await;

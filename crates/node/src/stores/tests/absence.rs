@@ -2,19 +2,10 @@
 
 use super::*;
 
-/// Removes a deleted store and its data, as if the retention time had passed.
 async fn purge(cluster: &Cluster, name: &str) -> GroupId {
-    let stores = cluster.stores(0);
-    let group = stores.delete(name).await.unwrap().group;
-    let purged = async {
-        loop {
-            let version = stores.catalog().await.reader.store(GroupId(group)).unwrap().version;
-            if stores.change(Command::Purge { group, version }).await.is_ok() {
-                return GroupId(group);
-            }
-        }
-    };
-    within("the store is purged", purged).await
+    let group = GroupId(cluster.stores(0).delete(name).await.unwrap().group);
+    cluster.purge(0, group).await;
+    group
 }
 
 #[tokio::test(flavor = "multi_thread")]

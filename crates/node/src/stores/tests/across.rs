@@ -3,16 +3,16 @@
 use conclave_api::{
     authpb::Permission,
     conclave::v1::{
-        LeasesRequest, Part, TxnRequest, TxnResponse, console_client::ConsoleClient,
-        transactions_client::TransactionsClient,
+        LeasesRequest, ListTransactionsRequest, Part, TxnRequest, TxnResponse,
+        console_client::ConsoleClient, transactions_client::TransactionsClient,
     },
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, Compare, RequestOp, auth_client::AuthClient, compare,
-        lease_client::LeaseClient, request_op::Request,
+        AuthUserGrantRoleRequest, AuthenticateRequest, Compare, RequestOp, auth_client::AuthClient,
+        compare, lease_client::LeaseClient, request_op::Request,
     },
 };
-use conclave_catalog::{DEFAULT, Engine};
+use conclave_catalog::{DEFAULT, Engine, State};
 use conclave_client::Client;
 use conclave_commit::twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict, Vote};
 use conclave_kv::across;
@@ -58,10 +58,13 @@ async fn run(
 }
 
 impl Cluster {
-    fn transactions(&self, at: usize) -> TransactionsClient<Channel> {
+    fn channel(&self, at: usize) -> Channel {
         let address = self.nodes[at].as_ref().unwrap().client_addr();
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        TransactionsClient::new(endpoint.connect_lazy())
+        Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
+    }
+
+    fn transactions(&self, at: usize) -> TransactionsClient<Channel> {
+        TransactionsClient::new(self.channel(at))
     }
 
     async fn create_on(&self, name: &str, engine: Engine, replica_count: u32) {
@@ -362,6 +365,89 @@ async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisio
     cluster.start_all().await;
     let settled = async { while !is_settled(&cluster).await {} };
     within("`b` is settled", settled).await;
+}
+
+/// A cluster in which the store `a` has a prepared part. The only replica of the anchor `b` is on a
+/// stopped member.
+struct Stuck {
+    cluster: Cluster,
+    /// The index of a running member.
+    at: usize,
+    /// The id of the stopped member.
+    stopped: u64,
+    anchor: GroupId,
+}
+
+impl Stuck {
+    async fn start() -> Self {
+        let mut cluster = Cluster::start_with(3, |config| config.bcrypt_cost = 4).await;
+        cluster.create_on("a", Engine::Raft, 0).await;
+        cluster.create_on("b", Engine::Paxos, 1).await;
+        let b = cluster.stores(0).catalog().await.reader.named("b").unwrap();
+        let (anchor, stopped) = (GroupId(b.group), b.replicas[0].node);
+        let down = (0..3).find(|at| cluster.stores(*at).place.node == stopped).unwrap();
+        let (at, parts) = ((down + 1) % 3, BOTH.map(|store| write(store, "first", "1")));
+        within("the first transaction", run(cluster.transactions(at), parts)).await.unwrap();
+        let txn = Lost::begin(&cluster.replica(down, "b").await).await;
+        cluster.stop(down).await;
+        Lost::vote(&cluster.replica(at, "a").await, txn).await;
+        Self { cluster, at, stopped, anchor }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
+    let Stuck { cluster, at, stopped, anchor } = Stuck::start().await;
+    cluster.remove_stopped(stopped).await;
+    let catalog = cluster.stores(at).catalog().await;
+    let deleted = async {
+        loop {
+            match catalog.reader.store(anchor).unwrap() {
+                store if store.state() == State::Deleted => return store,
+                _ => sleep(PAUSE).await,
+            }
+        }
+    };
+    let deleted = within("the cluster deletes the lost store", deleted).await;
+    assert!(cluster.stores(at).is_settled(&deleted, &catalog.reader.nodes()).await);
+    assert_eq!(cluster.replica(at, "a").await.reader().prepared().len(), 1);
+    cluster.purge(at, anchor).await;
+    cluster.settled().await;
+    assert_eq!(cluster.value(at, "a", "k").await, None);
+}
+
+/// The user `ann` can read all keys of `default`, but the locked key belongs to another store.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_root_sees_the_keys_of_prepared_parts() {
+    let Stuck { cluster, at, .. } = Stuck::start().await;
+    // `default` may have lost its leader.
+    put(&cluster.open(at, "default").await, "k", "1").await;
+    let (mut auth, name) = (AuthClient::new(cluster.channel(at)), str::to_owned);
+    auth.role_add(AuthRoleAddRequest { name: name("reader") }).await.unwrap();
+    let all = Permission { perm_type: 0, key: "\0".into(), range_end: "\0".into() };
+    let grant = AuthRoleGrantPermissionRequest { name: name("reader"), perm: Some(all) };
+    auth.role_grant_permission(grant).await.unwrap();
+    for (user, role) in [("root", "root"), ("ann", "reader")] {
+        let [name, password, user, role] = [user, user, user, role].map(name);
+        auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.unwrap();
+        auth.user_grant_role(AuthUserGrantRoleRequest { user, role }).await.unwrap();
+    }
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    for (user, shown) in [("root", "k"), ("ann", "")] {
+        let login = AuthenticateRequest { name: name(user), password: name(user) };
+        let token = auth.authenticate(login).await.unwrap().into_inner().token;
+        let listed = async {
+            loop {
+                let mut request = tonic::Request::new(ListTransactionsRequest {});
+                request.metadata_mut().insert("token", token.parse().unwrap());
+                let list = cluster.transactions(at).list(request).await.unwrap();
+                if let Some(part) = list.into_inner().parts.pop() {
+                    return part;
+                }
+            }
+        };
+        assert_eq!(within("the part is in the list", listed).await.first_key, shown, "{user}");
+    }
 }
 
 /// The store `default` has lost its prepared part of the transaction, as if its data came from an

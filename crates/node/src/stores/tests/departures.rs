@@ -73,15 +73,7 @@ async fn a_new_leader_keeps_a_running_member_while_another_one_is_lost() {
 async fn a_member_that_is_down_can_leave_a_store_without_a_quorum() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_without_quorum(&[1]).await;
-    let gone = cluster.stores(2).place.node;
-    cluster.stop(2).await;
-    let default = cluster.open(0, "default").await;
-    let removed = async {
-        while default.change_members(Change::Remove(gone)).await.is_err() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the member is removed", removed).await;
+    cluster.lose(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

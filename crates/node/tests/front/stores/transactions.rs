@@ -327,7 +327,7 @@ async fn each_store_checks_the_user_of_its_part() {
 }
 
 #[tokio::test]
-async fn only_root_of_default_lists_transactions() {
+async fn the_list_of_transactions_needs_a_user_of_default() {
     let (running, _cluster) = start();
     guard(&running, "default").await;
     let mut client = TransactionsClient::new(running.channel());
