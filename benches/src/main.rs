@@ -76,6 +76,7 @@ struct Cli {
     consistency: bool,
     /// Run no workloads. Instead, compare transactions over two stores with transactions in one
     /// store, and measure puts while transactions run. Uses only the first number of `--clients`.
+    /// `--only txn` or `--only put` selects one of these two measurements.
     #[arg(long)]
     transactions: bool,
     /// Run no workloads. Instead, create this many stores, and measure what they cost.
@@ -174,7 +175,9 @@ async fn run(cli: Cli) -> Result<()> {
     }
     ensure!(figures.is_empty(), "this measurement needs --stores");
     ensure!(!cli.consistency || workloads.is_empty(), "--consistency runs no workloads");
-    ensure!(!cli.transactions || workloads.is_empty(), "--transactions runs no workloads");
+    let is_put_or_txn = |workload: &Workload| matches!(workload, Workload::Put | Workload::Txn);
+    let suits = !cli.transactions || workloads.iter().all(is_put_or_txn);
+    ensure!(suits, "with --transactions, --only accepts `txn` and `put`");
     let course = Course {
         workloads: if workloads.is_empty() { Workload::ALL.to_vec() } else { workloads },
         clients: cli.clients,

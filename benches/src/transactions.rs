@@ -44,6 +44,11 @@ pub async fn run(subjects: &[Subject], course: &Course) -> Result<()> {
         measured.with_context(|| format!("measuring {}", subject.name))?;
     }
     println!("{}", report::table(&points));
+    for subject in report::subjects(&points) {
+        for what in [ACROSS, TWO_KEYS, ONE_KEY, ALONE, BESIDE] {
+            print!("{}", report::breakdown(&points, subject, what));
+        }
+    }
     print_ratios(&points, course.clients[0]);
     Ok(())
 }
@@ -55,17 +60,18 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     let load = async |workload, clients| {
         load::run(&course.plan(workload, clients), &connections, &pids).await
     };
-    let mut order = [
-        (ACROSS, Workload::TxnAcross),
-        (TWO_KEYS, Workload::TxnTwoKeys),
-        (ONE_KEY, Workload::Txn),
-        (ALONE, Workload::Put),
-        (BESIDE, Workload::Put),
-    ];
+    let mut order = Vec::new();
+    if course.workloads.contains(&Workload::Txn) {
+        order.push((ACROSS, Workload::TxnAcross));
+        order.extend([(TWO_KEYS, Workload::TxnTwoKeys), (ONE_KEY, Workload::Txn)]);
+    }
+    if course.workloads.contains(&Workload::Put) {
+        order.extend([(ALONE, Workload::Put), (BESIDE, Workload::Put)]);
+    }
     let mut random = Random::new(1);
     for round in 1..=course.rounds {
         eprintln!("round {round} of {}: {}", course.rounds, subject.name);
-        for (what, workload) in order {
+        for &(what, workload) in &order {
             let (measured, note) = if what == BESIDE {
                 let (puts, txns) = tokio::join!(
                     load(workload, clients),
@@ -113,19 +119,22 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
 fn print_ratios(points: &[Point], clients: usize) {
     heading();
     for subject in report::subjects(points) {
+        let rounds = |what: &str| select(points, subject, what, clients);
         let ratio = |what: &str, to: &str, figure: fn(&Measured) -> f64| {
-            let rounds = |what| select(points, subject, what, clients);
             median_ratio(&rounds(what), &rounds(to), figure)
         };
-        for (single, keys) in [(TWO_KEYS, "both keys"), (ONE_KEY, "one key")] {
+        let singles = [(TWO_KEYS, "both keys"), (ONE_KEY, "one key")];
+        for (single, keys) in singles.into_iter().filter(|_| !rounds(ACROSS).is_empty()) {
             let p50 = ratio(ACROSS, single, |of| of.latencies_us.value_at_quantile(0.5) as f64);
             let cpu = ratio(ACROSS, single, |of| of.server_cpu_us);
             let what = format!("{subject}: two stores, compared with {keys} in one store");
             row(&format!("{what}: p50"), format!("{p50:.2} times"), "at most 2.2 times");
             row(&format!("{what}: CPU time"), format!("{cpu:.2} times"), "at most 2.5 times");
         }
-        let lost = 1.0 - ratio(BESIDE, ALONE, |of| of.operations_per_second);
-        let what = format!("{subject}: loss of puts per second beside such transactions");
-        row(&what, format!("{:.1} %", lost * 1e2), "at most 5 %");
+        if !rounds(BESIDE).is_empty() {
+            let lost = 1.0 - ratio(BESIDE, ALONE, |of| of.operations_per_second);
+            let what = format!("{subject}: loss of puts per second beside such transactions");
+            row(&what, format!("{:.1} %", lost * 1e2), "at most 5 %");
+        }
     }
 }

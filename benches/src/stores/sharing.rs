@@ -13,6 +13,7 @@ use super::{Sizes, create, name, row};
 use crate::arrivals;
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
+use crate::process::Sample;
 use crate::report::{THREAD_CPU_US_MIN, middle};
 use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
@@ -60,46 +61,75 @@ async fn run(
     Ok(measured)
 }
 
-/// Measures the CPU time of a put in a new cluster. The cluster has every store in `stores`, but
-/// the clients write only to `stores[..used]`.
-///
-/// Two measurements must not share a cluster. Writes cause checkpoints and merges, which run some
-/// seconds later. So the second measurement would include work that the first measurement has
-/// caused.
-async fn cpu_us(subject: &Subject, stores: &[String], used: usize, sizes: &Sizes) -> Result<f64> {
-    let running = subject.start()?;
-    let connections = running.connect(1).await?;
-    create(&connections, 0..stores.len()).await?;
-    for store in &stores[..used] {
-        let connections = Connection::all_in_store(&connections, store)?;
-        fill(&connections, keys_per_store(used, sizes), &Arc::default()).await?;
-    }
-    let measured = write(&running, &stores[..used], sizes).await?;
-    running.stop().await?;
-    Ok(measured.server_cpu_us)
-}
-
 fn keys_per_store(stores: usize, sizes: &Sizes) -> u64 {
     (sizes.keys / stores as u64).max(1)
 }
 
+/// A cluster whose clients write to some of its stores.
+struct Spread<'a> {
+    running: Running,
+    used: &'a [String],
+    /// The CPU time that the nodes had used before the first measured put.
+    before: Sample,
+    puts: u64,
+}
+
+impl<'a> Spread<'a> {
+    /// Starts a cluster with `stores` stores, and fills the stores in `used`.
+    async fn start(
+        subject: &Subject,
+        stores: usize,
+        used: &'a [String],
+        sizes: &Sizes,
+    ) -> Result<Self> {
+        let running = subject.start()?;
+        let connections = running.connect(1).await?;
+        create(&connections, 0..stores).await?;
+        for store in used {
+            let connections = Connection::all_in_store(&connections, store)?;
+            fill(&connections, keys_per_store(used.len(), sizes), &Arc::default()).await?;
+        }
+        Ok(Self { before: Sample::of(&running.pids())?, running, used, puts: 0 })
+    }
+
+    /// Writes for one round. The round has no warm-up, because all CPU time counts.
+    async fn write(&mut self, sizes: &Sizes) -> Result<()> {
+        let sizes = Sizes { warm_up: Duration::ZERO, ..*sizes };
+        self.puts += write(&self.running, self.used, &sizes).await?.latencies_us.len();
+        Ok(())
+    }
+
+    /// The CPU time of all nodes since the filling, divided by the number of puts.
+    fn cpu_us(&self) -> Result<f64> {
+        Ok(Sample::of(&self.running.pids())?.since(&self.before).total.cpu_us / self.puts as f64)
+    }
+}
+
 /// Compares the CPU time of puts in many stores with the CPU time of puts in one store.
+///
+/// Writes cause checkpoints and merges, which run up to two minutes later. So each case has its own
+/// cluster, and all CPU time of this cluster counts, including an idle time at the end. The
+/// clusters get their load in turn, because the speed of a shared machine drifts.
 pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let stores: Vec<String> = (0..sizes.stores.min(SPREAD_MAX)).map(name).collect();
-    let (mut one, mut many) = (Vec::new(), Vec::new());
+    let mut one = Spread::start(subject, stores.len(), &stores[..1], sizes).await?;
+    let mut many = Spread::start(subject, stores.len(), &stores, sizes).await?;
     for _ in 0..sizes.rounds {
-        one.push(cpu_us(subject, &stores, 1, sizes).await?);
-        many.push(cpu_us(subject, &stores, stores.len(), sizes).await?);
+        one.write(sizes).await?;
+        many.write(sizes).await?;
     }
-    let (one, many) = (middle(one), middle(many));
+    tokio::time::sleep(sizes.idle).await;
+    let (one_us, many_us) = (one.cpu_us()?, many.cpu_us()?);
     let what = format!(
         "CPU time of a put, {} clients: in one store, and spread over {}",
         sizes.clients,
         stores.len()
     );
-    let result = format!("{one:.1} µs and {many:.1} µs ({:+.0} %)", (many / one - 1.0) * 1e2);
+    let more_percent = (many_us / one_us - 1.0) * 1e2;
+    let result = format!("{one_us:.1} µs and {many_us:.1} µs ({more_percent:+.0} %)");
     row(&what, result, "at most 15 % more");
-    Ok(())
+    one.running.stop().await?;
+    many.running.stop().await
 }
 
 /// Measures the latency of puts in a quiet store: first alone, and then while another store is
@@ -110,19 +140,21 @@ pub(super) async fn quiet(subject: &Subject, workload: Workload, sizes: &Sizes) 
     let (quiet, busy) = (name(0), [name(1)]);
     let connections = running.connect(1).await?;
     create(&connections, 0..2).await?;
+    let (mut alone, mut beside) = (Histogram::<u32>::new(3)?, Histogram::<u32>::new(3)?);
+    let (mut rates_alone, mut rates_beside) = (Vec::new(), Vec::new());
+    // Measure this first. Writes to the busy store cause merges some seconds later.
+    for _ in 0..sizes.rounds {
+        alone.add(ended(write_steadily(&running, &quiet, Duration::ZERO, sizes.duration))?)?;
+    }
     if workload != Workload::Put {
         fill(&Connection::all_in_store(&connections, &busy[0])?, sizes.keys, &Arc::default())
             .await?;
     }
-    let (mut alone, mut beside) = (Histogram::<u32>::new(3)?, Histogram::<u32>::new(3)?);
-    let (mut rates_alone, mut rates_beside) = (Vec::new(), Vec::new());
     for _ in 0..sizes.rounds {
-        alone.add(ended(write_steadily(&running, &quiet, Duration::ZERO, sizes.duration))?)?;
         let writer = write_steadily(&running, &quiet, sizes.warm_up, sizes.duration);
         rates_beside.push(run(&running, &busy, workload, sizes).await?.operations_per_second);
         beside.add(ended(writer)?)?;
     }
-    // Measure this last. Writes cause merges some seconds later, which would change both latencies.
     for _ in 0..sizes.rounds {
         rates_alone.push(run(&running, &busy, workload, sizes).await?.operations_per_second);
     }
