@@ -1,7 +1,7 @@
 //! An index of all groups by deadline. With this index, a host with many groups visits only the
 //! groups that are due.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use conclave_consensus::{GroupId, Time};
 
@@ -13,62 +13,55 @@ use super::{Group, fetch::Fetch};
 /// deadline. If the real deadline is later, the host visits the group too early. One extra visit
 /// costs less than updating the index for each message.
 #[derive(Debug, Default)]
-pub(super) struct Deadlines {
-    groups: BTreeSet<(Time, GroupId)>,
-    /// If set, the deadline of a core is delayed until the next multiple of this duration. So the
-    /// heartbeats of many groups share a wake-up and a packet.
-    pub(super) step: Option<Duration>,
-}
+pub(super) struct Deadlines(BTreeSet<(Time, GroupId)>);
 
 impl Deadlines {
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.groups.len()
+        self.0.len()
     }
 
     pub(super) fn first(&self) -> Option<Time> {
-        self.groups.first().map(|(at, _)| *at)
+        self.0.first().map(|(at, _)| *at)
     }
 
     /// All groups that are due, ordered by deadline.
     pub(super) fn due(&self, now: Time) -> Vec<GroupId> {
-        self.groups.range(..=(now, GroupId(u64::MAX))).map(|(_, group)| *group).collect()
+        self.0.range(..=(now, GroupId(u64::MAX))).map(|(_, group)| *group).collect()
     }
 
     /// Updates the index. Call this after each change that can affect a group's deadline.
     pub(super) fn index(&mut self, now: Time, id: GroupId, group: &mut Group) {
-        let deadline = group.deadline(self.step);
+        let deadline = group.deadline();
         let is_later = group.indexed.is_some_and(|indexed| indexed > now)
             && deadline.is_some_and(|deadline| Some(deadline) > group.indexed);
         if deadline == group.indexed || is_later {
             return;
         }
         if let Some(old) = std::mem::replace(&mut group.indexed, deadline) {
-            self.groups.remove(&(old, id));
+            self.0.remove(&(old, id));
         }
         if let Some(new) = deadline {
-            self.groups.insert((new, id));
+            self.0.insert((new, id));
         }
     }
 
     pub(super) fn remove(&mut self, id: GroupId, group: &Group) {
         if let Some(at) = group.indexed {
-            self.groups.remove(&(at, id));
+            self.0.remove(&(at, id));
         }
     }
 }
 
 impl Group {
-    fn deadline(&self, step: Option<Duration>) -> Option<Time> {
-        let core = self.core.next_deadline().map(|at| step.map_or(at, |step| round_up(at, step)));
+    fn deadline(&self) -> Option<Time> {
         let parked = self.parked.front().map(|parked| parked.until);
         let fetch = self.fetch.as_ref().map(Fetch::deadline);
         let kept = self.kept_fetch.as_ref().map(|(_, until)| *until);
         let (gathered, in_flight) = (self.gathering.until, self.in_flight.check_at());
-        [core, parked, self.unpark_at, gathered, in_flight, fetch, kept].into_iter().flatten().min()
+        [self.core.next_deadline(), parked, self.unpark_at, gathered, in_flight, fetch, kept]
+            .into_iter()
+            .flatten()
+            .min()
     }
-}
-
-fn round_up(at: Time, step: Duration) -> Time {
-    at.0.checked_next_multiple_of(Time(0).after(step).0).map_or(at, Time)
 }

@@ -25,8 +25,6 @@
 //! 4. The host delays the commands on their way to the consensus engine, and keeps their order. So
 //!    the engine and the other nodes see only one difference: a gathered command arrives a little
 //!    later.
-//! 5. While the host gathers commands, it also ticks the cores together, at fixed intervals.
-//!    Otherwise, the heartbeats of each group would wake every node separately.
 //!
 //! [`HostConfig::gather_groups_min`]: super::HostConfig::gather_groups_min
 //! [`HostConfig::gather_for`]: super::HostConfig::gather_for
@@ -47,9 +45,6 @@ const ROUNDS_MAX: u32 = 6;
 const INCOMPLETE_MAX: u32 = 4;
 /// The host averages the number of busy groups over this many calls of [`Host::drain`].
 const DRAINS: usize = 16;
-/// Number of common ticks in each heartbeat interval. So a heartbeat is late by at most a quarter
-/// of its interval.
-const TICKS_PER_HEARTBEAT: u32 = 4;
 
 /// Commands that have arrived at the leader.
 #[derive(Debug)]
@@ -151,12 +146,6 @@ impl Host {
     /// Whether gathering is turned on, and enough groups are busy for it.
     pub(crate) fn gathers(&self) -> bool {
         !self.config.gather_for.is_zero() && self.busy.groups() >= self.config.gather_groups_min
-    }
-
-    /// The interval of the common ticks. `None` if each core gets its tick at its own deadline.
-    pub(super) fn tick_step(&self) -> Option<Duration> {
-        let heartbeat = self.config.alive_every.filter(|_| self.gathers())?;
-        Some(heartbeat / TICKS_PER_HEARTBEAT)
     }
 
     /// Handles commands that arrive. If this node leads the group and many groups are busy, gathers

@@ -100,8 +100,7 @@ pub struct HostConfig {
     /// command immediately.
     ///
     /// The same maximum applies to the wait of
-    /// [`Handle::propose_unhurried`](crate::Handle::propose_unhurried). While the host gathers
-    /// commands, it also delays the ticks of the cores by up to a quarter of `alive_every`.
+    /// [`Handle::propose_unhurried`](crate::Handle::propose_unhurried).
     pub gather_for: Duration,
     /// The host gathers commands while at least this number of groups are busy at the same time.
     /// Default 8.
@@ -402,7 +401,6 @@ impl Host {
         }
         self.touched.0.clear();
         self.busy.add(collected);
-        self.deadlines.step = self.tick_step();
         out.append(&mut self.effects);
     }
 

@@ -110,23 +110,3 @@ fn commands_of_a_single_busy_group_never_wait() {
     }
     assert_eq!(proposed(&fixture), ["propose 1"; 9]);
 }
-
-#[test]
-fn a_core_gets_its_tick_at_a_common_time_only_while_many_groups_are_busy() {
-    let at = |ms| Time(0).after(Duration::from_millis(ms));
-    for (gather_groups_min, deadline, tick) in [(0, 26, 50), (0, 50, 50), (2, 26, 26)] {
-        let config = HostConfig {
-            alive_every: Some(Duration::from_millis(100)),
-            gather_for: GATHER_FOR,
-            gather_groups_min,
-            ..HostConfig::of(NodeId(10), Epoch(3))
-        };
-        let mut fixture = Fixture::with(config, Membership::default());
-        fixture.step(at(0), HostInput::Tick);
-        fixture.script.lock().deadline = Some(at(deadline));
-        fixture.step(at(1), HostInput::Applied { group: GROUP, slot: Slot(0) });
-        assert_eq!(fixture.host.next_deadline(), Some(at(tick)));
-        fixture.step(at(tick), HostInput::Tick);
-        assert_eq!(fixture.steps().last().unwrap(), "Tick");
-    }
-}
