@@ -248,6 +248,9 @@ mutants! {
     /// A store votes on a transaction without checking whether the operations of the store's part
     /// would fail.
     BranchNotTried = "branch-not-tried",
+    /// A store checks its quota again when it finishes a committed part. If the store has become
+    /// full since its vote, it skips the part.
+    QuotaCheckedAtFinish = "quota-checked-at-finish",
     /// When a store is deleted, it forgets its prepared parts and the outcomes that it has decided.
     SealEndsParts = "seal-ends-parts",
     /// If the coordinator of a transaction does not answer, a store aborts its prepared part
@@ -342,6 +345,7 @@ impl Mutant {
                 | Self::OneBranchLocked
                 | Self::NestedNotLocked
                 | Self::BranchNotTried
+                | Self::QuotaCheckedAtFinish
                 | Self::SealEndsParts
                 | Self::PartAbortsAlone
                 | Self::LostPartNeverAsks

@@ -168,6 +168,8 @@ impl Execution<'_> {
                 self.reply_late(&owner.clients, &Answer::Refused(Refusal::Late).encode());
             } else if let Outcome::Commit(path) = &outcome {
                 let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
+                #[cfg(feature = "mutants")]
+                let part = without_room(state, part);
                 response = Some(self.run_branch(state, &part, path, answers));
             }
             self.release(state, txn);
@@ -366,6 +368,15 @@ fn without_anchor(txn: TxnId) -> TxnId {
     let count = txn.epoch.0 & u64::from(u32::MAX);
     let epoch = if Mutant::IdsWithoutAnchor.is_on() { Epoch(count) } else { txn.epoch };
     TxnId { epoch, ..txn }
+}
+
+/// Returns `part`. If the mutant `QuotaCheckedAtFinish` is on and the store is full, returns a part
+/// without operations.
+#[cfg(feature = "mutants")]
+fn without_room(state: &State, part: TxnRequest) -> TxnRequest {
+    let is_full =
+        || state.alarms.check(&AnyOperation::Basic(Operation::Txn(part.clone()))).is_err();
+    if Mutant::QuotaCheckedAtFinish.is_on() && is_full() { TxnRequest::default() } else { part }
 }
 
 fn newest(state: &State) -> View {

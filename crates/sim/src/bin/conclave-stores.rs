@@ -266,12 +266,13 @@ impl Total {
 fn transactions(c: &Counters) -> String {
     format!(
         "{} transactions over several stores, {} attempts and {} requests repeated, {} reads \
-         waited, {} parts and {} outcomes finished for lost coordinators, which kept keys locked \
-         for up to {} ms",
+         waited, {} alarms of full stores, {} parts and {} outcomes finished for lost \
+         coordinators, which kept keys locked for up to {} ms",
         c.transactions,
         c.attempts,
         c.repeated,
         c.blocked_reads,
+        c.alarms,
         c.resolved,
         c.delivered,
         c.longest_lock / MS

@@ -185,6 +185,9 @@ pub(super) enum Event {
     Client(ClientEvent),
     /// The watch with this index takes its next step.
     Watch(usize),
+    /// A store may reach its quota, or have room again. These events have their own random
+    /// numbers.
+    Quota(Rng),
     /// A fault happens.
     Fault(Fault),
 }

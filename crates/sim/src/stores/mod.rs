@@ -146,6 +146,8 @@ pub struct Counters {
     /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
     /// of the deciding store (the *anchor*).
     pub delivered: u64,
+    /// Number of requests to raise the alarm of a full store.
+    pub alarms: u64,
     /// The longest time for which keys stayed locked after the crash of all coordinators. The
     /// measurement starts when each store has a leader again, and a replica that has replayed its
     /// log.
@@ -212,6 +214,7 @@ impl Counters {
         self.blocked_reads += other.blocked_reads;
         self.resolved += other.resolved;
         self.delivered += other.delivered;
+        self.alarms += other.alarms;
         self.longest_lock = self.longest_lock.max(other.longest_lock);
     }
 }

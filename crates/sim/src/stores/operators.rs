@@ -108,8 +108,8 @@ impl Node {
                 let revision = response.header.unwrap_or_default().revision;
                 Ending::Answered { at, answer: Answer { revision, done: true, seen: Vec::new() } }
             }
-            // The store refuses the write, because it is deleted.
-            Ok(Err(KvError::Etcd(EtcdError::Stopped))) => {
+            // The store refuses the write, because it is deleted or full.
+            Ok(Err(KvError::Etcd(EtcdError::Stopped | EtcdError::NoSpace))) => {
                 context.counters.refused += 1;
                 Ending::Answered {
                     at,

@@ -215,12 +215,14 @@ impl World {
                 }
             }
             Event::Watch(watch) => return self.watch(watch),
+            Event::Quota(rng) => return self.look_at_quota(rng),
             Event::Fault(fault) => return self.break_something(fault),
         }
         Ok(())
     }
 
-    /// Starts the clients that run transactions, as soon as all stores exist.
+    /// Starts the clients that run transactions, as soon as all stores exist. In half of the runs,
+    /// the stores also become full from now on.
     fn open_for_clients(&mut self) {
         let context = &mut self.context;
         if !context.has_transactions || self.clients.is_some() {
@@ -236,7 +238,11 @@ impl World {
             // The watches get a separate stream of random numbers. So they do not change the other
             // events of the run.
             let rng = Rng::new(!self.load.clone().bits());
+            let mut quota = rng.clone().fork();
             self.watches = Some(Watches::new(rng, context, &stores));
+            if quota.below(2) == 1 {
+                context.queue.push(context.now, Event::Quota(quota));
+            }
         }
     }
 

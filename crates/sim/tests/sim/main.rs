@@ -106,6 +106,7 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
         total.add(&outcome.counters);
     }
     assert!(total.transactions > 2_000 && total.blocked_reads > 50, "{total:?}");
+    assert!(total.alarms > 20, "{total:?}");
     assert!(total.resolved > 20 && total.repeated > 50 && total.crashes > 10, "{total:?}");
 }
 

@@ -134,7 +134,7 @@ impl Clients {
         let has_id = match &wanted {
             Wanted::Txn(parts) => parts.len() == 1,
             Wanted::Put(..) => true,
-            Wanted::Read(..) | Wanted::Grant(..) | Wanted::Renew(..) => false,
+            Wanted::Read(..) | Wanted::Grant(..) | Wanted::Renew(..) | Wanted::Alarm(..) => false,
         };
         let id = has_id.then(|| RequestId {
             client: ClientId(u128::from(client) + 1),

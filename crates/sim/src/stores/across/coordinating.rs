@@ -228,6 +228,7 @@ impl Node {
             },
             Wanted::Put(group, put) => (*group, command::put(Revision::Next, put)),
             Wanted::Grant(group, id, ttl) => (*group, super::etcd::grant(*id, *ttl)),
+            Wanted::Alarm(group, raises) => (*group, super::quota::change_alarm(*raises)),
             Wanted::Read(group, range) => {
                 return self.call(
                     context,

@@ -13,6 +13,7 @@
 //! - [`leases`] ends expired leases.
 //! - [`clients`] sends the requests. [`teams`] chooses the requests and checks the answers. It uses
 //!   the workloads [`bank`], [`lists`] and [`rows`].
+//! - [`quota`] lets stores become full.
 //! - [`watching`] watches all keys.
 //! - [`ending`] checks that all transactions end.
 
@@ -25,6 +26,7 @@ mod ending;
 mod etcd;
 mod leases;
 mod lists;
+mod quota;
 mod recovering;
 mod rows;
 mod teams;
@@ -60,6 +62,8 @@ pub(super) enum Wanted {
     Grant(GroupId, i64, i64),
     /// Renews a lease.
     Renew(GroupId, i64),
+    /// Raises the alarm of a full store if the flag is true, and ends it otherwise.
+    Alarm(GroupId, bool),
 }
 
 /// The result of a request, for its client.
