@@ -38,7 +38,8 @@ struct Cli {
     /// Duration of the warm-up before each measurement.
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
-    /// Number of repetitions. The report shows the medians.
+    /// Number of repetitions. Most reports show the medians. `--only spread` and the quiet store
+    /// combine all rounds into one result.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Number of keys that are written before the measurement. All requests use these keys.

@@ -69,8 +69,6 @@ fn keys_per_store(stores: usize, sizes: &Sizes) -> u64 {
 struct Spread<'a> {
     running: Running,
     used: &'a [String],
-    /// The CPU time that the nodes had used before the first measured put.
-    before: Sample,
     puts: u64,
 }
 
@@ -89,7 +87,7 @@ impl<'a> Spread<'a> {
             let connections = Connection::all_in_store(&connections, store)?;
             fill(&connections, keys_per_store(used.len(), sizes), &Arc::default()).await?;
         }
-        Ok(Self { before: Sample::of(&running.pids())?, running, used, puts: 0 })
+        Ok(Self { running, used, puts: 0 })
     }
 
     /// Writes for one round. The round has no warm-up, because all CPU time counts.
@@ -99,9 +97,13 @@ impl<'a> Spread<'a> {
         Ok(())
     }
 
-    /// The CPU time of all nodes since the filling, divided by the number of puts.
-    fn cpu_us(&self) -> Result<f64> {
-        Ok(Sample::of(&self.running.pids())?.since(&self.before).total.cpu_us / self.puts as f64)
+    fn sample(&self) -> Result<Sample> {
+        Sample::of(&self.running.pids())
+    }
+
+    /// The CPU time of all nodes since `before`, divided by the number of puts.
+    fn cpu_us(&self, before: &Sample) -> Result<f64> {
+        Ok(self.sample()?.since(before).total.cpu_us / self.puts as f64)
     }
 }
 
@@ -114,12 +116,13 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let stores: Vec<String> = (0..sizes.stores.min(SPREAD_MAX)).map(name).collect();
     let mut one = Spread::start(subject, stores.len(), &stores[..1], sizes).await?;
     let mut many = Spread::start(subject, stores.len(), &stores, sizes).await?;
+    let (one_before, many_before) = (one.sample()?, many.sample()?);
     for _ in 0..sizes.rounds {
         one.write(sizes).await?;
         many.write(sizes).await?;
     }
     tokio::time::sleep(sizes.idle).await;
-    let (one_us, many_us) = (one.cpu_us()?, many.cpu_us()?);
+    let (one_us, many_us) = (one.cpu_us(&one_before)?, many.cpu_us(&many_before)?);
     let what = format!(
         "CPU time of a put, {} clients: in one store, and spread over {}",
         sizes.clients,
