@@ -68,8 +68,8 @@ fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
 
-/// Whether every replica of a store was in a data directory that is now lost. This can happen only
-/// after `--force-new-cluster`.
+/// Whether every replica of a store was in a data directory that is now lost. This happens after
+/// `--force-new-cluster`, or after the removal of the members that had a deleted store.
 pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
     let is_gone = |replica: &Replica| nodes.iter().all(|node| node.place() != replica.place());
     store.replicas.iter().chain(&store.leaving).all(is_gone)
