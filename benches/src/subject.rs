@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_api::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, MemberAddRequest, MemberAddResponse, TxnRequest,
+    LeaseGrantRequest, LeaseGrantResponse, MemberAddRequest, MemberAddResponse, RangeRequest,
+    TxnRequest,
 };
 use conclave_tls::Client;
 use tempfile::TempDir;
@@ -235,10 +236,11 @@ impl Running {
 
 /// Writes the keys with the indices `0..keys` to the store that the connections use. Each
 /// transaction writes up to a hundred keys. The key with index `i` gets the lease `leases[i]`, if
-/// `leases` has this element.
+/// `leases` has this element. When the function returns, the nodes of all connections have applied
+/// the writes.
 ///
 /// # Errors
-/// A transaction fails.
+/// A request fails.
 pub async fn fill(connections: &[Connection], keys: u64, leases: &Arc<[i64]>) -> Result<()> {
     let tasks: Vec<_> = (0..FILL_CLIENTS)
         .map(|client| {
@@ -262,6 +264,12 @@ pub async fn fill(connections: &[Connection], keys: u64, leases: &Arc<[i64]>) ->
         .collect();
     for task in tasks {
         task.await?.context("filling")?;
+    }
+    // A linearizable read waits until its node has applied all writes. Without this wait, the first
+    // serializable reads at a follower could miss their keys.
+    let read = Framed::new(&RangeRequest { key: "any".into(), ..RangeRequest::default() });
+    for connection in connections {
+        connection.clone().call(Call::Range, &read).await.context("waiting for a follower")?;
     }
     Ok(())
 }
