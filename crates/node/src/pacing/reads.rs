@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use super::Bursts;
 
 /// Number of reads that can start in one period, unless [`WAIT_MAX`] requires more.
-const PER_PERIOD: usize = 48;
+const PER_PERIOD: usize = 24;
 /// Approximate maximum time for which a read waits. Without a limit, clients that do not wait for
 /// their answers would make the delay grow until all reads fail.
-const WAIT_MAX: Duration = Duration::from_millis(250);
+const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Decides when the reads that this node's clients send to one store can start.
 #[derive(Debug)]
