@@ -395,10 +395,14 @@ impl Stuck {
     }
 }
 
+/// Follows the steps of the manual. The operator must delete the anchor: if the removal of the
+/// member has begun to move the anchor, the cluster does not delete the anchor by itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
     let Stuck { cluster, at, stopped, anchor } = Stuck::start().await;
     cluster.remove_stopped(stopped).await;
+    // The call times out because no replica can write the seal, or the store is already deleted.
+    within("the deletion", cluster.stores(at).delete("b")).await.unwrap_err();
     let catalog = cluster.stores(at).catalog().await;
     let deleted = async {
         loop {
