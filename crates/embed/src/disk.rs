@@ -129,3 +129,22 @@ fn remove(directory: &Path) -> io::Result<()> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn files_are_closed_only_when_both_directories_are_unlocked() {
+        let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let files = Files(directories.each_ref().map(|directory| directory.path().to_owned()));
+        for directory in &files.0 {
+            let lock = DirectoryLock::acquire(directory).unwrap();
+            assert!(timeout(Duration::from_millis(20), files.wait_until_closed()).await.is_err());
+            drop(lock);
+            files.wait_until_closed().await;
+        }
+    }
+}
