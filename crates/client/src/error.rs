@@ -49,8 +49,8 @@ pub enum Error {
         /// The last endpoint's error.
         last: Option<Box<Status>>,
     },
-    /// The server applied the request, but the answer was lost. The answer was too large to keep,
-    /// so the server cannot resend it. Do not send the request again.
+    /// The server applied the request, but the answer was lost. For example, the answer was too
+    /// large to keep, so the server cannot resend it. Do not send the request again.
     #[error("the request was applied, but its answer was lost: {0}")]
     AnswerLost(String),
     /// The server's answer lacks a required field. The server or a proxy is faulty.

@@ -8,9 +8,12 @@ use tonic::{Code, ConnectError, Status};
 use crate::error::Error;
 
 /// Prefixes of the server messages that mean "the request was applied, but its answer is lost". The
-/// second prefix is for transactions over several stores.
-const APPLIED: [&str; 2] =
-    ["etcdserver: request was applied at revision", "etcdserver: the transaction was applied"];
+/// second prefix is for transactions over several stores, and the third for changes of a store.
+const APPLIED: [&str; 3] = [
+    "etcdserver: request was applied at revision",
+    "etcdserver: the transaction was applied",
+    "etcdserver: the catalog has recorded",
+];
 /// The message of a server that no longer knows the outcome of a request.
 const FORGOTTEN: &str = "etcdserver: request is older than the outcomes kept for this client";
 

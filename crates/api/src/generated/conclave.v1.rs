@@ -2230,7 +2230,7 @@ pub struct Store {
     #[prost(string, tag = "3")]
     pub engine: ::prost::alloc::string::String,
     /// `active`, `deleted`, or `incomplete`. A store is `incomplete` while it still waits for the
-    /// snapshot from which it is created.
+    /// snapshot from which it is created. The answer of Purge has the state `purged`.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
     /// Maximum size of the store in bytes. -1 means that there is no limit.
@@ -2347,6 +2347,17 @@ pub struct UndeleteRequest {
     /// The name that the restored store gets. By default, the store keeps its name.
     #[prost(string, tag = "2")]
     pub new_name: ::prost::alloc::string::String,
+}
+/// Removes the data of a deleted store.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeRequest {
+    /// The name or the id. Exactly one deleted store must have this name or id.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Also removes a store that has lost its quorum forever. Other stores then abort all transactions
+    /// that wait for a decision of this store, even if the store has committed them.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 /// Sets the domain of the stores.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2589,6 +2600,25 @@ pub mod stores_client {
                 .insert(GrpcMethod::new("conclave.v1.Stores", "Undelete"));
             self.inner.unary(req, path, codec).await
         }
+        /// Removes the data of a deleted store now. The store can then no longer be restored.
+        pub async fn purge(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PurgeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Store>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/conclave.v1.Stores/Purge");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Stores", "Purge"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sets the DNS domain under which each store has a host name. If the domain is `stores.example`,
         /// a client can also choose the store `t1` by connecting to `https://t1.stores.example:2379`.
         pub async fn set_domain(
@@ -2678,6 +2708,13 @@ pub mod stores_server {
         async fn undelete(
             &self,
             request: tonic::Request<super::UndeleteRequest>,
+        ) -> std::result::Result<tonic::Response<super::Store>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Removes the data of a deleted store now. The store can then no longer be restored.
+        async fn purge(
+            &self,
+            request: tonic::Request<super::PurgeRequest>,
         ) -> std::result::Result<tonic::Response<super::Store>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
@@ -3076,6 +3113,49 @@ pub mod stores_server {
                     };
                     Box::pin(fut)
                 }
+                "/conclave.v1.Stores/Purge" => {
+                    #[allow(non_camel_case_types)]
+                    struct PurgeSvc<T: Stores>(pub Arc<T>);
+                    impl<T: Stores> tonic::server::UnaryService<super::PurgeRequest>
+                    for PurgeSvc<T> {
+                        type Response = super::Store;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PurgeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Stores>::purge(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PurgeSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/conclave.v1.Stores/SetDomain" => {
                     #[allow(non_camel_case_types)]
                     struct SetDomainSvc<T: Stores>(pub Arc<T>);
@@ -3220,8 +3300,8 @@ pub struct ListTransactionsResponse {
     /// The parts, the oldest first.
     #[prost(message, repeated, tag = "1")]
     pub parts: ::prost::alloc::vec::Vec<PreparedPart>,
-    /// The names of the members that did not answer. `parts` lacks the parts of the stores that these
-    /// members lead.
+    /// The names of the members that did not answer. `parts` can lack parts of the stores that have a
+    /// replica on these members.
     #[prost(string, repeated, tag = "2")]
     pub silent_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3237,7 +3317,7 @@ pub struct PreparedPart {
     /// The name of the store that decides the outcome.
     #[prost(string, tag = "3")]
     pub decided_by: ::prost::alloc::string::String,
-    /// How long the store's leader has known the part, in milliseconds. If that member restarts, it
+    /// How long the reporting member has known the part, in milliseconds. If that member restarts, it
     /// counts from 0 again.
     #[prost(uint64, tag = "4")]
     pub prepared_ms: u64,
@@ -3247,6 +3327,10 @@ pub struct PreparedPart {
     /// The first locked key. Empty if the caller lacks the role `root`.
     #[prost(bytes = "bytes", tag = "6")]
     pub first_key: ::prost::bytes::Bytes,
+    /// Usually, the store's leader reports the part. True if the report comes from a replica that
+    /// knows no working leader. Such a replica can lag, so the part may have ended already.
+    #[prost(bool, tag = "7")]
+    pub without_leader: bool,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]

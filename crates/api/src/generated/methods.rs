@@ -56,6 +56,7 @@
     "/conclave.v1.Stores/Set",
     "/conclave.v1.Stores/Delete",
     "/conclave.v1.Stores/Undelete",
+    "/conclave.v1.Stores/Purge",
     "/conclave.v1.Stores/SetDomain",
     "/conclave.v1.Transactions/Txn",
     "/conclave.v1.Transactions/List",

@@ -90,7 +90,7 @@ pub(crate) trait Route: Send + Sync {
     /// See [`apply`](Self::apply).
     fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
-    /// Asks `member` for the prepared transaction parts in all stores that this member leads.
+    /// Asks `member` for its [prepared parts](Across::prepared_parts).
     ///
     /// # Errors
     /// Fails if the member does not answer.
@@ -160,8 +160,7 @@ impl Across {
         }
     }
 
-    /// Asks `member` for the prepared transaction parts in all stores that this member leads. See
-    /// [`Route::parts_at`].
+    /// Asks `member` for its [prepared parts](Self::prepared_parts).
     pub(crate) async fn parts_at(&self, member: u64) -> Result<ListTransactionsResponse, Status> {
         self.anchors.route.parts_at(member).await
     }

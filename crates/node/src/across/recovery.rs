@@ -91,6 +91,8 @@ pub(crate) struct PreparedPart {
     pub(crate) age: Duration,
     pub(crate) locks: usize,
     pub(crate) first_key: Bytes,
+    /// True if this node does not lead the store, and knows no other leader.
+    pub(crate) without_leader: bool,
 }
 
 /// Overdue transactions of one store that one task handles together. Batches are independent, so a
@@ -151,12 +153,16 @@ impl Across {
         }
     }
 
-    /// The prepared parts of transactions in all stores that this node leads.
+    /// The prepared parts of transactions in all stores that this node leads, and in all stores
+    /// for which this node knows no leader.
     pub(crate) fn prepared_parts(&self, replicas: &dyn Replicas) -> Vec<PreparedPart> {
         let (now, ages) = (Instant::now(), self.recovery.parts.lock());
         let mut all = Vec::new();
-        for replica in replicas.in_transactions().iter().filter(|replica| replica.leads()) {
-            let store = replica.store_id();
+        for replica in replicas.in_transactions() {
+            let (store, leads) = (replica.store_id(), replica.leads());
+            if !leads && replica.has_leader() {
+                continue;
+            }
             all.extend(replica.reader().prepared().into_iter().map(|part| PreparedPart {
                 txn: part.txn,
                 store,
@@ -164,6 +170,7 @@ impl Across {
                 age: ages.of(&(store, part.txn), now),
                 locks: part.locks,
                 first_key: part.first_key,
+                without_leader: !leads,
             }));
         }
         all

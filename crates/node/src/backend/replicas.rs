@@ -69,4 +69,7 @@ pub trait Replica: Send + Sync {
 
     /// Whether this node leads the store.
     fn leads(&self) -> bool;
+
+    /// Whether this node [leads](Self::leads) the store, or knows that another node is the leader.
+    fn has_leader(&self) -> bool;
 }

@@ -159,6 +159,17 @@ pub trait Stores: Send + Sync + fmt::Debug {
         new_name: Option<&str>,
     ) -> BoxFuture<'_, Result<Store, StoreError>>;
 
+    /// Removes the data of a deleted store now, instead of after the retention time. Returns the
+    /// store's last entry in the catalog. The store must confirm that it has no unfinished
+    /// transactions across stores. With `force`, a store that has lost its quorum forever is
+    /// removed without this confirmation. The default implementation finds no store.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    fn purge(&self, name_or_id: &str, _force: bool) -> BoxFuture<'_, Result<Store, StoreError>> {
+        unknown(name_or_id)
+    }
+
     /// Sets the [`domain`](Self::domain). An empty text removes it.
     ///
     /// # Errors
@@ -287,6 +298,34 @@ pub enum StoreError {
     /// The catalog has no store with this name or id.
     #[error("etcdserver: there is no store {0:?}")]
     NotFound(String),
+    /// The request needs a deleted store, but the store with this name or id is not deleted.
+    #[error("etcdserver: the store {0:?} is not deleted")]
+    NotDeleted(String),
+    /// Several deleted stores have this name or id.
+    #[error(
+        "etcdserver: {0:?} is the name or id of several deleted stores: use another name or id \
+         from `conclave store list`"
+    )]
+    Ambiguous(String),
+    /// The data of a deleted store must stay, because a transaction across stores needs it.
+    #[error(
+        "etcdserver: the store {0:?} has unfinished transactions across stores: start all members, \
+         and try again"
+    )]
+    InTransactions(String),
+    /// The data of a deleted store must stay, because the store does not say whether a transaction
+    /// across stores needs it.
+    #[error(
+        "etcdserver: the store {0:?} does not answer: start the members with its replicas, or \
+         remove these members if they are lost"
+    )]
+    Silent(String),
+    /// A deleted store can never answer again, and the request does not force its removal.
+    #[error(
+        "etcdserver: the store {0:?} has lost its quorum, so other stores may abort their parts of \
+         committed transactions: save the output of `conclave txn list`, and then use --force"
+    )]
+    QuorumLost(String),
     /// The store exists, but this member does not serve it. Another member may serve the store.
     #[error("etcdserver: this member does not serve the store {0:?} now")]
     NotServed(String),
@@ -308,6 +347,18 @@ pub enum StoreError {
          run `conclave node resume-moves`"
     )]
     MovesStopped,
+    /// The catalog has recorded a change, but the store has not followed it in time. The store
+    /// follows the change as soon as it has a leader. Do not repeat the request.
+    #[error(
+        "etcdserver: the catalog has recorded that the store {store:?} is {change}, but the \
+         store's replicas have not confirmed this yet: check that their members are running"
+    )]
+    Unconfirmed {
+        /// The name of the store.
+        store: String,
+        /// `created`, `deleted` or `restored`.
+        change: &'static str,
+    },
     /// The snapshot for a new store cannot be used.
     #[error("etcdserver: cannot create the store: {0}")]
     Snapshot(String),
@@ -351,10 +402,17 @@ impl From<StoreError> for Status {
             | StoreError::Refused(
                 Refusal::Name(_) | Refusal::ClientNames | Refusal::ReplicaCount | Refusal::Invalid,
             ) => Self::invalid_argument(text),
+            // In this API, `AlreadyExists` means that a request was applied.
+            StoreError::Unconfirmed { .. } => Self::already_exists(text),
             StoreError::Refused(Refusal::TooMany(_)) => Self::resource_exhausted(text),
             // The code for `Refusal::Exists` follows etcd. If a member, user or lease already
             // exists, etcd returns `FailedPrecondition`.
             StoreError::Default
+            | StoreError::NotDeleted(_)
+            | StoreError::Ambiguous(_)
+            | StoreError::InTransactions(_)
+            | StoreError::Silent(_)
+            | StoreError::QuorumLost(_)
             | StoreError::Leaving
             | StoreError::NoStores
             | StoreError::MovesStopped

@@ -44,6 +44,7 @@ const COMMANDS: &[Command] = &[
     store::SET,
     store::DELETE,
     store::UNDELETE,
+    store::PURGE,
     store::DOMAIN,
     store::RESTORE,
     node::LIST,

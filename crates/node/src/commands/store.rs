@@ -115,6 +115,16 @@ pub(super) const UNDELETE: Command = Command {
     run: undelete,
 };
 
+pub(super) const PURGE: Command = Command {
+    name: "store purge",
+    operands: &["NAME"],
+    summary: "Remove the data of a deleted store now. NAME can be its id. First revoke the \
+              certificates of the store's clients.",
+    connects: true,
+    flags: &[Flag::switch("force", "Also remove a store that has lost its quorum forever.")],
+    run: purge,
+};
+
 pub(super) const DOMAIN: Command = Command {
     name: "store domain",
     operands: &["DOMAIN"],
@@ -309,6 +319,11 @@ fn undelete(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let new_name = arguments.text("new-name").unwrap_or_default().to_owned();
     let request = pb::UndeleteRequest { name: name(arguments), new_name };
     change(arguments, request, |mut stores, request| async move { stores.undelete(request).await })
+}
+
+fn purge(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let request = pb::PurgeRequest { name: name(arguments), force: arguments.is_on("force") };
+    change(arguments, request, |mut stores, request| async move { stores.purge(request).await })
 }
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {

@@ -34,6 +34,8 @@ struct Part {
     locks: u64,
     /// The first key that the part has locked. Bytes that are not UTF-8 are replaced.
     first_key: String,
+    /// Whether the part's own store has no leader.
+    without_leader: bool,
 }
 
 #[derive(Serialize)]
@@ -52,6 +54,7 @@ impl From<pb::PreparedPart> for Part {
             prepared_ms: part.prepared_ms,
             locks: part.locks,
             first_key: String::from_utf8_lossy(&part.first_key).into_owned(),
+            without_leader: part.without_leader,
         }
     }
 }
@@ -62,7 +65,12 @@ impl Part {
             self.store.clone(),
             self.transaction.clone(),
             format!("{:.1} s", self.prepared_ms as f64 / 1e3),
-            format!("the decision of {}", self.decided_by),
+            match self.without_leader {
+                true => {
+                    format!("a leader of {}, and the decision of {}", self.store, self.decided_by)
+                }
+                false => format!("the decision of {}", self.decided_by),
+            },
             self.locks.to_string(),
             // Escape the key, because the terminal could interpret its control characters.
             self.first_key.escape_debug().to_string(),
@@ -110,7 +118,10 @@ mod tests {
             prepared_ms: 31_460,
             locks: 2,
             first_key: b"k\x1b"[..].into(),
+            without_leader: false,
         };
+        let leaderless = Part::from(pb::PreparedPart { without_leader: true, ..part.clone() });
+        assert_eq!(leaderless.row()[3], "a leader of a, and the decision of b");
         let list = List { parts: vec![part.into()], silent_members: vec!["n2".to_owned()] };
         assert_eq!(
             list.text(),

@@ -112,7 +112,7 @@ impl Console {
         let (serving, backend) = (&self.default, &self.default.backend);
         let (raft, storage, stats) = (backend.raft(), backend.storage(), backend.reader().stats());
         let stores = self.stores.metrics().await;
-        let parts = self.transactions.own_parts().parts;
+        let parts = self.transactions.led_parts();
         let [sync_p50_us, sync_p99_us] = self.series.syncs_us();
         let others = self.peers.in_use();
         let watches: usize =

@@ -29,7 +29,7 @@ pub(super) fn text(
     leases(&mut out, &backend);
     backups(&mut out, &newer);
     stores::expose(&mut out, others);
-    transactions::expose(&mut out, across.metrics(), &across.own_parts().parts);
+    transactions::expose(&mut out, across.metrics(), &across.led_parts());
     watches(&mut out, serving);
     network(&mut out, serving, &backend, &newer);
     calls.expose(&mut out);

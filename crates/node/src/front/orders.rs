@@ -323,7 +323,7 @@ impl UnaryService<Order> for Applying {
     }
 }
 
-/// Lists the prepared parts of transactions in the stores that this member leads.
+/// Answers another member that lists the prepared parts of transactions.
 struct Listing(Arc<TransactionsService>);
 
 impl UnaryService<ListTransactionsRequest> for Listing {

@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-const ROUTES: [(&str, &str); 74] = [
+const ROUTES: [(&str, &str); 75] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -60,6 +60,7 @@ const ROUTES: [(&str, &str); 74] = [
     ("stores/set", "/conclave.v1.Stores/Set"),
     ("stores/delete", "/conclave.v1.Stores/Delete"),
     ("stores/undelete", "/conclave.v1.Stores/Undelete"),
+    ("stores/purge", "/conclave.v1.Stores/Purge"),
     ("stores/domain", "/conclave.v1.Stores/SetDomain"),
     ("nodes/list", "/conclave.v1.Nodes/List"),
     ("nodes/set", "/conclave.v1.Nodes/Set"),

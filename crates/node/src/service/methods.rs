@@ -100,7 +100,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub(crate) static METHODS: [Method; 76] = [
+pub(crate) static METHODS: [Method; 77] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -159,6 +159,7 @@ pub(crate) static METHODS: [Method; 76] = [
     method("/conclave.v1.Stores/Set", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/Delete", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/Undelete", Stores, Admin, UNARY),
+    method("/conclave.v1.Stores/Purge", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/SetDomain", Stores, Admin, UNARY),
     method("/conclave.v1.Nodes/List", Nodes, Overview, UNARY),
     method("/conclave.v1.Nodes/Set", Nodes, Admin, UNARY),

@@ -296,6 +296,23 @@ impl stores_server::Stores for StoresService {
         Ok(Response::new(self.shown(store)))
     }
 
+    async fn purge(
+        &self,
+        request: Request<pb::PurgeRequest>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let pb::PurgeRequest { name, force } = request.into_inner();
+        check_other(&name)?;
+        let store =
+            self.change(move |stores| async move { stores.purge(&name, force).await }).await?;
+        let state = "purged".to_owned();
+        Ok(Response::new(pb::Store {
+            state,
+            purge_at: 0,
+            replicas: Vec::new(),
+            ..self.shown(store)
+        }))
+    }
+
     async fn set_domain(
         &self,
         request: Request<pb::SetDomainRequest>,

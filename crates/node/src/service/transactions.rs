@@ -2,6 +2,7 @@
 //! that are prepared and still wait for their outcome.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -86,7 +87,14 @@ impl TransactionsService {
         &self.across.metrics
     }
 
-    /// Returns the prepared transaction parts of all stores that this member leads.
+    /// Returns the prepared transaction parts of all stores that this member leads. So in the whole
+    /// cluster, only one member counts each part.
+    pub(crate) fn led_parts(&self) -> Vec<pb::PreparedPart> {
+        self.own_parts().parts.into_iter().filter(|part| !part.without_leader).collect()
+    }
+
+    /// Returns the prepared transaction parts of all stores that this member leads, and of all
+    /// stores for which this member knows no leader.
     pub(crate) fn own_parts(&self) -> pb::ListTransactionsResponse {
         let Some(replicas) = self.stores.replicas() else {
             return pb::ListTransactionsResponse::default();
@@ -99,6 +107,7 @@ impl TransactionsService {
             prepared_ms: u64::try_from(part.age.as_millis()).unwrap_or(u64::MAX),
             locks: part.locks as u64,
             first_key: part.first_key,
+            without_leader: part.without_leader,
         });
         pb::ListTransactionsResponse { parts: parts.collect(), silent_members: Vec::new() }
     }
@@ -157,6 +166,14 @@ impl TransactionsService {
     async fn find(&self, name: &str) -> Result<u64, Status> {
         if name == DEFAULT_NAME { Ok(DEFAULT.0) } else { Ok(self.stores.find(name).await?) }
     }
+}
+
+/// Several members can report the same part. Keeps the leader's report if there is one, and
+/// otherwise the report with the highest age.
+fn keep_one_report(parts: &mut Vec<pb::PreparedPart>) {
+    parts.sort_by_key(|part| (part.without_leader, Reverse(part.prepared_ms)));
+    let mut seen = HashSet::new();
+    parts.retain(|part| seen.insert((part.store.clone(), part.transaction.clone())));
 }
 
 fn token_of(token: &str) -> Result<Credentials, Status> {
@@ -242,6 +259,7 @@ impl transactions_server::Transactions for TransactionsService {
         if self.serving.permit(&Credentials::of(&request), Access::Root).is_err() {
             all.parts.iter_mut().for_each(|part| part.first_key.clear());
         }
+        keep_one_report(&mut all.parts);
         all.parts.sort_by_key(|part| Reverse(part.prepared_ms));
         Ok(Response::new(all))
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
 use conclave_commit::twopc::TxnId;
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, StoreObserver};
 use parking_lot::Mutex;
 use tokio::{
@@ -78,6 +78,8 @@ struct NodeReplica {
     group: Group,
     backend: Option<Arc<Replicated>>,
     request_timeout: Duration,
+    /// The id of this node.
+    node: NodeId,
 }
 
 impl Replica for NodeReplica {
@@ -110,6 +112,11 @@ impl Replica for NodeReplica {
 
     fn leads(&self) -> bool {
         self.group.role().serving
+    }
+
+    fn has_leader(&self) -> bool {
+        let role = self.group.role();
+        role.serving || role.leader.is_some_and(|leader| leader != self.node)
     }
 }
 
@@ -145,15 +152,15 @@ impl NodeStores {
     }
 
     fn running_replica(&self, id: GroupId) -> Option<NodeReplica> {
-        let request_timeout = self.node.config.request_timeout();
+        let (request_timeout, node) = (self.node.config.request_timeout(), NodeId(self.place.node));
         if id == DEFAULT {
             let backend = Arc::clone(&self.default);
             let group = backend.store.group.clone();
-            return Some(NodeReplica { group, backend: Some(backend), request_timeout });
+            return Some(NodeReplica { group, backend: Some(backend), request_timeout, node });
         }
         let hosted = self.hosted.read().get(&id).filter(|hosted| hosted.runs()).cloned()?;
         let (group, backend) = (hosted.group.clone(), hosted.backend());
-        Some(NodeReplica { group, backend, request_timeout })
+        Some(NodeReplica { group, backend, request_timeout, node })
     }
 }
 

@@ -6,7 +6,8 @@
 //! - The planned time of the removal has come.
 //! - The catalog's current leader has known about the deletion for the whole retention time.
 //!
-//! So a wrong clock or a new leader can delay the removal, but never make it earlier.
+//! So a wrong clock or a new leader can delay the removal, but never make it earlier. Only an
+//! operator can remove the data earlier, with [`Stores::purge`](crate::backend::Stores::purge).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

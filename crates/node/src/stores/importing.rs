@@ -75,7 +75,7 @@ impl NodeStores {
         self.importing.lock().remove(&group);
         self.changes.add(&[group]);
         let restored = match imported {
-            Ok(()) => self.undelete_store(&store, &store.name).await,
+            Ok(()) => self.activate(&store, &store.name, "created").await,
             Err(error) => Err(error),
         };
         if restored.is_err() {
@@ -109,7 +109,7 @@ impl NodeStores {
     }
 
     /// Removes the new store from the catalog after its import has failed. This node then destroys
-    /// the replica.
+    /// the replica. Has no effect if the store is already active.
     async fn discard(&self, group: GroupId) {
         for _ in 0..REMOVALS_MAX {
             let Some(store) = self.catalog().await.reader.store(group) else { return };

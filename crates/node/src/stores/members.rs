@@ -18,7 +18,8 @@ use conclave_consensus::{Membership, NodeId, ReplicaId};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    NodeStores, catalog::CatalogGroup, deletions::Deletions, moving::Moves, requests::purge_time,
+    NodeStores, catalog::CatalogGroup, deletions::Deletions, moving::Moves, purging::Transactions,
+    requests::purge_time,
 };
 use crate::{
     backend::{BoxFuture, Change, StoreError},
@@ -28,8 +29,6 @@ use crate::{
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
-/// Maximum time to wait for a deleted store to say whether it still takes part in a transaction.
-const SETTLED_MAX: Duration = Duration::from_secs(3);
 /// Maximum time for the removal of a member. Within this time, the operator can retry a failed
 /// removal. After this time, `end_departures` cancels or completes the removal.
 pub(super) const DEPARTURE_MAX: Duration = Duration::from_secs(5 * 60);
@@ -69,17 +68,11 @@ fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
 }
 
 /// Whether every replica of a store was in a data directory that is now lost. This happens after
-/// `--force-new-cluster`, or after the removal of the members that had a deleted store.
+/// `--force-new-cluster`, or after the removal of stopped members. A replica that is still arriving
+/// counts too, because `--force-new-cluster` can continue with it.
 pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
     let is_gone = |replica: &Replica| nodes.iter().all(|node| node.place() != replica.place());
     store.replicas.iter().chain(&store.leaving).all(is_gone)
-}
-
-/// Whether a store has lost so many replicas that it can never elect a leader again.
-fn can_never_answer(store: &Store, nodes: &[Node]) -> bool {
-    let is_gone = |replica: &&Replica| nodes.iter().all(|node| node.place() != replica.place());
-    let (all, gone) = (store.voting().count(), store.voting().filter(is_gone).count());
-    2 * gone >= all
 }
 
 impl NodeStores {
@@ -177,55 +170,32 @@ impl NodeStores {
         let stores = catalog.reader.stores();
         deletions.update(&stores, Instant::now());
         for store in stores {
-            let (group, version) = (store.group, store.version);
             if deletions.are_over(&store, utc::now(), Instant::now()) {
-                if !self.is_settled(&store, &nodes).await {
-                    deletions.postpone(&store, Instant::now());
-                    continue;
+                match self.transactions_of(&store).await {
+                    Transactions::Unfinished => deletions.postpone(&store, Instant::now()),
+                    Transactions::Unknown => {
+                        tracing::warn!(
+                            store = store.name,
+                            "the data of a deleted store stays, because the store does not answer: \
+                             start the members with its replicas"
+                        );
+                        deletions.postpone(&store, Instant::now());
+                    }
+                    // Also remove a lost store. Otherwise, its transactions would keep keys locked
+                    // forever.
+                    done @ (Transactions::Finished | Transactions::Lost) => {
+                        self.remove_data(&store, done).await?;
+                    }
                 }
-                tracing::info!(store = store.name, "the data of a deleted store is removed");
-                self.change(Command::Purge { group, version }).await?;
             } else if store.state() == State::Active && is_lost(&store, &nodes) {
                 tracing::error!(
                     store = store.name,
                     "all replicas of a store are lost: create the store again from a back-up"
                 );
-                self.change(Command::Delete { group, purge_at: purge_time() }).await?;
+                self.change(Command::Delete { group: store.group, purge_at: purge_time() }).await?;
             }
         }
         Ok(())
-    }
-
-    /// Whether all transactions of a deleted store are finished. A transaction is unfinished while
-    /// this store waits for the decision to commit or abort. It is also unfinished while another
-    /// store needs the decision from this store's log. Only the store itself knows whether it has
-    /// such a transaction. If the store does not answer, the result is false, and the store's data
-    /// is kept. But a store that can never answer again counts as settled, because its transactions
-    /// would otherwise keep keys locked forever.
-    pub(super) async fn is_settled(&self, store: &Store, nodes: &[Node]) -> bool {
-        // A store that still waits for its snapshot has never taken part in a transaction.
-        if store.awaits_snapshot {
-            return true;
-        }
-        if can_never_answer(store, nodes) {
-            tracing::warn!(
-                store = store.name,
-                "a deleted store has lost its quorum: other stores abort the transactions that \
-                 still wait for its decision, so check their data"
-            );
-            return true;
-        }
-        match timeout(SETTLED_MAX, self.seal(store)).await {
-            Ok(Ok(in_transactions)) => !in_transactions,
-            Ok(Err(_)) | Err(_) => {
-                tracing::warn!(
-                    store = store.name,
-                    "the data of a deleted store stays, because the store does not answer: start \
-                     the members with its replicas"
-                );
-                false
-            }
-        }
     }
 }
 

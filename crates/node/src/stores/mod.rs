@@ -32,6 +32,7 @@ mod leading;
 mod members;
 mod moving;
 mod nodes;
+mod purging;
 mod readiness;
 mod recovery;
 mod replicas;

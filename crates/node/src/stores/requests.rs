@@ -34,6 +34,11 @@ pub(super) fn purge_time() -> u64 {
     (utc::now() + RETENTION).as_secs()
 }
 
+/// The error for a change that the catalog has recorded, but that the store has not confirmed.
+fn unconfirmed(store: &Store, change: &'static str) -> StoreError {
+    StoreError::Unconfirmed { store: store.name.clone(), change }
+}
+
 impl NodeStores {
     /// The backend of a store, or `None` if this node does not serve the store now.
     fn backend(&self, group: GroupId) -> Option<Arc<Replicated>> {
@@ -113,7 +118,7 @@ impl NodeStores {
             }
             sleep(PAUSE).await;
         };
-        self.wait_until_served(&store).await?;
+        self.wait_until_served(&store).await.map_err(|_| unconfirmed(&store, "created"))?;
         Ok(store)
     }
 
@@ -185,8 +190,33 @@ impl NodeStores {
         let group = self.entry(name).await?.group;
         let delete = Command::Delete { group, purge_at: purge_time() };
         let store = self.change_entry(name, delete).await?;
-        self.seal(&store).await?;
+        self.seal(&store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
         Ok(store)
+    }
+
+    /// Returns the entry of the only deleted store with this name or id. A name can be a number.
+    /// `id_wins` selects the store with this id, even if other stores have this name.
+    pub(super) async fn deleted_entry(
+        &self,
+        name_or_id: &str,
+        id_wins: bool,
+    ) -> Result<Arc<Store>, StoreError> {
+        let catalog = self.current_catalog().await?;
+        let mut stores = catalog.map(|catalog| catalog.reader.stores()).unwrap_or_default();
+        let id = name_or_id.parse();
+        stores.retain(|store| store.name == name_or_id || Ok(store.group) == id);
+        let mut deleted =
+            stores.iter().filter(|store| store.state() == State::Deleted && !store.awaits_snapshot);
+        if let Some(store) = deleted.clone().find(|store| id_wins && Ok(store.group) == id) {
+            return Ok(Arc::clone(store));
+        }
+        let error = match (deleted.next(), deleted.next()) {
+            (Some(store), None) => return Ok(Arc::clone(store)),
+            (Some(_), Some(_)) => StoreError::Ambiguous,
+            (None, _) if stores.is_empty() => StoreError::NotFound,
+            (None, _) => StoreError::NotDeleted,
+        };
+        Err(error(name_or_id.to_owned()))
     }
 
     async fn restore_store(
@@ -194,32 +224,22 @@ impl NodeStores {
         name_or_id: &str,
         new_name: Option<&str>,
     ) -> Result<Store, StoreError> {
-        let not_found = || StoreError::NotFound(name_or_id.to_owned());
-        let catalog = self.current_catalog().await?.ok_or_else(not_found)?;
-        let mut deleted = catalog.reader.stores();
-        deleted.retain(|store| store.state() == State::Deleted && !store.awaits_snapshot);
-        let id = name_or_id.parse();
-        let store = match deleted.iter().find(|store| Ok(store.group) == id) {
-            Some(store) => store,
-            None => {
-                let mut named = deleted.iter().filter(|store| store.name == name_or_id);
-                // If several deleted stores have this name, the client must give an id instead.
-                named.next().filter(|_| named.next().is_none()).ok_or_else(not_found)?
-            }
-        };
-        self.undelete_store(store, new_name.unwrap_or(&store.name)).await
+        let store = self.deleted_entry(name_or_id, true).await?;
+        self.activate(&store, new_name.unwrap_or(&store.name), "restored").await
     }
 
-    /// Restores a deleted store, and waits until this node serves it.
-    pub(super) async fn undelete_store(
+    /// Makes a deleted or an imported store active, and waits until this node serves it. `change`
+    /// is the word for this change in [`StoreError::Unconfirmed`].
+    pub(super) async fn activate(
         &self,
         store: &Store,
         name: &str,
+        change: &'static str,
     ) -> Result<Store, StoreError> {
         let command = Command::Undelete { group: store.group, name: name.to_owned() };
         let store = self.change_entry(&store.name, command).await?;
-        self.seal(&store).await?;
-        self.wait_until_served(&store).await?;
+        self.seal(&store).await.map_err(|_| unconfirmed(&store, change))?;
+        self.wait_until_served(&store).await.map_err(|_| unconfirmed(&store, change))?;
         Ok(store)
     }
 
@@ -360,6 +380,11 @@ impl Stores for NodeStores {
     ) -> BoxFuture<'_, Result<Store, StoreError>> {
         let (name_or_id, new_name) = (name_or_id.to_owned(), new_name.map(str::to_owned));
         Box::pin(async move { self.restore_store(&name_or_id, new_name.as_deref()).await })
+    }
+
+    fn purge(&self, name_or_id: &str, force: bool) -> BoxFuture<'_, Result<Store, StoreError>> {
+        let name_or_id = name_or_id.to_owned();
+        Box::pin(async move { self.purge_store(&name_or_id, force).await })
     }
 
     fn set_domain(&self, domain: &str) -> BoxFuture<'_, Result<(), StoreError>> {

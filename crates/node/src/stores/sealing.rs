@@ -13,6 +13,7 @@ use conclave_catalog::{State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{command, stores::Seal};
 use conclave_replica::Responder;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -20,8 +21,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{NodeStores, PAUSE, across::is_in_transactions, catalog::propose};
 use crate::{comparison, questions::StoreAnswerer};
 
-/// Maximum time to wait for one member to write a seal. After this time, the node asks the next
-/// member.
+/// Maximum time for which a member tries to write a seal in one attempt.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 /// A request from one member to another. On the wire, one protobuf message carries all kinds of
@@ -96,15 +96,17 @@ impl NodeStores {
         Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
     }
 
-    /// Asks another member to write the `Seal` entry. Tries each member that has a replica of the
-    /// store, until one succeeds.
+    /// Asks all other members with a replica of the store to write the `Seal` entry, and returns
+    /// the first success. So a member that is down causes no delay.
     async fn ask_for_seal(&self, store: &Store, question: Question) -> Answer {
-        // Include the replicas that are leaving the store. If all other replicas are new, only the
-        // leaving ones can write the seal.
-        let others = store.voting().map(|replica| replica.node);
-        for node in others.filter(|node| *node != self.place.node) {
-            let question = Envelope { seal: Some(question) }.encode_to_vec().into();
-            let answer = timeout(2 * ATTEMPT_MAX, self.handle.ask(NodeId(node), question)).await;
+        // During a move, the catalog may not know yet which replicas have the data. So ask both the
+        // arriving and the leaving replicas.
+        let others = store.replicas.iter().chain(&store.leaving).map(|replica| replica.node);
+        let question = Bytes::from(Envelope { seal: Some(question) }.encode_to_vec());
+        let ask = |node| timeout(2 * ATTEMPT_MAX, self.handle.ask(NodeId(node), question.clone()));
+        let mut answers: FuturesUnordered<_> =
+            others.filter(|node| *node != self.place.node).map(ask).collect();
+        while let Some(answer) = answers.next().await {
             let answer = answer.ok().flatten().and_then(|answer| Answer::decode(answer).ok());
             if let Some(answer) = answer.filter(|answer| answer.is_written) {
                 return answer;

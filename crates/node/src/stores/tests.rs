@@ -112,6 +112,12 @@ impl Cluster {
         self.nodes[at].as_ref().unwrap().stores()
     }
 
+    /// Waits until the catalog has a leader. Call this after a member has stopped.
+    async fn wait_for_catalog(&self, at: usize) {
+        let answers = async { while self.stores(at).list().await.is_err() {} };
+        within("the catalog has a leader", answers).await;
+    }
+
     async fn create(&self, at: usize, name: &str) {
         let request = NewStore { name: name.to_owned(), ..NewStore::default() };
         let created = within(name, self.stores(at).create(request)).await;

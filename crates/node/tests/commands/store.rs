@@ -104,6 +104,31 @@ async fn mistakes_with_stores_are_named() {
         let outcome = run(line).await;
         assert_eq!((outcome.code, outcome.errors.contains(hint)), (code, true), "{outcome:?}");
     }
+    // The stores get the ids 16, 17 and 18.
+    for (line, code, shown) in [
+        ("store create t1", 0, "active"),
+        ("store purge t1", 1, "the store \"t1\" is not deleted"),
+        ("store undelete 16", 1, "the store \"16\" is not deleted"),
+        ("store delete t1", 0, "deleted"),
+        ("store create t1", 0, "active"),
+        ("store delete t1", 0, "deleted"),
+        ("store create 16", 0, "active"),
+        ("store delete 16", 0, "deleted"),
+        ("store undelete t1", 1, "several deleted stores"),
+        ("store purge t1", 1, "several deleted stores"),
+        ("store purge 16", 1, "several deleted stores"),
+        ("store undelete 16", 0, "\nt1    16  active "),
+        ("store delete t1", 0, "deleted"),
+        ("store purge 17 --force", 0, "\nt1    17  purged "),
+        ("store purge t1", 0, "\nt1    16  purged "),
+        ("store purge 16", 0, "\n16    18  purged "),
+        ("store undelete t1", 1, "there is no store \"t1\""),
+        ("store purge default", 1, "cannot be created, changed or deleted"),
+    ] {
+        let outcome = run(line).await;
+        let text = if code == 0 { &outcome.output } else { &outcome.errors };
+        assert_eq!((outcome.code, text.contains(shown)), (code, true), "{line}: {outcome:?}");
+    }
     let set = run("store domain stores.example").await;
     assert_eq!(set.output, "Clients can choose a store by the host NAME.stores.example\n");
     let list = shown(&run("store list --json").await);

@@ -12,7 +12,7 @@ use conclave_api::{
         compare, lease_client::LeaseClient, request_op::Request,
     },
 };
-use conclave_catalog::{DEFAULT, Engine, State};
+use conclave_catalog::{DEFAULT, Engine};
 use conclave_client::Client;
 use conclave_commit::twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict, Vote};
 use conclave_kv::across;
@@ -101,6 +101,19 @@ impl Cluster {
             }
         };
         within("all transactions end", settled).await;
+    }
+
+    /// Purges a deleted store. Tries again while the catalog has no leader.
+    async fn try_purge(&self, at: usize, name: &str, force: bool) -> Result<(), StoreError> {
+        let answered = async {
+            loop {
+                match self.stores(at).purge(name, force).await {
+                    Err(StoreError::Etcd(_)) => sleep(PAUSE).await,
+                    outcome => return outcome.map(drop),
+                }
+            }
+        };
+        within("the catalog answers", answered).await
     }
 
     async fn value(&self, at: usize, store: &str, key: &str) -> Option<String> {
@@ -353,18 +366,13 @@ async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisio
     Lost::commit(&cluster, at, &[]).await;
     within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
     let other = (at + 1) % 3;
-    // `list` waits until this member's catalog shows the store as deleted.
-    cluster.stores(other).list().await.unwrap();
-    let is_settled = async |cluster: &Cluster| {
-        let catalog = cluster.stores(other).catalog().await;
-        let b = catalog.reader.stores().into_iter().find(|store| store.name == "b").unwrap();
-        cluster.stores(other).is_settled(&b, &catalog.reader.nodes()).await
-    };
     cluster.stop(at).await;
-    assert!(!is_settled(&cluster).await, "`b` does not answer");
+    let refused = cluster.try_purge(other, "b", true).await;
+    assert_eq!(refused, Err(StoreError::Silent("b".to_owned())));
     cluster.start_all().await;
-    let settled = async { while !is_settled(&cluster).await {} };
-    within("`b` is settled", settled).await;
+    let purged = async { while cluster.try_purge(other, "b", false).await.is_err() {} };
+    within("`b` is purged", purged).await;
+    assert_eq!(cluster.value(other, "a", "k").await.as_deref(), Some("committed"));
 }
 
 /// A cluster in which the store `a` has a prepared part. The only replica of the anchor `b` is on a
@@ -375,55 +383,117 @@ struct Stuck {
     at: usize,
     /// The id of the stopped member.
     stopped: u64,
-    anchor: GroupId,
 }
 
 impl Stuck {
-    async fn start() -> Self {
-        let mut cluster = Cluster::start_with(3, |config| config.bcrypt_cost = 4).await;
-        cluster.create_on("a", Engine::Raft, 0).await;
+    /// Starts a cluster of `size` members. Each member has a replica of `a`.
+    async fn start(size: usize) -> Self {
+        let mut cluster = Cluster::start_with(size, |config| config.bcrypt_cost = 4).await;
+        cluster.create_on("a", Engine::Raft, size as u32).await;
         cluster.create_on("b", Engine::Paxos, 1).await;
         let b = cluster.stores(0).catalog().await.reader.named("b").unwrap();
-        let (anchor, stopped) = (GroupId(b.group), b.replicas[0].node);
-        let down = (0..3).find(|at| cluster.stores(*at).place.node == stopped).unwrap();
-        let (at, parts) = ((down + 1) % 3, BOTH.map(|store| write(store, "first", "1")));
+        let stopped = b.replicas[0].node;
+        let down = (0..size).find(|at| cluster.stores(*at).place.node == stopped).unwrap();
+        let (at, parts) = ((down + 1) % size, BOTH.map(|store| write(store, "first", "1")));
         within("the first transaction", run(cluster.transactions(at), parts)).await.unwrap();
         let txn = Lost::begin(&cluster.replica(down, "b").await).await;
         cluster.stop(down).await;
         Lost::vote(&cluster.replica(at, "a").await, txn).await;
-        Self { cluster, at, stopped, anchor }
+        Self { cluster, at, stopped }
     }
 }
 
-/// Follows the steps of the manual. The operator must delete the anchor: if the removal of the
-/// member has begun to move the anchor, the cluster does not delete the anchor by itself.
+/// Follows the steps of the manual.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
-    let Stuck { cluster, at, stopped, anchor } = Stuck::start().await;
+    let Stuck { cluster, at, stopped } = Stuck::start(3).await;
     cluster.remove_stopped(stopped).await;
-    // The call times out because no replica can write the seal, or the store is already deleted.
-    within("the deletion", cluster.stores(at).delete("b")).await.unwrap_err();
-    let catalog = cluster.stores(at).catalog().await;
-    let deleted = async {
-        loop {
-            match catalog.reader.store(anchor).unwrap() {
-                store if store.state() == State::Deleted => return store,
-                _ => sleep(PAUSE).await,
-            }
-        }
-    };
-    let deleted = within("the cluster deletes the lost store", deleted).await;
-    assert!(cluster.stores(at).is_settled(&deleted, &catalog.reader.nodes()).await);
+    cluster.wait_for_catalog(at).await;
+    // The cluster deletes the anchor by itself, unless the removal has begun to move the anchor.
+    let deleted = within("the deletion", cluster.stores(at).delete("b")).await;
+    assert!(
+        matches!(deleted, Err(StoreError::Unconfirmed { .. } | StoreError::NotFound(_))),
+        "{deleted:?}"
+    );
+    let refused = cluster.try_purge(at, "b", false).await;
+    assert_eq!(refused, Err(StoreError::QuorumLost("b".to_owned())));
     assert_eq!(cluster.replica(at, "a").await.reader().prepared().len(), 1);
-    cluster.purge(at, anchor).await;
+    cluster.try_purge(at, "b", true).await.unwrap();
     cluster.settled().await;
     assert_eq!(cluster.value(at, "a", "k").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_with_a_prepared_part_is_not_purged() {
+    let Stuck { cluster, at, .. } = Stuck::start(3).await;
+    cluster.wait_for_catalog(at).await;
+    cluster.stores(at).delete("a").await.unwrap();
+    let refused = cluster.try_purge(at, "a", true).await;
+    assert_eq!(refused, Err(StoreError::InTransactions("a".to_owned())));
+}
+
+/// The only replica of the store `c` is on a stopped member, so `c` cannot learn of the commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_on("c", Engine::Raft, 1).await;
+    cluster.create_both().await;
+    let c = cluster.stores(0).catalog().await.reader.named("c").unwrap();
+    let down = (0..3).find(|at| cluster.stores(*at).place.node == c.replicas[0].node).unwrap();
+    let at = (down + 1) % 3;
+    // The first transaction raises the feature levels, which needs all members.
+    run(cluster.transactions(at), BOTH.map(|store| write(store, "first", "1"))).await.unwrap();
+    cluster.stop(down).await;
+    cluster.wait_for_catalog(at).await;
+    for store in BOTH {
+        put(&cluster.open(at, store).await, "has", "a leader").await;
+    }
+    Lost::commit(&cluster, at, &[c.group]).await;
+    cluster.stores(at).delete("b").await.unwrap();
+    let refused = cluster.try_purge(at, "b", true).await;
+    assert_eq!(refused, Err(StoreError::InTransactions("b".to_owned())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_list_shows_each_part_once_even_if_its_store_has_no_leader() {
+    let Stuck { mut cluster, at, .. } = Stuck::start(5).await;
+    cluster.wait_for_catalog(at).await;
+    let remaining = [cluster.replica(at, "a").await, cluster.replica((at + 1) % 5, "a").await];
+    for replica in &remaining {
+        let applied = async {
+            while replica.reader().prepared().is_empty() {
+                sleep(PAUSE).await;
+            }
+        };
+        within("both remaining members have the part", applied).await;
+    }
+    let listed = async |cluster: &Cluster, without_leader| loop {
+        let list = cluster.transactions(at).list(ListTransactionsRequest {}).await.unwrap();
+        match &*list.into_inner().parts {
+            [] => {}
+            [part] if part.without_leader == without_leader => return part.first_key.clone(),
+            [_] => {}
+            parts => panic!("{parts:?}"),
+        }
+    };
+    assert_eq!(within("the leader lists the part", listed(&cluster, false)).await, "k");
+    cluster.stop((at + 2) % 5).await;
+    cluster.stop((at + 3) % 5).await;
+    let noticed = async {
+        while remaining.iter().any(|replica| replica.has_leader()) {
+            sleep(PAUSE).await;
+        }
+    };
+    within("both members notice that the leader is gone", noticed).await;
+    assert_eq!(within("the followers list the part", listed(&cluster, true)).await, "k");
+    // The recovery must continue even if a replica cannot catch up.
+    within("the replica gives up", remaining[0].catch_up()).await;
 }
 
 /// The user `ann` can read all keys of `default`, but the locked key belongs to another store.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_root_sees_the_keys_of_prepared_parts() {
-    let Stuck { cluster, at, .. } = Stuck::start().await;
+    let Stuck { cluster, at, .. } = Stuck::start(3).await;
     // `default` may have lost its leader.
     put(&cluster.open(at, "default").await, "k", "1").await;
     let (mut auth, name) = (AuthClient::new(cluster.channel(at)), str::to_owned);

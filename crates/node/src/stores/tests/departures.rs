@@ -99,3 +99,24 @@ async fn a_member_that_cannot_leave_a_store_keeps_its_place() {
     cluster.stores(0).change(Command::Delete { group: group.0, purge_at: u64::MAX }).await.unwrap();
     cluster.remove(2).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_deletes_a_store_whose_only_replica_is_lost() {
+    let mut cluster = Cluster::start(3).await;
+    let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
+    let store = cluster.stores(0).create(request).await.unwrap();
+    let node = store.replicas[0].node;
+    let lost = (0..3).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    // Prevent a move of the store. The removal of a member begins moves even if they are stopped,
+    // unless an operator already drains the member.
+    cluster.stores(0).stop_moves(true).await.unwrap();
+    let drain = crate::backend::NodeChange { draining: Some(true), ..Default::default() };
+    cluster.stores(0).set_node(node, drain).await.unwrap();
+    cluster.lose(lost).await;
+    let stores = cluster.stores((lost + 1) % 3);
+    let deleted = || {
+        let entry = stores.catalog.get()?.reader.store(GroupId(store.group))?;
+        (entry.state() == conclave_catalog::State::Deleted).then_some(())
+    };
+    within("the store is deleted", stores.changes.wait_for(deleted)).await;
+}

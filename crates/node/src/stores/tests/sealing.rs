@@ -1,6 +1,8 @@
-//! Tests that a member seals a deleted store even if the member has no replica of this store.
+//! Tests how a member seals a deleted store if the member has no replica of this store.
 
+use conclave_api::conclave::v1::{DeleteRequest, stores_client::StoresClient};
 use conclave_catalog::{State, Store};
+use conclave_client::{Client, Error};
 
 use super::*;
 
@@ -16,8 +18,37 @@ async fn a_member_without_a_replica_seals_a_deleted_store() {
     // change, so the store's leader does not write the seal on its own.
     let mut deleted = Store { version: entry.version + 1, ..Store::clone(&entry) };
     deleted.set_state(State::Deleted);
+    // At the end of a move, the catalog can show the only running replicas as arriving.
+    deleted.arriving = deleted.replicas.iter().map(|replica| replica.id).collect();
     cluster.stores(without[0]).seal(&deleted).await.unwrap();
     let hosted = cluster.stores(with[0]).hosted.read().values().next().cloned().unwrap();
     hosted.group.read_barrier().await.unwrap();
     assert!(hosted.group.reader.is_sealed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_says_that_a_store_without_a_leader_is_deleted_or_restored() {
+    let mut cluster = Cluster::start(3).await;
+    let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
+    let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+    let down = (0..3).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    put(&cluster.open(down, "a").await, "k", "1").await;
+    cluster.stop(down).await;
+    let stores = Arc::clone(cluster.stores((down + 1) % 3));
+    cluster.wait_for_catalog((down + 1) % 3).await;
+
+    let address = cluster.nodes[(down + 1) % 3].as_ref().unwrap().client_addr();
+    let client = Client::new(conclave_client::Config::of([address.to_string()])).unwrap();
+    let delete = |channel, request| async move { StoresClient::new(channel).delete(request).await };
+    let request = DeleteRequest { name: "a".to_owned() };
+    match client.with_timeout(LIMIT).ask_once(request, delete).await {
+        Err(Error::AnswerLost(why)) if why.contains(r#"the store "a" is deleted, but"#) => {}
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(stores.list().await.unwrap()[0].state(), State::Deleted);
+
+    let restored = stores.undelete("a", Some("b")).await.unwrap_err().to_string();
+    assert!(restored.contains(r#"the store "b" is restored, but"#), "{restored}");
+    cluster.start_all().await;
+    assert_eq!(get(&cluster.open(down, "b").await, "k").await.as_deref(), Some("1"));
 }

@@ -55,6 +55,10 @@ impl Replica for Here {
     fn leads(&self) -> bool {
         self.1
     }
+
+    fn has_leader(&self) -> bool {
+        true
+    }
 }
 
 impl Cluster {
