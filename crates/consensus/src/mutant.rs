@@ -253,6 +253,8 @@ mutants! {
     QuotaCheckedAtFinish = "quota-checked-at-finish",
     /// When a store is deleted, it forgets its prepared parts and the outcomes that it has decided.
     SealEndsParts = "seal-ends-parts",
+    /// The data of a deleted store is removed although the store has unfinished transactions.
+    PurgeDoesNotWait = "purge-does-not-wait",
     /// If the coordinator of a transaction does not answer, a store aborts its prepared part
     /// without asking for the outcome.
     PartAbortsAlone = "part-aborts-alone",
@@ -347,6 +349,7 @@ impl Mutant {
                 | Self::BranchNotTried
                 | Self::QuotaCheckedAtFinish
                 | Self::SealEndsParts
+                | Self::PurgeDoesNotWait
                 | Self::PartAbortsAlone
                 | Self::LostPartNeverAsks
         )

@@ -266,7 +266,7 @@ impl Total {
 fn transactions(c: &Counters) -> String {
     format!(
         "{} transactions over several stores, {} attempts and {} requests repeated, {} reads \
-         waited, {} alarms of full stores, {} parts and {} outcomes finished for lost \
+         waited, {} requests for the alarm of a full store, {} parts and {} outcomes finished for lost \
          coordinators, which kept keys locked for up to {} ms",
         c.transactions,
         c.attempts,

@@ -78,6 +78,8 @@ pub(super) enum Wish {
     Delete(GroupId),
     /// Restores the deleted store with this group id.
     Restore(GroupId),
+    /// Removes the data of the deleted store with this group id, before the retention time ends.
+    Purge(GroupId),
     /// Starts or ends the drain of the given node. While a node drains, its replicas move to other
     /// nodes.
     Drain(u64, bool),
@@ -153,8 +155,8 @@ pub(super) enum NodeEvent {
     /// tells a store whether it is deleted.
     Question(GroupId, Seal, Asker),
     /// Another node has written the *seal* for an operator's request. The seal tells the store
-    /// whether it is deleted.
-    Sealed(u64),
+    /// whether it is deleted. The flag says whether the store has unfinished transactions.
+    Sealed(u64, bool),
     /// An event of a client's request.
     Across(AcrossEvent),
 }
@@ -188,6 +190,9 @@ pub(super) enum Event {
     /// A store may reach its quota, or have room again. These events have their own random
     /// numbers.
     Quota(Rng),
+    /// An operator creates, deletes or purges a temporary store. These events have their own
+    /// random numbers.
+    Temporary(Rng),
     /// A fault happens.
     Fault(Fault),
 }

@@ -261,12 +261,8 @@ impl Node {
             Task::Keep => self.keep_catalog(context, false),
             Task::Across(task) => self.done_across(context, task, outcome),
             Task::Request(request) => self.changed(context, request, outcome),
-            Task::Seal(asker) => {
-                if outcome.is_ok() {
-                    self.tell_asker(context, asker);
-                }
-                Ok(())
-            }
+            Task::Seal(asker) if outcome.is_ok() => self.tell_asker(context, proposed.group, asker),
+            Task::Seal(_) => Ok(()),
         }
     }
 }

@@ -6,6 +6,7 @@ use conclave_catalog::{CATALOG, Command, Machine, Reader, State, read_reply};
 use conclave_consensus::{Entry, GroupId, Kind, Membership, NodeId};
 use conclave_storage::{MemoryEngine, StateEngine as _, StateMachine as _};
 
+use super::across::is_temporary;
 use crate::{
     check::{
         DeletedStores, ElectionSafety, ReplicaLives, StateMachineSafety, StoreIds, Violation,
@@ -150,7 +151,7 @@ impl Facts {
         };
         if let Some(store) = purged {
             self.purges += 1;
-            if store.purge_at > now / SECOND {
+            if store.purge_at > now / SECOND && !is_temporary(&store) {
                 let what = format!("the store {} is purged before its time", store.name);
                 return Err(Violation::new("early purge", what));
             }

@@ -15,7 +15,8 @@
 //! 3. No deleted store accepts a write: see [`DeletedStores`](crate::check::DeletedStores).
 //! 4. No acknowledged write is lost, not even when replicas move: all replicas of a group apply the
 //!    same entry at each slot, and each acknowledged write is in exactly one slot.
-//! 5. The data of a deleted store is kept until the store's retention time has passed.
+//! 5. The data of a deleted store is kept until the store's retention time has passed, or until an
+//!    operator purges the store.
 //! 6. After the faults, each store has all its replicas and serves requests, and nothing is left of
 //!    removed stores.
 //! 7. The history of all requests is strictly serializable: some order of the requests explains all
@@ -86,8 +87,9 @@ pub struct Run {
     /// fifteen clients and its own keys. So more teams cause more transactions, but not more
     /// conflicts per transaction.
     ///
-    /// With at least one team, deleted stores keep their data for ever, because the transaction
-    /// checks need it.
+    /// With at least one team, the stores of the workloads keep their data after a deletion,
+    /// because the transaction checks need it. If bit 3 of the seed is set, further stores take
+    /// part in the transactions, and operators purge these stores.
     pub teams: u32,
     /// Whether to print every event.
     pub print: bool,

@@ -389,10 +389,7 @@ impl Node {
                 Ok(())
             }
             NodeEvent::Question(group, seal, asker) => self.answer(context, group, seal, asker),
-            NodeEvent::Sealed(request) => {
-                self.sealed(context, request);
-                Ok(())
-            }
+            NodeEvent::Sealed(request, is_busy) => self.sealed(context, request, is_busy),
             NodeEvent::Across(event) => self.happen_across(context, event),
         }
     }

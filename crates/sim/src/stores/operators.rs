@@ -1,5 +1,6 @@
-//! Serves the writes of clients. Also serves the requests of operators to create, delete and
-//! restore stores. Mirrors `requests`, `sealing` and `nodes` of `node::stores`.
+//! Serves the writes of clients. Also serves the requests of operators to create, delete,
+//! restore and purge stores. Mirrors `requests`, `sealing`, `purging` and `nodes` of
+//! `node::stores`.
 
 use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::PutRequest};
@@ -12,6 +13,7 @@ use conclave_kv::{
 };
 use conclave_replica::ProposeError;
 use conclave_transport::Lane;
+use conclave_twopc::TxnId;
 
 use super::{
     context::{Asker, Context, NodeEvent, Proposed, Task, Wish},
@@ -28,7 +30,7 @@ use crate::{
 /// Maximum time to complete an operator's request.
 pub(super) const PATIENCE: SimTime = 7 * SECOND;
 /// Time for which a deleted store keeps its data if clients run transactions. The time is longer
-/// than any run, so the data is never removed.
+/// than any run, so only an operator removes the data.
 const KEPT: SimTime = 100_000 * SECOND;
 /// Maximum time for which one node tries to write a *seal*. A seal is a command that tells a store
 /// whether it is deleted.
@@ -197,6 +199,15 @@ impl Node {
             Wish::Restore(group) => catalog
                 .store(group)
                 .map(|store| Command::Undelete { group: store.group, name: store.name.clone() }),
+            Wish::Purge(group) => {
+                let store = catalog.store(group).filter(|store| store.state() == State::Deleted);
+                if let Some(request) =
+                    self.life.as_mut().and_then(|life| life.requests.get_mut(&id))
+                {
+                    request.store = store.as_deref().cloned();
+                }
+                return self.try_seal(context, id);
+            }
             Wish::Resize(group) => {
                 let replica_count = self.choose_replicas(context);
                 let usable = catalog.nodes().iter().filter(|node| node.is_usable()).count();
@@ -231,8 +242,7 @@ impl Node {
                 request.store = Some(store);
                 #[cfg(feature = "mutants")]
                 if conclave_consensus::Mutant::DeletedWithoutSeal.is_on() {
-                    self.sealed(context, id);
-                    return Ok(());
+                    return self.sealed(context, id, false);
                 }
                 self.try_seal(context, id)
             }
@@ -286,21 +296,36 @@ impl Node {
         self.propose(context, Proposed { group, payload, until, task: Task::Seal(asker) })
     }
 
-    pub(super) fn tell_asker(&mut self, context: &mut Context, asker: Asker) {
+    /// Answers the node that has asked for a *seal*, after this node has applied the seal.
+    pub(super) fn tell_asker(
+        &mut self,
+        context: &mut Context,
+        group: GroupId,
+        asker: Asker,
+    ) -> Result<(), Violation> {
+        let running = self.life.as_ref().and_then(|life| life.groups.get(&group));
+        let is_busy = running.and_then(|running| running.store()).is_none_or(|reader| {
+            !reader.prepared().is_empty() || !reader.commits(TxnId::default(), 1).is_empty()
+        });
         if asker.machine == self.machine {
-            return self.sealed(context, asker.request);
+            return self.sealed(context, asker.request, is_busy);
         }
         let to = (asker.machine, asker.life);
-        let answer = || NodeEvent::Sealed(asker.request);
+        let answer = || NodeEvent::Sealed(asker.request, is_busy);
         context.send(self.machine, to, Lane::Consensus, true, answer);
+        Ok(())
     }
 
-    /// Answers the operator after the new *seal* is written. A seal is a command that tells a store
-    /// whether it is deleted.
-    pub(super) fn sealed(&mut self, context: &mut Context, id: u64) {
-        let Some(life) = &mut self.life else { return };
-        let Some(request) = life.requests.remove(&id) else { return };
-        let Some(store) = request.store else { return };
+    /// Ends an operator's request after the new *seal* is written. A seal is a command that tells a
+    /// store whether it is deleted. `is_busy` says whether the store has unfinished transactions.
+    pub(super) fn sealed(
+        &mut self,
+        context: &mut Context,
+        id: u64,
+        is_busy: bool,
+    ) -> Result<(), Violation> {
+        let request = self.life.as_mut().and_then(|life| life.requests.remove(&id));
+        let Some(Request { wish, store: Some(store), .. }) = request else { return Ok(()) };
         let group = GroupId(store.group);
         if store.state() == State::Deleted {
             context.facts.deleted.deleted(group, store.version, context.now);
@@ -308,5 +333,12 @@ impl Node {
             // The operator immediately deletes the restored store again.
             self.soon(context, NodeEvent::Ask(Wish::Delete(group)));
         }
+        #[cfg(feature = "mutants")]
+        let is_busy = is_busy && !conclave_consensus::Mutant::PurgeDoesNotWait.is_on();
+        if wish != Wish::Purge(group) || is_busy {
+            return Ok(());
+        }
+        let purge = Command::Purge { group: store.group, version: store.version };
+        self.change_catalog(context, purge, Task::Nothing)
     }
 }

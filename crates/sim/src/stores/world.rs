@@ -6,7 +6,7 @@ use conclave_consensus::GroupId;
 
 use super::{
     Counters, Run,
-    across::{AcrossEvent, ClientEvent, Clients, Outcome, Watches},
+    across::{AcrossEvent, ClientEvent, Clients, Outcome, Watches, is_temporary},
     context::{Context, Event, NodeEvent, Wish},
     facts::Facts,
     members::Members,
@@ -56,6 +56,8 @@ pub(super) struct World {
     /// Whether this is a calm run, in which operators create stores and do nothing else. A calm run
     /// must pass even with a mutant (a deliberate bug).
     is_calm: bool,
+    /// Whether temporary stores take part in the transactions.
+    has_temporary_stores: bool,
     /// The current second of simulated time, and the number of events in this second so far.
     second: (SimTime, u64),
 }
@@ -119,6 +121,8 @@ impl World {
             watches: None,
             teams: run.teams,
             is_calm,
+            // The lower bits of the seed select the engine and the replica counts.
+            has_temporary_stores: run.seed & 8 != 0 && !is_calm,
             second: (0, 0),
         };
         for node in &mut world.nodes {
@@ -216,13 +220,15 @@ impl World {
             }
             Event::Watch(watch) => return self.watch(watch),
             Event::Quota(rng) => return self.look_at_quota(rng),
+            Event::Temporary(rng) => return self.cycle_store(rng),
             Event::Fault(fault) => return self.break_something(fault),
         }
         Ok(())
     }
 
     /// Starts the clients that run transactions, as soon as all stores exist. In half of the runs,
-    /// the stores also become full from now on.
+    /// the stores also become full from now on. In half of the runs, operators also begin to create
+    /// and purge temporary stores.
     fn open_for_clients(&mut self) {
         let context = &mut self.context;
         if !context.has_transactions || self.clients.is_some() {
@@ -243,6 +249,9 @@ impl World {
             if quota.below(2) == 1 {
                 context.queue.push(context.now, Event::Quota(quota));
             }
+            if self.has_temporary_stores {
+                context.queue.push(context.now, Event::Temporary(self.load.fork()));
+            }
         }
     }
 
@@ -258,7 +267,7 @@ impl World {
         let catalog = &self.context.facts.catalog;
         let name = *self.load.pick(&NAMES);
         let mut deleted = catalog.stores();
-        deleted.retain(|store| store.state() == State::Deleted);
+        deleted.retain(|store| store.state() == State::Deleted && !is_temporary(store));
         let oldest = deleted.iter().min_by_key(|store| store.purge_at);
         let oldest = oldest.map(|store| GroupId(store.group));
         let existing = catalog.named(name).map(|store| GroupId(store.group));

@@ -99,14 +99,15 @@ fn stores_survive_bad_disks() {
 #[test]
 fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks() {
     let mut total = stores::Counters::default();
-    for seed in 8000..8006 {
+    // The last two seeds have temporary stores, which operators purge.
+    for seed in (8000..8006).chain(8010..8012) {
         let run = stores::Run { teams: 1, ..stores::Run::of(seed) };
         let outcome = stores::run_twice(&run);
         assert_eq!(outcome.violation, None, "seed {seed}");
         total.add(&outcome.counters);
     }
     assert!(total.transactions > 2_000 && total.blocked_reads > 50, "{total:?}");
-    assert!(total.alarms > 20, "{total:?}");
+    assert!(total.alarms > 20 && total.purges > 20, "{total:?}");
     assert!(total.resolved > 20 && total.repeated > 50 && total.crashes > 10, "{total:?}");
 }
 
@@ -177,7 +178,14 @@ mod mutants {
     #[test]
     fn the_main_rules_for_transactions_are_necessary() {
         let all = Mutant::ALL.iter().copied().filter(|mutant| mutant.is_of_transactions());
-        caught_across(all.filter(|mutant| !RARE.contains(mutant)), 8000..8040);
+        let main = all.filter(|of| !RARE.contains(of) && *of != Mutant::PurgeDoesNotWait);
+        caught_across(main, 8000..8040);
+    }
+
+    #[test]
+    fn a_purge_must_wait_for_transactions() {
+        // The seeds from 8000 to 8007 purge no stores.
+        caught_across([Mutant::PurgeDoesNotWait].into_iter(), 8009..8048);
     }
 
     #[test]

@@ -7,7 +7,9 @@ use conclave_kv::{
     KvError, Reply as KvReply,
     across::{self, Answer as Step},
 };
-use conclave_twopc::{Outcome as Decided, Reply, TxnId, coordinator::Input};
+use conclave_twopc::{
+    Decision, LogRefusal, Outcome as Decided, Refusal, Reply, TxnId, coordinator::Input,
+};
 use prost::Message as _;
 
 use super::{
@@ -20,6 +22,17 @@ use crate::{
     stores::{context::Context, node::Node},
 };
 
+/// The answer that a node assumes if a store is purged. Mirrors `node::across::participant`.
+fn answer_of_purged(purpose: &Purpose) -> Option<Step> {
+    Some(match purpose {
+        Purpose::Prepare(..) => Step::Refused(Refusal::Rejected(Bytes::new())),
+        Purpose::Finish(..) | Purpose::Deliver(..) => Step::Finished(None),
+        Purpose::Decide(_) => Step::LogRefused(LogRefusal::EpochEnded),
+        Purpose::Resolve(..) => Step::Decided(Decision { outcome: Decided::Abort, own: None }),
+        _ => return None,
+    })
+}
+
 impl Node {
     /// Handles the answer to a call.
     pub(super) fn called(
@@ -28,13 +41,14 @@ impl Node {
         purpose: Purpose,
         answer: Result<Bytes, CallError>,
     ) -> Result<(), Violation> {
-        let step = || answer.as_ref().ok().map(Step::decode).and_then(Result::ok);
+        let of_purged = (answer == Err(CallError::Gone)).then(|| answer_of_purged(&purpose));
+        let step = || of_purged.unwrap_or_else(|| Step::decode(answer.as_ref().ok()?).ok());
         let anchor_of = |txn: TxnId| GroupId(txn.epoch.log().into());
         match purpose {
             Purpose::Command(number) => {
                 let outcome = match answer {
                     Ok(reply) => self.outcome_of(reply)?,
-                    Err(CallError::Refused) => Outcome::Nothing,
+                    Err(CallError::Refused | CallError::Gone) => Outcome::Nothing,
                     Err(CallError::Unknown) => Outcome::Unknown,
                 };
                 self.tell(context, number, outcome);
@@ -75,7 +89,10 @@ impl Node {
                 self.hear_coordinator(context, (store, txn), &answer.unwrap_or_default())
             }
             Purpose::CatchUp(txn, store) => self.caught_up(context, (store, txn)),
-            Purpose::Probe(anchor, store) => self.probed(context, anchor, store, answer.is_ok()),
+            Purpose::Probe(anchor, store) => {
+                let has_answered = matches!(answer, Ok(_) | Err(CallError::Gone));
+                self.probed(context, anchor, store, has_answered)
+            }
             Purpose::Decide(txn) => {
                 let input = match step() {
                     Some(Step::Decided(decision)) => Input::Decided { txn, decision },

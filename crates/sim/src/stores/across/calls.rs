@@ -57,6 +57,8 @@ pub(in crate::stores) enum CallError {
     Refused,
     /// It is unknown whether the store has carried out the call, or will still carry it out.
     Unknown,
+    /// The store is purged. The call had no effect.
+    Gone,
 }
 
 /// What a node does after a store has answered.
@@ -126,6 +128,11 @@ impl Node {
         }
         if runs_here {
             return self.serve_call(context, group, &call, asker);
+        }
+        // A real node waits for a read barrier on the catalog here, and then knows the newest
+        // entries.
+        if entry.is_none() && context.facts.catalog.store(group).is_none() {
+            return self.answer_call(context, asker, Err(CallError::Gone));
         }
         let replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         let Some(replica) = replicas.get(self.rng.index(replicas.len())) else {

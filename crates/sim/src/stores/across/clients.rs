@@ -11,6 +11,7 @@ use conclave_kv::{ClientId, RequestId};
 use super::{
     AcrossEvent, Ask, Outcome, Wanted,
     teams::{Asked, Team},
+    temporary::extra_parts,
 };
 use crate::{
     check::Violation,
@@ -40,6 +41,8 @@ struct Underway {
     client: u32,
     asked: Asked,
     wanted: Wanted,
+    /// The number of parts in temporary stores. They are the last parts of the transaction.
+    extra: usize,
     id: Option<RequestId>,
     /// When the client sent the request for the first time.
     called: SimTime,
@@ -129,7 +132,13 @@ impl Clients {
             return;
         }
         let team = client as usize % self.teams.len();
-        let (asked, wanted) = self.teams[team].think(&mut self.rng);
+        let (asked, mut wanted) = self.teams[team].think(&mut self.rng);
+        let mut extra = 0;
+        if let Wanted::Txn(parts) = &mut wanted {
+            let more = extra_parts(&context.facts.catalog, &mut self.rng);
+            extra = more.len();
+            parts.extend(more);
+        }
         // Only a request that changes a single store has an id.
         let has_id = match &wanted {
             Wanted::Txn(parts) => parts.len() == 1,
@@ -145,6 +154,7 @@ impl Clients {
             client,
             asked,
             wanted,
+            extra,
             id,
             called,
             attempt: 0,
@@ -187,14 +197,14 @@ impl Clients {
             self.send(context, underway);
             return Ok(());
         }
-        let Underway { client, asked, called, is_uncertain, .. } = underway;
+        let Underway { client, asked, called, is_uncertain, extra, .. } = underway;
         let (times, counters) = ((called, context.now), &mut context.counters);
         let team = client as usize % self.teams.len();
         let team = &mut self.teams[team];
         match outcome {
             Outcome::Done(responses) => {
                 counters.answered += 1;
-                team.done(&asked, times, &responses)?;
+                team.done(&asked, times, &responses[..responses.len() - extra])?;
             }
             _ if is_uncertain => {
                 counters.unknown += 1;
@@ -221,6 +231,7 @@ impl Clients {
                 client,
                 asked: Asked::Audit,
                 wanted,
+                extra: 0,
                 id: None,
                 called: context.now,
                 attempt: 0,

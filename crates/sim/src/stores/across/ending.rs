@@ -6,7 +6,7 @@ use conclave_catalog::{State, Store};
 use conclave_consensus::{GroupId, Slot};
 use conclave_twopc::TxnId;
 
-use super::Clients;
+use super::{Clients, is_temporary};
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
@@ -33,8 +33,8 @@ const STEP: SimTime = 50 * MS;
 type Replays = BTreeMap<GroupId, Slot>;
 
 impl World {
-    /// Restores all stores, and waits until all transactions have ended. Then checks the whole
-    /// history.
+    /// Restores all permanent stores, and waits until all transactions have ended. Then checks the
+    /// whole history.
     pub(in crate::stores) fn end_transactions(&mut self) -> Result<(), Violation> {
         let Some(clients) = &mut self.clients else { return Ok(()) };
         clients.is_stopped = true;
@@ -44,6 +44,7 @@ impl World {
         self.restore_stores(&mut replays)?;
         self.await_end(&mut replays)?;
         self.audit(&mut replays)?;
+        self.purge_temporary_stores()?;
         let ended = self.context.facts.ended_leases.iter().map(|(lease, at)| (*lease, *at));
         self.clients.as_mut().map_or(Ok(()), |clients| clients.check(ended))
     }
@@ -52,7 +53,8 @@ impl World {
         let until = self.context.now + RESTORE_MAX;
         loop {
             let stores = self.context.facts.catalog.stores();
-            let deleted = stores.iter().find(|store| store.state() == State::Deleted);
+            let deleted =
+                stores.iter().find(|store| store.state() == State::Deleted && !is_temporary(store));
             let Some(deleted) = deleted else { return Ok(()) };
             if self.context.now >= until {
                 let what = format!("the store {} is not restored", deleted.name);

@@ -14,6 +14,7 @@
 //! - [`clients`] sends the requests. [`teams`] chooses the requests and checks the answers. It uses
 //!   the workloads [`bank`], [`lists`] and [`rows`].
 //! - [`quota`] lets stores become full.
+//! - [`temporary`] purges stores that take part in transactions.
 //! - [`watching`] watches all keys.
 //! - [`ending`] checks that all transactions end.
 
@@ -30,6 +31,7 @@ mod quota;
 mod recovering;
 mod rows;
 mod teams;
+mod temporary;
 mod watching;
 
 use std::sync::Arc;
@@ -45,6 +47,7 @@ pub(super) use self::{
     clients::{ClientEvent, Clients},
     coordinating::Across,
     leases::{Keeping, LeaseNews},
+    temporary::is_temporary,
     watching::Watches,
 };
 use super::context::Asker;
