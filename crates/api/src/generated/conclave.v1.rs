@@ -2351,7 +2351,8 @@ pub struct UndeleteRequest {
 /// Removes the data of a deleted store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
-    /// The name or the id. Exactly one deleted store must have this name or id.
+    /// The name or the id. Exactly one deleted store must match. The request also fails if the text is
+    /// both the id of one store and the name of another store.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Also removes a store that has lost its quorum forever. Other stores then abort all transactions

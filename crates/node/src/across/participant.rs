@@ -282,7 +282,8 @@ impl DecisionLog for Store {
             match read(reply, &Credentials::Member) {
                 Ok(across::Answer::Decided(decision)) => Ok(decision),
                 // The store's data is removed. That happens only after all commits of the store are
-                // finished. This transaction is still unfinished, so it was not committed.
+                // finished. This transaction is still unfinished, so it was not committed. The
+                // exception is a store that has lost its quorum forever, with all its decisions.
                 Err(Failure::Gone) => Ok(Decision { outcome: Outcome::Abort, own: None }),
                 answer => Err(log_error(answer)),
             }

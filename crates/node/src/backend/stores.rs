@@ -301,10 +301,10 @@ pub enum StoreError {
     /// The request needs a deleted store, but the store with this name or id is not deleted.
     #[error("etcdserver: the store {0:?} is not deleted")]
     NotDeleted(String),
-    /// Several deleted stores have this name or id.
+    /// Several stores have this name or id.
     #[error(
-        "etcdserver: {0:?} is the name or id of several deleted stores: use another name or id \
-         from `conclave store list`"
+        "etcdserver: {0:?} is the name or id of several stores: use another name or id from \
+         `conclave store list`"
     )]
     Ambiguous(String),
     /// The data of a deleted store must stay, because a transaction across stores needs it.

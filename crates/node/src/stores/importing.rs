@@ -109,10 +109,11 @@ impl NodeStores {
     }
 
     /// Removes the new store from the catalog after its import has failed. This node then destroys
-    /// the replica. Has no effect if the store is already active.
+    /// the replica. Has no effect if the store has been active, because clients may have used it.
     async fn discard(&self, group: GroupId) {
         for _ in 0..REMOVALS_MAX {
-            let Some(store) = self.catalog().await.reader.store(group) else { return };
+            let entry = self.catalog().await.reader.store(group);
+            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return };
             let purge = Command::Purge { group: group.0, version: store.version };
             match self.change(purge).await {
                 // The entry has changed in the meantime, because the catalog's leader has added

@@ -169,8 +169,11 @@ impl NodeStores {
         }
         let stores = catalog.reader.stores();
         deletions.update(&stores, Instant::now());
+        // A store that does not answer takes seconds. Leave the remaining stores to the next call,
+        // so that the leader's other work does not wait.
+        let until = Instant::now() + TICK;
         for store in stores {
-            if deletions.are_over(&store, utc::now(), Instant::now()) {
+            if Instant::now() < until && deletions.are_over(&store, utc::now(), Instant::now()) {
                 match self.transactions_of(&store).await {
                     Transactions::Unfinished => deletions.postpone(&store, Instant::now()),
                     Transactions::Unknown => {

@@ -8,7 +8,7 @@ use conclave_catalog::{Command, Node, Refusal, Replica, State, Store};
 use conclave_consensus::GroupId;
 use tokio::time::timeout;
 
-use super::NodeStores;
+use super::{NodeStores, members::is_lost};
 use crate::backend::StoreError;
 
 /// Maximum time to wait for a deleted store to say whether it still takes part in a transaction.
@@ -44,14 +44,16 @@ impl NodeStores {
         if store.awaits_snapshot {
             return Transactions::Finished;
         }
-        // Always ask the store first. During a move, the catalog can lag behind the membership of
-        // the group. So the store may answer although the catalog shows no quorum.
+        let nodes = self.catalog().await.reader.nodes();
+        if is_lost(store, &nodes) {
+            return Transactions::Lost;
+        }
+        // Ask the remaining replicas first. During a move, the catalog can lag behind the
+        // membership of the group. So the store may answer although the catalog shows no quorum.
         match timeout(ANSWER_MAX, self.seal(store)).await {
             Ok(Ok(false)) => Transactions::Finished,
             Ok(Ok(true)) => Transactions::Unfinished,
-            _ if can_never_answer(store, &self.catalog().await.reader.nodes()) => {
-                Transactions::Lost
-            }
+            _ if can_never_answer(store, &nodes) => Transactions::Lost,
             _ => Transactions::Unknown,
         }
     }

@@ -195,7 +195,8 @@ impl NodeStores {
     }
 
     /// Returns the entry of the only deleted store with this name or id. A name can be a number.
-    /// `id_wins` selects the store with this id, even if other stores have this name.
+    /// If one store has this id and another store has this name, `id_wins` selects the first store.
+    /// Without `id_wins`, the call then fails, even if only one of the stores is deleted.
     pub(super) async fn deleted_entry(
         &self,
         name_or_id: &str,
@@ -209,6 +210,10 @@ impl NodeStores {
             stores.iter().filter(|store| store.state() == State::Deleted && !store.awaits_snapshot);
         if let Some(store) = deleted.clone().find(|store| id_wins && Ok(store.group) == id) {
             return Ok(Arc::clone(store));
+        }
+        let is_mixed = stores.iter().any(|store| store.name != name_or_id) && stores.len() > 1;
+        if is_mixed && !id_wins {
+            return Err(StoreError::Ambiguous(name_or_id.to_owned()));
         }
         let error = match (deleted.next(), deleted.next()) {
             (Some(store), None) => return Ok(Arc::clone(store)),

@@ -106,11 +106,15 @@ impl Cluster {
     /// Purges a deleted store. Tries again while the catalog has no leader.
     async fn try_purge(&self, at: usize, name: &str, force: bool) -> Result<(), StoreError> {
         let answered = async {
+            let mut is_uncertain = false;
             loop {
                 match self.stores(at).purge(name, force).await {
-                    Err(StoreError::Etcd(_)) => sleep(PAUSE).await,
+                    Err(StoreError::Etcd(_)) => is_uncertain = true,
+                    // An earlier attempt has purged the store.
+                    Err(StoreError::NotFound(_)) if is_uncertain => return Ok(()),
                     outcome => return outcome.map(drop),
                 }
+                sleep(PAUSE).await;
             }
         };
         within("the catalog answers", answered).await

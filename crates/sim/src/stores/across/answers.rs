@@ -23,9 +23,12 @@ use crate::{
 };
 
 /// The answer that a node assumes if a store is purged. Mirrors `node::across::participant`.
-fn answer_of_purged(purpose: &Purpose) -> Option<Step> {
+fn answer_of_purged(purpose: &Purpose, why: CallError) -> Option<Step> {
+    let rejected = Refusal::Rejected(Bytes::new());
     Some(match purpose {
-        Purpose::Prepare(..) => Step::Refused(Refusal::Rejected(Bytes::new())),
+        _ if why == CallError::PartGone => Step::LogRefused(LogRefusal::OwnPart(rejected)),
+        _ if why != CallError::Gone => return None,
+        Purpose::Prepare(..) => Step::Refused(rejected),
         Purpose::Finish(..) | Purpose::Deliver(..) => Step::Finished(None),
         Purpose::Decide(_) => Step::LogRefused(LogRefusal::EpochEnded),
         Purpose::Resolve(..) => Step::Decided(Decision { outcome: Decided::Abort, own: None }),
@@ -41,15 +44,15 @@ impl Node {
         purpose: Purpose,
         answer: Result<Bytes, CallError>,
     ) -> Result<(), Violation> {
-        let of_purged = (answer == Err(CallError::Gone)).then(|| answer_of_purged(&purpose));
-        let step = || of_purged.unwrap_or_else(|| Step::decode(answer.as_ref().ok()?).ok());
+        let assumed = answer.as_ref().err().and_then(|why| answer_of_purged(&purpose, *why));
+        let step = || assumed.or_else(|| Step::decode(answer.as_ref().ok()?).ok());
         let anchor_of = |txn: TxnId| GroupId(txn.epoch.log().into());
         match purpose {
             Purpose::Command(number) => {
                 let outcome = match answer {
                     Ok(reply) => self.outcome_of(reply)?,
-                    Err(CallError::Refused | CallError::Gone) => Outcome::Nothing,
                     Err(CallError::Unknown) => Outcome::Unknown,
+                    Err(_) => Outcome::Nothing,
                 };
                 self.tell(context, number, outcome);
                 Ok(())

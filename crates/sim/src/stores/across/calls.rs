@@ -42,6 +42,9 @@ const REFUSALS_MAX: u32 = 4;
 pub(in crate::stores) enum Call {
     /// Applies a command.
     Apply(Bytes),
+    /// Applies a command that decides a transaction and has the store's own part. Unlike other
+    /// decisions, such a command comes from a user.
+    DecideWithPart(Bytes),
     /// Reads keys with linearizable consistency.
     Read(RangeRequest),
     /// Renews a lease. Only the leader of the store can do this.
@@ -59,6 +62,8 @@ pub(in crate::stores) enum CallError {
     Unknown,
     /// The store is purged. The call had no effect.
     Gone,
+    /// Like `Gone`, for a [`Call::DecideWithPart`].
+    PartGone,
 }
 
 /// What a node does after a store has answered.
@@ -132,7 +137,9 @@ impl Node {
         // A real node waits for a read barrier on the catalog here, and then knows the newest
         // entries.
         if entry.is_none() && context.facts.catalog.store(group).is_none() {
-            return self.answer_call(context, asker, Err(CallError::Gone));
+            let has_part = matches!(*call, Call::DecideWithPart(_));
+            let gone = if has_part { CallError::PartGone } else { CallError::Gone };
+            return self.answer_call(context, asker, Err(gone));
         }
         let replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
         let Some(replica) = replicas.get(self.rng.index(replicas.len())) else {
@@ -222,7 +229,7 @@ impl Node {
             return self.answer_call(context, asker, Err(CallError::Refused));
         };
         match call {
-            Call::Apply(payload) => {
+            Call::Apply(payload) | Call::DecideWithPart(payload) => {
                 let (payload, until) = (payload.clone(), context.now + REPEAT_MAX);
                 let task = Task::Across(AcrossTask::Reply(asker));
                 self.propose(context, Proposed { group, payload, until, task })

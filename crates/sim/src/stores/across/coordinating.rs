@@ -373,8 +373,8 @@ impl Node {
                         Verdict::Outcome(_) => None,
                     };
                     let command = across::decide(&proposal, own.as_ref());
-                    let purpose = Purpose::Decide(proposal.txn);
-                    self.call(context, anchor, Call::Apply(command), purpose)?;
+                    let call = if own.is_some() { Call::DecideWithPart } else { Call::Apply };
+                    self.call(context, anchor, call(command), Purpose::Decide(proposal.txn))?;
                 }
                 Effect::Forget { txns, floor } => {
                     let command = across::forget(&txns, floor);
