@@ -102,4 +102,11 @@ impl Reader {
         let decisions = state.across.as_ref().and_then(|across| across.decisions.as_ref());
         decisions.map(|decisions| decisions.commits(after, limit)).unwrap_or_default()
     }
+
+    /// Whether the store has a prepared part, or a commit that another store may not have applied
+    /// yet.
+    #[must_use]
+    pub fn is_in_transactions(&self) -> bool {
+        !self.prepared().is_empty() || !self.commits(TxnId::default(), 1).is_empty()
+    }
 }

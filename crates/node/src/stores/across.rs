@@ -6,7 +6,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
-use conclave_commit::twopc::TxnId;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, StoreObserver};
 use parking_lot::Mutex;
@@ -120,12 +119,6 @@ impl Replica for NodeReplica {
     }
 }
 
-/// Whether a store has a prepared transaction, or a commit that another store may not have applied
-/// yet.
-pub(super) fn is_in_transactions(reader: &Reader) -> bool {
-    !reader.prepared().is_empty() || !reader.commits(TxnId::default(), 1).is_empty()
-}
-
 impl NodeStores {
     /// Returns the other nodes that serve a store. A new replica is included only after it has
     /// received the data. This node is never included, because callers need the list only when the
@@ -201,7 +194,7 @@ impl Replicas for NodeStores {
 
     fn in_transactions(&self) -> Vec<Arc<dyn Replica>> {
         let busy = self.changes.in_transactions.retain(|group| {
-            self.running_replica(group).is_some_and(|of| is_in_transactions(&of.group.reader))
+            self.running_replica(group).is_some_and(|of| of.group.reader.is_in_transactions())
         });
         busy.into_iter().filter_map(|group| self.replica(group.0)).collect()
     }

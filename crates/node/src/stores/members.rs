@@ -71,8 +71,12 @@ fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
 /// `--force-new-cluster`, or after the removal of stopped members. A replica that is still arriving
 /// counts too, because `--force-new-cluster` can continue with it.
 pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
-    let is_gone = |replica: &Replica| nodes.iter().all(|node| node.place() != replica.place());
-    store.replicas.iter().chain(&store.leaving).all(is_gone)
+    store.replicas.iter().chain(&store.leaving).all(|replica| is_gone(replica, nodes))
+}
+
+/// Whether the data directory of a replica no longer belongs to any node.
+pub(super) fn is_gone(replica: &Replica, nodes: &[Node]) -> bool {
+    nodes.iter().all(|node| node.place() != replica.place())
 }
 
 impl NodeStores {

@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
-use conclave_catalog::{Command, Node, Refusal, Replica, State, Store};
+use conclave_catalog::{Command, Node, Refusal, State, Store};
 use conclave_consensus::GroupId;
 use tokio::time::timeout;
 
-use super::{NodeStores, members::is_lost};
+use super::{
+    NodeStores,
+    members::{is_gone, is_lost},
+};
 use crate::backend::StoreError;
 
 /// Maximum time to wait for a deleted store to say whether it still takes part in a transaction.
@@ -32,9 +35,8 @@ pub(super) enum Transactions {
 
 /// Whether a store has lost so many replicas that it can never elect a leader again.
 fn can_never_answer(store: &Store, nodes: &[Node]) -> bool {
-    let is_gone = |replica: &&Replica| nodes.iter().all(|node| node.place() != replica.place());
-    let (all, gone) = (store.voting().count(), store.voting().filter(is_gone).count());
-    2 * gone >= all
+    let gone = store.voting().filter(|replica| is_gone(replica, nodes));
+    2 * gone.count() >= store.voting().count()
 }
 
 impl NodeStores {

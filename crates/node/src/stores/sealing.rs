@@ -18,7 +18,7 @@ use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{NodeStores, PAUSE, across::is_in_transactions, catalog::propose};
+use super::{NodeStores, PAUSE, catalog::propose};
 use crate::{comparison, questions::StoreAnswerer};
 
 /// Maximum time for which a member tries to write a seal in one attempt.
@@ -93,7 +93,7 @@ impl NodeStores {
             propose(&hosted.group, command, Instant::now() + ATTEMPT_MAX).await.is_ok();
         // If `is_written` is true, `in_transactions` is up to date: this node has applied the seal
         // entry, so it has also applied all earlier commands.
-        Answer { is_written, in_transactions: is_in_transactions(&hosted.group.reader) }
+        Answer { is_written, in_transactions: hosted.group.reader.is_in_transactions() }
     }
 
     /// Asks all other members with a replica of the store to write the `Seal` entry, and returns

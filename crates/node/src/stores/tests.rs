@@ -112,6 +112,11 @@ impl Cluster {
         self.nodes[at].as_ref().unwrap().stores()
     }
 
+    /// The index of the member with this id. All members must be running.
+    fn index_of(&self, id: u64) -> usize {
+        (0..self.nodes.len()).find(|at| self.stores(*at).place.node == id).unwrap()
+    }
+
     /// Waits until the catalog has a leader. Call this after a member has stopped.
     async fn wait_for_catalog(&self, at: usize) {
         let answers = async { while self.stores(at).list().await.is_err() {} };

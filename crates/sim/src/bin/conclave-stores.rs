@@ -266,8 +266,8 @@ impl Total {
 fn transactions(c: &Counters) -> String {
     format!(
         "{} transactions over several stores, {} attempts and {} requests repeated, {} reads \
-         waited, {} requests for the alarm of a full store, {} parts and {} outcomes finished for lost \
-         coordinators, which kept keys locked for up to {} ms",
+         waited, {} requests for the alarm of a full store, {} parts and {} outcomes finished for \
+         lost coordinators, which kept keys locked for up to {} ms",
         c.transactions,
         c.attempts,
         c.repeated,

@@ -7,13 +7,12 @@ use conclave_api::{errors::EtcdError, etcdserverpb::PutRequest};
 use conclave_catalog::{CATALOG, Command, REPLICAS_DEFAULT, State, Store, read_reply};
 use conclave_consensus::{GroupId, NodeId, ProposalId};
 use conclave_kv::{
-    KvError, Reply,
+    KvError, Reader, Reply,
     command::{self, Revision},
     stores::Seal,
 };
 use conclave_replica::ProposeError;
 use conclave_transport::Lane;
-use conclave_twopc::TxnId;
 
 use super::{
     context::{Asker, Context, NodeEvent, Proposed, Task, Wish},
@@ -310,9 +309,8 @@ impl Node {
         asker: Asker,
     ) -> Result<(), Violation> {
         let running = self.life.as_ref().and_then(|life| life.groups.get(&group));
-        let is_busy = running.and_then(|running| running.store()).is_none_or(|reader| {
-            !reader.prepared().is_empty() || !reader.commits(TxnId::default(), 1).is_empty()
-        });
+        let is_busy =
+            running.and_then(|running| running.store()).is_none_or(Reader::is_in_transactions);
         if asker.machine == self.machine {
             return self.sealed(context, asker.request, is_busy);
         }

@@ -102,7 +102,7 @@ async fn a_store_serves_while_the_catalog_has_no_quorum() {
     let mut cluster = Cluster::start(4).await;
     let single = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
     let node = cluster.stores(0).create(single).await.unwrap().replicas[0].node;
-    let holder = (0..4).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    let holder = cluster.index_of(node);
     let forwarder = (holder + 1) % 4;
     for at in [holder, forwarder] {
         within("the member knows the store", cluster.stores(at).list()).await.unwrap();

@@ -278,7 +278,7 @@ async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_h
     cluster.create_both().await;
     Lost::commit(&cluster, 0, &[]).await;
     let leader = cluster.open(0, "a").await.raft().leader.unwrap();
-    let failed = (0..3).find(|at| cluster.stores(*at).place.node == leader).unwrap();
+    let failed = cluster.index_of(leader);
     // Dropping a node has the same effect as a crash.
     drop(cluster.nodes[failed].take());
     let other = (failed + 1) % 3;
@@ -366,7 +366,7 @@ async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisio
     cluster.create_on("a", Engine::Raft, 0).await;
     cluster.create_on("b", Engine::Paxos, 1).await;
     let replica = cluster.stores(0).catalog().await.reader.named("b").unwrap().replicas[0].node;
-    let at = (0..3).find(|at| cluster.stores(*at).place.node == replica).unwrap();
+    let at = cluster.index_of(replica);
     Lost::commit(&cluster, at, &[]).await;
     within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
     let other = (at + 1) % 3;
@@ -397,7 +397,7 @@ impl Stuck {
         cluster.create_on("b", Engine::Paxos, 1).await;
         let b = cluster.stores(0).catalog().await.reader.named("b").unwrap();
         let stopped = b.replicas[0].node;
-        let down = (0..size).find(|at| cluster.stores(*at).place.node == stopped).unwrap();
+        let down = cluster.index_of(stopped);
         let (at, parts) = ((down + 1) % size, BOTH.map(|store| write(store, "first", "1")));
         within("the first transaction", run(cluster.transactions(at), parts)).await.unwrap();
         let txn = Lost::begin(&cluster.replica(down, "b").await).await;
@@ -443,7 +443,7 @@ async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
     cluster.create_on("c", Engine::Raft, 1).await;
     cluster.create_both().await;
     let c = cluster.stores(0).catalog().await.reader.named("c").unwrap();
-    let down = (0..3).find(|at| cluster.stores(*at).place.node == c.replicas[0].node).unwrap();
+    let down = cluster.index_of(c.replicas[0].node);
     let at = (down + 1) % 3;
     // The first transaction raises the feature levels, which needs all members.
     run(cluster.transactions(at), BOTH.map(|store| write(store, "first", "1"))).await.unwrap();

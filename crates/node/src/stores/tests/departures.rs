@@ -106,12 +106,11 @@ async fn the_cluster_deletes_a_store_whose_only_replica_is_lost() {
     let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
     let store = cluster.stores(0).create(request).await.unwrap();
     let node = store.replicas[0].node;
-    let lost = (0..3).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    let lost = cluster.index_of(node);
     // Prevent a move of the store. The removal of a member begins moves even if they are stopped,
     // unless an operator already drains the member.
     cluster.stores(0).stop_moves(true).await.unwrap();
-    let drain = crate::backend::NodeChange { draining: Some(true), ..Default::default() };
-    cluster.stores(0).set_node(node, drain).await.unwrap();
+    cluster.set_draining(node, true).await;
     cluster.lose(lost).await;
     let stores = cluster.stores((lost + 1) % 3);
     let deleted = || {

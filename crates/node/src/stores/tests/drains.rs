@@ -25,7 +25,7 @@ async fn write(store: Client, stop: Arc<AtomicBool>) -> Vec<String> {
 }
 
 impl Cluster {
-    async fn set_draining(&self, node: u64, draining: bool) {
+    pub(super) async fn set_draining(&self, node: u64, draining: bool) {
         let change = NodeChange { draining: Some(draining), ..NodeChange::default() };
         let changed = self.stores(0).set_node(node, change).await.unwrap();
         assert_eq!(changed.draining, draining);

@@ -136,7 +136,7 @@ async fn a_store_stays_available_while_its_only_replica_moves() {
     let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
     let store = within("a store", cluster.stores(0).create(request)).await.unwrap();
     let (group, version, node) = (store.group, store.version, store.replicas[0].node);
-    let at = (0..3).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    let at = cluster.index_of(node);
     let (other, silent) = ((at + 1) % 3, (at + 2) % 3);
     // The new replica cannot start, so the move does not end.
     let places = vec![cluster.stores(silent).place];

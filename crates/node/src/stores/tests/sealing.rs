@@ -2,7 +2,7 @@
 
 use conclave_api::conclave::v1::{DeleteRequest, stores_client::StoresClient};
 use conclave_catalog::{State, Store};
-use conclave_client::{Client, Error};
+use conclave_client::Error;
 
 use super::*;
 
@@ -31,14 +31,13 @@ async fn the_error_says_that_a_store_without_a_leader_is_deleted_or_restored() {
     let mut cluster = Cluster::start(3).await;
     let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
     let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
-    let down = (0..3).find(|at| cluster.stores(*at).place.node == node).unwrap();
+    let down = cluster.index_of(node);
     put(&cluster.open(down, "a").await, "k", "1").await;
     cluster.stop(down).await;
     let stores = Arc::clone(cluster.stores((down + 1) % 3));
     cluster.wait_for_catalog((down + 1) % 3).await;
 
-    let address = cluster.nodes[(down + 1) % 3].as_ref().unwrap().client_addr();
-    let client = Client::new(conclave_client::Config::of([address.to_string()])).unwrap();
+    let client = cluster.client((down + 1) % 3);
     let delete = |channel, request| async move { StoresClient::new(channel).delete(request).await };
     let request = DeleteRequest { name: "a".to_owned() };
     match client.with_timeout(LIMIT).ask_once(request, delete).await {

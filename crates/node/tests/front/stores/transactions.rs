@@ -68,7 +68,7 @@ impl Cluster {
 }
 
 fn is_in_transaction(store: &Fake) -> bool {
-    !store.reader().prepared().is_empty() || !store.reader().commits(TxnId::default(), 1).is_empty()
+    store.reader().is_in_transactions()
 }
 
 impl Replicas for Cluster {
