@@ -251,6 +251,7 @@ impl State {
     ///
     /// - The store is small.
     /// - No compacted data is left to remove.
+    /// - The store has no unfinished transaction across stores.
     /// - The last checkpoint contains all changes, so the `Head` is empty.
     ///
     /// The caller must make sure that the last checkpoint also contains all leases.

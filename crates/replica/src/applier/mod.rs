@@ -344,7 +344,7 @@ impl Applier {
 
     /// Lets the state machine unload the data that was not used for some time. Has no effect while
     /// the group needs a checkpoint.
-    pub(crate) fn unload(&mut self) {
+    pub fn unload(&mut self) {
         if self.needs_no_checkpoint() {
             self.machine.unload();
         }

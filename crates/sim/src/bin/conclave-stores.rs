@@ -284,7 +284,7 @@ fn line(c: &Counters) -> String {
         "{} stores created, {} moved ({} new leaders of the catalog meanwhile), {} removed, \
          {} writes ({} refused, {} unknown), {} crashes, {} lost disks ({} with flipped bits, \
          {} with lost writes), {} failed syncs, {} full disks, {} pauses, {} partitions, \
-         {} transfers, {} checkpoints, {} snapshots",
+         {} transfers, {} checkpoints, {} snapshots, {} unloads",
         c.stores,
         c.moves,
         c.elections_in_moves,
@@ -302,6 +302,7 @@ fn line(c: &Counters) -> String {
         c.partitions,
         c.transfers,
         c.checkpoints,
-        c.snapshots
+        c.snapshots,
+        c.unloads
     )
 }

@@ -218,6 +218,8 @@ pub(super) struct Context {
     pub(super) values: u64,
     /// Whether clients run transactions over several stores.
     pub(super) has_transactions: bool,
+    /// Whether nodes unload stores from memory.
+    pub(super) unloads_stores: bool,
     /// Operators choose a store's number of replicas from this list. The value 0 means the default
     /// number.
     pub(super) replica_counts: &'static [u32],

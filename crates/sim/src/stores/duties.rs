@@ -52,6 +52,7 @@ impl Node {
     /// Does what this node must do for each store that it leads.
     pub(super) fn lead_stores(&mut self, context: &mut Context) -> Result<(), Violation> {
         self.start_checkpoints(context);
+        self.unload_stores(context)?;
         self.at(context, DUTY_TICK, NodeEvent::Lead);
         self.recover_transactions(context)?;
         let Some(catalog) = self.catalog() else { return Ok(()) };

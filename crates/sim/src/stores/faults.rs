@@ -222,7 +222,7 @@ impl World {
     /// conditions. During this time, the leader may be the only replica that knows that the change
     /// was chosen. If that leader loses its disk, the new voters cannot elect a leader without the
     /// old voters.
-    fn can_lose_disk(&self) -> bool {
+    pub(super) fn can_lose_disk(&self) -> bool {
         let has_disk =
             |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);
         let affords = |membership: &Membership| {

@@ -5,7 +5,8 @@
 //! catalog, and the state machines of the stores. The catalog's *steward* decides which replicas a
 //! node starts and destroys. Operators create, delete and restore stores, and *drain* nodes. A
 //! drain moves all replicas away from a node. Nodes crash, lose their disks and return with empty
-//! ones. A node can be down for so long that its catalog is very old.
+//! ones. A node can be down for so long that its catalog is very old. If bit 4 of the seed is set,
+//! nodes also unload stores from memory.
 //!
 //! # Invariants
 //!
@@ -48,7 +49,10 @@ mod node;
 mod operators;
 mod order;
 mod replicas;
+#[cfg(test)]
+mod tests;
 mod threads;
+mod unloading;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -134,6 +138,8 @@ pub struct Counters {
     pub checkpoints: u64,
     /// Number of installed snapshots.
     pub snapshots: u64,
+    /// Number of times that a node has unloaded a store from memory.
+    pub unloads: u64,
     /// Transactions over several stores that committed.
     pub transactions: u64,
     /// Number of times that the coordinator repeated an aborted transaction.
@@ -210,6 +216,7 @@ impl Counters {
         self.transfers += other.transfers;
         self.checkpoints += other.checkpoints;
         self.snapshots += other.snapshots;
+        self.unloads += other.unloads;
         self.transactions += other.transactions;
         self.attempts += other.attempts;
         self.repeated += other.repeated;

@@ -265,13 +265,8 @@ impl Node {
         let (group, deleted) = (GroupId(store.group), store.state() == State::Deleted);
         let seal = Seal { version: store.version, deleted };
         let asker = Asker { machine: self.machine, life: life.number, request: id };
-        // For a purge, also ask the arriving replicas, because their answers can allow the purge.
-        let nodes: Vec<u64> = match request.wish {
-            Wish::Purge(_) => {
-                store.replicas.iter().chain(&store.leaving).map(|of| of.node).collect()
-            }
-            _ => store.voting().map(|replica| replica.node).collect(),
-        };
+        let replicas = store.replicas.iter().chain(&store.leaving);
+        let nodes: Vec<u64> = replicas.map(|replica| replica.node).collect();
         let node = nodes.get(self.rng.index(nodes.len())).copied();
         context.later(self.machine, self.lives, 400 * MS, NodeEvent::TrySeal(id));
         let Some(node) = node else { return Ok(()) };

@@ -111,8 +111,11 @@ impl Node {
             let feature =
                 if context.has_transactions { Feature::Transactions } else { Feature::Stores };
             let level = feature.level();
-            let (machine, reader) = conclave_kv::Machine::open_at_level(store, options, level)
+            let (mut machine, reader) = conclave_kv::Machine::open_at_level(store, options, level)
                 .map_err(|error| broken(error.to_string()))?;
+            if context.unloads_stores {
+                machine.unload();
+            }
             (Box::new(machine), Reader::Store(reader))
         };
         life.host.add_group(group, core, generation);

@@ -150,7 +150,7 @@ impl Node {
         Ok(())
     }
 
-    fn running(&mut self, group: GroupId) -> Option<&mut Running> {
+    pub(super) fn running(&mut self, group: GroupId) -> Option<&mut Running> {
         self.life.as_mut()?.groups.get_mut(&group).filter(|running| !running.has_ended)
     }
 

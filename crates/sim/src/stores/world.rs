@@ -108,6 +108,7 @@ impl World {
             healed: false,
             values: 0,
             has_transactions: run.teams > 0,
+            unloads_stores: run.seed & 16 != 0,
             replica_counts,
         };
         let (faults, load) = (rng.fork(), rng.fork());

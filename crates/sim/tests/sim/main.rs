@@ -111,21 +111,16 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
     assert!(total.resolved > 20 && total.repeated > 50 && total.crashes > 10, "{total:?}");
 }
 
-/// With this seed, all nodes are draining. Just before the final checks, the operator ends the
-/// drain of one node, so replicas start to move. The final checks must wait for these moves.
+/// Nodes unload stores from memory between transactions, while watches and leases continue.
 #[test]
-fn the_final_checks_wait_for_the_last_request_of_an_operator() {
-    let run = stores::Run { teams: 8, ..stores::Run::of(1_000_048) };
-    assert_eq!(stores::run(&run).violation, None);
-}
-
-/// In this seed, the operator drains four of five nodes, so a store shrinks to one replica. The
-/// store cannot survive if this replica loses its disk shortly before the store shrinks. So the
-/// simulator must not inject this fault.
-#[test]
-fn a_store_that_shrinks_to_one_replica_keeps_its_disk() {
-    let run = stores::Run { teams: 8, ..stores::Run::of(1_000_822) };
-    assert_eq!(stores::run(&run).violation, None);
+fn unloading_changes_no_answer() {
+    let mut total = stores::Counters::default();
+    for seed in 8022..8026 {
+        let outcome = stores::run_twice(&stores::Run { teams: 1, ..stores::Run::of(seed) });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        total.add(&outcome.counters);
+    }
+    assert!(total.unloads > 100 && total.transactions > 2_000, "{total:?}");
 }
 
 #[cfg(feature = "mutants")]
