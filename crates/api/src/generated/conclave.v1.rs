@@ -2348,11 +2348,11 @@ pub struct UndeleteRequest {
     #[prost(string, tag = "2")]
     pub new_name: ::prost::alloc::string::String,
 }
-/// Removes the data of a deleted store.
+/// Removes the data of a deleted or incomplete store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
-    /// The name or the id. Exactly one deleted store must match. The request also fails if the text is
-    /// both the id of one store and the name of another store.
+    /// The name or the id. Exactly one such store must match. The request also fails if the text is
+    /// both the id of one store and the name of another store. An incomplete store needs its id.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Also removes a store that has lost its quorum forever. Other stores then abort all transactions
@@ -2601,7 +2601,8 @@ pub mod stores_client {
                 .insert(GrpcMethod::new("conclave.v1.Stores", "Undelete"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes the data of a deleted store now. The store can then no longer be restored.
+        /// Removes the data of a deleted or incomplete store now. The store can then no longer be
+        /// restored.
         pub async fn purge(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeRequest>,
@@ -2712,7 +2713,8 @@ pub mod stores_server {
         ) -> std::result::Result<tonic::Response<super::Store>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Removes the data of a deleted store now. The store can then no longer be restored.
+        /// Removes the data of a deleted or incomplete store now. The store can then no longer be
+        /// restored.
         async fn purge(
             &self,
             request: tonic::Request<super::PurgeRequest>,

@@ -162,7 +162,8 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// Removes the data of a deleted store now, instead of after the retention time. Returns the
     /// store's last entry in the catalog. The store must confirm that it has no unfinished
     /// transactions across stores. With `force`, a store that has lost its quorum forever is
-    /// removed without this confirmation. The default implementation finds no store.
+    /// removed without this confirmation. With an id, the call also removes a store that waits for
+    /// its snapshot. The default implementation finds no store.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -301,6 +302,17 @@ pub enum StoreError {
     /// The request needs a deleted store, but the store with this name or id is not deleted.
     #[error("etcdserver: the store {0:?} is not deleted")]
     NotDeleted(String),
+    /// The store still waits for the snapshot from which it is created.
+    #[error(
+        "etcdserver: the store {store:?} has not received its snapshot: if its creation has \
+         failed, remove it with `conclave store purge {id}`"
+    )]
+    Incomplete {
+        /// The store's name.
+        store: String,
+        /// The store's id.
+        id: u64,
+    },
     /// Several stores have this name or id.
     #[error(
         "etcdserver: {0:?} is the name or id of several stores: use another name or id from \
@@ -409,6 +421,7 @@ impl From<StoreError> for Status {
             // exists, etcd returns `FailedPrecondition`.
             StoreError::Default
             | StoreError::NotDeleted(_)
+            | StoreError::Incomplete { .. }
             | StoreError::Ambiguous(_)
             | StoreError::InTransactions(_)
             | StoreError::Silent(_)

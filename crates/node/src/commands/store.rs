@@ -119,7 +119,7 @@ pub(super) const PURGE: Command = Command {
     name: "store purge",
     operands: &["NAME"],
     summary: "Remove the data of a deleted store now. NAME can be its id. First revoke the \
-              certificates of the store's clients.",
+              certificates of the store's clients. For an incomplete store, give its id.",
     connects: true,
     flags: &[Flag::switch("force", "Also remove a store that has lost its quorum forever.")],
     run: purge,

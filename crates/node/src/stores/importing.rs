@@ -8,8 +8,8 @@
 //! 3. The node makes the store active, in the same way as it restores a deleted store. The
 //!    catalog's leader and the store's leader add the other replicas.
 //!
-//! If the node fails before the last step, the catalog's leader later removes the entry, and the
-//! node then destroys the incomplete replica.
+//! If the node fails before the last step, the catalog's leader or an operator later removes the
+//! entry. The node then destroys the incomplete replica.
 
 use std::{fs::File, path::Path, sync::Arc};
 
@@ -75,7 +75,10 @@ impl NodeStores {
         self.importing.lock().remove(&group);
         self.changes.add(&[group]);
         let restored = match imported {
-            Ok(()) => self.activate(&store, &store.name, "created").await,
+            Ok(()) => match self.activate(&store, &store.name, "created").await {
+                Err(StoreError::NotFound(_)) => Err(unusable("it was purged during the import")),
+                outcome => outcome,
+            },
             Err(error) => Err(error),
         };
         if restored.is_err() {
@@ -110,7 +113,7 @@ impl NodeStores {
 
     /// Removes the new store from the catalog after its import has failed. This node then destroys
     /// the replica. Has no effect if the store has been active, because clients may have used it.
-    async fn discard(&self, group: GroupId) {
+    pub(super) async fn discard(&self, group: GroupId) {
         for _ in 0..REMOVALS_MAX {
             let entry = self.catalog().await.reader.store(group);
             let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return };

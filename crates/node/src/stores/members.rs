@@ -154,7 +154,9 @@ impl NodeStores {
         }
     }
 
-    async fn keep_entries(
+    /// Updates the catalog's list of nodes, purges the deleted stores whose retention time has
+    /// passed, and deletes the stores that have lost all replicas.
+    pub(super) async fn keep_entries(
         &self,
         catalog: &CatalogGroup,
         deletions: &mut Deletions,

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::{
     NodeStores,
     members::{is_gone, is_lost},
+    requests::Purpose,
 };
 use crate::backend::StoreError;
 
@@ -87,7 +88,7 @@ impl NodeStores {
         name_or_id: &str,
         force: bool,
     ) -> Result<Store, StoreError> {
-        let mut store = self.deleted_entry(name_or_id, false).await?;
+        let mut store = self.deleted_entry(name_or_id, Purpose::Purge).await?;
         loop {
             let (name, transactions) = (store.name.clone(), self.transactions_of(&store).await);
             match transactions {
@@ -97,13 +98,23 @@ impl NodeStores {
                 Transactions::Finished | Transactions::Lost => {}
             }
             match self.remove_data(&store, transactions).await {
-                // A move of a replica also changes the entry.
-                Err(StoreError::Refused(Refusal::Outdated)) => {}
+                // The entry has changed. For example, a replica has moved, or the store is active.
+                Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
                 outcome => return outcome.map(|()| Store::clone(&store)),
             }
             let entry = self.catalog().await.reader.store(GroupId(store.group));
-            let entry = entry.filter(|entry| entry.state() == State::Deleted);
-            store = entry.ok_or(StoreError::NotFound(name))?;
+            store = match entry {
+                // If an incomplete store has become active and was then deleted, the operator did
+                // not mean its data.
+                Some(entry)
+                    if entry.state() == State::Deleted
+                        && entry.awaits_snapshot == store.awaits_snapshot =>
+                {
+                    entry
+                }
+                Some(_) => return Err(StoreError::NotDeleted(name)),
+                None => return Err(StoreError::NotFound(name)),
+            };
         }
     }
 }

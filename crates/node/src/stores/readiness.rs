@@ -106,7 +106,8 @@ impl NodeStores {
                 hosted.group.membership.borrow().voters.contains(&ReplicaId(replica.id))
             })
         });
-        votes && (store.awaits_snapshot || is_lost(store, nodes) || has_voters(store, nodes))
+        // If this node has crashed during the import of a snapshot, that replica never starts.
+        store.awaits_snapshot || votes && (is_lost(store, nodes) || has_voters(store, nodes))
     }
 }
 

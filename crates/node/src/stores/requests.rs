@@ -34,6 +34,13 @@ pub(super) fn purge_time() -> u64 {
     (utc::now() + RETENTION).as_secs()
 }
 
+/// What an operator wants to do with a deleted store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Restore,
+    Purge,
+}
+
 /// The error for a change that the catalog has recorded, but that the store has not confirmed.
 fn unconfirmed(store: &Store, change: &'static str) -> StoreError {
     StoreError::Unconfirmed { store: store.name.clone(), change }
@@ -194,32 +201,43 @@ impl NodeStores {
         Ok(store)
     }
 
-    /// Returns the entry of the only deleted store with this name or id. A name can be a number.
-    /// If one store has this id and another store has this name, `id_wins` selects the first store.
-    /// Without `id_wins`, the call then fails, even if only one of the stores is deleted.
+    /// Returns the entry of the only deleted store with this name or id.
+    ///
+    /// A name can be a number. If one store has this id and another store has this name, a restore
+    /// selects the first store. A purge then fails, even if only one of the stores is deleted.
+    ///
+    /// A purge also accepts a store that waits for its snapshot, but only by its id. Such a store
+    /// can disappear at any time, and its name may then lead to an older deleted store.
     pub(super) async fn deleted_entry(
         &self,
         name_or_id: &str,
-        id_wins: bool,
+        purpose: Purpose,
     ) -> Result<Arc<Store>, StoreError> {
+        let restores = purpose == Purpose::Restore;
         let catalog = self.current_catalog().await?;
         let mut stores = catalog.map(|catalog| catalog.reader.stores()).unwrap_or_default();
         let id = name_or_id.parse();
         stores.retain(|store| store.name == name_or_id || Ok(store.group) == id);
-        let mut deleted =
-            stores.iter().filter(|store| store.state() == State::Deleted && !store.awaits_snapshot);
-        if let Some(store) = deleted.clone().find(|store| id_wins && Ok(store.group) == id) {
+        let deleted = stores.iter().filter(|store| store.state() == State::Deleted);
+        let mut deleted = deleted.filter(|store| !(restores && store.awaits_snapshot));
+        if let Some(store) = deleted.clone().find(|store| restores && Ok(store.group) == id) {
             return Ok(Arc::clone(store));
         }
         let is_mixed = stores.iter().any(|store| store.name != name_or_id) && stores.len() > 1;
-        if is_mixed && !id_wins {
+        if is_mixed && !restores {
             return Err(StoreError::Ambiguous(name_or_id.to_owned()));
         }
-        let error = match (deleted.next(), deleted.next()) {
-            (Some(store), None) => return Ok(Arc::clone(store)),
-            (Some(_), Some(_)) => StoreError::Ambiguous,
-            (None, _) if stores.is_empty() => StoreError::NotFound,
-            (None, _) => StoreError::NotDeleted,
+        let incomplete = stores.iter().find(|store| store.awaits_snapshot);
+        let error = match (deleted.next(), deleted.next(), incomplete) {
+            (Some(store), None, _) if !store.awaits_snapshot || Ok(store.group) == id => {
+                return Ok(Arc::clone(store));
+            }
+            (Some(_), Some(_), _) => StoreError::Ambiguous,
+            (_, _, Some(store)) => {
+                return Err(StoreError::Incomplete { store: store.name.clone(), id: store.group });
+            }
+            _ if stores.is_empty() => StoreError::NotFound,
+            _ => StoreError::NotDeleted,
         };
         Err(error(name_or_id.to_owned()))
     }
@@ -229,7 +247,7 @@ impl NodeStores {
         name_or_id: &str,
         new_name: Option<&str>,
     ) -> Result<Store, StoreError> {
-        let store = self.deleted_entry(name_or_id, true).await?;
+        let store = self.deleted_entry(name_or_id, Purpose::Restore).await?;
         self.activate(&store, new_name.unwrap_or(&store.name), "restored").await
     }
 

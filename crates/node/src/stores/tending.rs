@@ -105,7 +105,13 @@ impl NodeStores {
         let catalog = self.catalog().await;
         loop {
             let listing = catalog.reader.listing(group);
-            let action = self.steward.lock().next(group, &listing, self.here(group));
+            let here = self.here(group);
+            // An import owns the replica's log and state. When the import ends, it asks for another
+            // visit.
+            if self.importing.lock().contains(&group) {
+                return true;
+            }
+            let action = self.steward.lock().next(group, &listing, here);
             let Some(action) = action else { break };
             if let Err(error) = self.carry_out(action).await {
                 let error = &error as &dyn std::error::Error;
@@ -123,7 +129,7 @@ impl NodeStores {
 
     /// The state of this node's replica of a group.
     fn here(&self, group: GroupId) -> Here {
-        if self.hosted.read().contains_key(&group) || self.importing.lock().contains(&group) {
+        if self.hosted.read().contains_key(&group) {
             return Here::Started;
         }
         let log = self.node.durable.wal.state(group);

@@ -12,6 +12,7 @@ mod idle;
 mod importing;
 mod moves;
 mod pacing;
+mod purging;
 mod readiness;
 mod sealing;
 mod upkeep;

@@ -1,7 +1,7 @@
 //! Tests stores that are created from a snapshot.
 
 use std::fs::{self, File};
-use std::io;
+use std::{future::poll_fn, io, task::Poll};
 
 use conclave_bolt::{Layout, Writer};
 use conclave_catalog::State;
@@ -95,4 +95,31 @@ async fn a_file_that_is_no_snapshot_leaves_no_store() {
         assert_eq!(cluster.stores(0).list().await.unwrap(), []);
     }
     cluster.create(0, "a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
+    put(&a, "k", "1").await;
+    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    // Run the import only until the catalog has its store.
+    let catalog = &stores.catalog().await.reader;
+    let listed = poll_fn(|context| match catalog.stores().get(1) {
+        Some(store) => Poll::Ready(store.group),
+        None => creating.as_mut().poll(context).map(|ended| panic!("too early: {ended:?}")),
+    });
+    let group = within("the store is listed", listed).await;
+    stores.purge(&group.to_string(), false).await.unwrap();
+    let error = within("an answer", creating).await.unwrap_err().to_string();
+    assert!(error.ends_with("it was purged during the import"), "{error}");
+
+    let state = cluster.configs[0].data_dir.join(format!("state/group-{group}"));
+    let gone = async {
+        while state.exists() || stores.node.durable.wal.groups().contains(&GroupId(group)) {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the replica is destroyed", gone).await;
 }

@@ -71,3 +71,13 @@ async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
         put(&cluster.open(0, name).await, "k", "2").await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_ready_after_a_crash_during_an_import() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    cluster.add_entry("b", cluster.stores(0).place, u64::MAX).await;
+    cluster.stop(0).await;
+    cluster.start_all().await;
+    cluster.wait_until_ready(0).await;
+}

@@ -1,0 +1,111 @@
+//! Tests when the data of a store is removed.
+
+use conclave_catalog::{Engine, Place, Store};
+use tokio::time::Instant;
+
+use super::*;
+use crate::{
+    stores::{
+        deletions::{Deletions, RETENTION},
+        requests::purge_time,
+    },
+    utc,
+};
+
+impl Cluster {
+    /// Adds a store with one replica to the catalog. If `snapshot_until` is not 0, the store waits
+    /// for a snapshot, as after the crash of a member during an import.
+    pub(super) async fn add_entry(&self, name: &str, place: Place, snapshot_until: u64) -> Store {
+        let create = Command::Create {
+            name: name.to_owned(),
+            engine: Engine::Raft,
+            places: vec![place],
+            quota_bytes: 0,
+            client_names: Vec::new(),
+            replica_count: 1,
+            snapshot_until,
+        };
+        self.stores(0).change(create).await.unwrap().unwrap()
+    }
+
+    async fn names(&self) -> Vec<String> {
+        self.stores(0).list().await.unwrap().into_iter().map(|store| store.name).collect()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incomplete_store_can_only_be_purged_by_its_id() {
+    let cluster = Cluster::start(1).await;
+    let stores = cluster.stores(0);
+    cluster.create(0, "b").await;
+    let incomplete = cluster.add_entry("a", stores.place, purge_time()).await;
+    let id = incomplete.group.to_string();
+    let refused = Err(StoreError::Incomplete { store: "a".to_owned(), id: incomplete.group });
+    assert_eq!(stores.undelete("a", None).await, refused);
+    assert_eq!(stores.undelete(&id, None).await, refused);
+    assert_eq!(stores.purge("a", true).await, refused);
+
+    // The operator creates the store again, and later deletes it by mistake.
+    cluster.create(0, "a").await;
+    put(&cluster.open(0, "a").await, "k", "1").await;
+    stores.delete("a").await.unwrap();
+    assert_eq!(stores.purge("a", true).await, Err(StoreError::Ambiguous("a".to_owned())));
+    stores.undelete("a", None).await.unwrap();
+
+    assert_eq!(stores.purge(&id, false).await.unwrap().group, incomplete.group);
+    assert_eq!(cluster.names().await, ["b", "a"]);
+    assert_eq!(get(&cluster.open(0, "a").await, "k").await.as_deref(), Some("1"));
+}
+
+/// An import also fails if its store becomes active but does not confirm this in time. Clients may
+/// then use the store, and an operator may delete it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
+    let cluster = Cluster::start(1).await;
+    let stores = cluster.stores(0);
+    cluster.create(0, "deleted").await;
+    stores.delete("deleted").await.unwrap();
+    cluster.add_entry("incomplete", stores.place, purge_time()).await;
+    for store in stores.list().await.unwrap() {
+        stores.discard(GroupId(store.group)).await;
+    }
+    assert_eq!(cluster.names().await, ["deleted"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_catalog() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "active").await;
+    // The catalog's leader moves no replica away from the member that stops.
+    cluster.stores(0).stop_moves(true).await.unwrap();
+    for (name, at) in [("silent-1", 2), ("silent-2", 2), ("due", 0)] {
+        let group = cluster.add_entry(name, cluster.stores(at).place, 0).await.group;
+        put(&cluster.open(at, name).await, "k", "1").await;
+        cluster.stores(0).change(Command::Delete { group, purge_at: 1 }).await.unwrap();
+    }
+    cluster.stop(2).await;
+    cluster.wait_for_catalog(0).await;
+    let (stores, catalog) = (cluster.stores(0), cluster.stores(0).catalog().await);
+    let mut deletions = Deletions::default();
+    deletions.update(&catalog.reader.stores(), Instant::now() - RETENTION);
+    let due = |deletions: &Deletions| {
+        let is_due = |store: &&Arc<Store>| deletions.are_over(store, utc::now(), Instant::now());
+        catalog.reader.stores().iter().filter(is_due).count()
+    };
+
+    // Each silent store uses up the time of one call.
+    for left in [2, 1] {
+        stores.keep_entries(catalog, &mut deletions).await.unwrap();
+        assert_eq!(due(&deletions), left);
+    }
+    // An attempt fails if a leader changes at the same time. The catalog's leader then tries again.
+    let purged = async {
+        while let [_, _, _, last] = &catalog.reader.stores()[..] {
+            let mut deletions = Deletions::default();
+            deletions.update(&[Arc::clone(last)], Instant::now() - RETENTION);
+            let _ = stores.keep_entries(catalog, &mut deletions).await;
+        }
+    };
+    within("the store that answers is purged", purged).await;
+    assert_eq!(cluster.names().await, ["active", "silent-1", "silent-2"]);
+}
