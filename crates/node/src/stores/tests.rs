@@ -176,6 +176,20 @@ impl Cluster {
         within("the store is purged", purged).await;
     }
 
+    /// Waits until no member has the state or the log of a group. All members must be running.
+    async fn wait_until_destroyed(&self, group: GroupId) {
+        let is_gone = |at: usize| {
+            let state = self.configs[at].data_dir.join(format!("state/group-{}", group.0));
+            !state.exists() && !self.stores(at).node.durable.wal.groups().contains(&group)
+        };
+        let gone = async {
+            while !(0..self.nodes.len()).all(is_gone) {
+                sleep(PAUSE).await;
+            }
+        };
+        within("all replicas are destroyed", gone).await;
+    }
+
     /// Stops a member, and then removes it.
     async fn lose(&mut self, at: usize) {
         let id = self.stores(at).place.node;
@@ -390,16 +404,7 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     // A member marks the log as destroyed, but the test could miss this mark, so do not wait for
     // it. The member removes the mark after its next checkpoint of the catalog, which can follow
     // within milliseconds.
-    let is_gone = |at: usize| {
-        let state = cluster.configs[at].data_dir.join(format!("state/group-{group}"));
-        !state.exists() && !is_in_log(at)
-    };
-    let gone = async {
-        while !(0..3).all(is_gone) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("all replicas are destroyed", gone).await;
+    cluster.wait_until_destroyed(GroupId(group)).await;
     assert!(cluster.stores(0).undelete("a", None).await.is_err());
     put(&cluster.open(1, "b").await, "k", "1").await;
 }

@@ -60,12 +60,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
 
-use self::world::{World, draw_options};
+use self::world::World;
 use crate::{
     check::Violation,
     clock::{SECOND, SimTime},
     engine::Engine,
-    rng::Rng,
 };
 
 /// The parameters of a run.
@@ -260,15 +259,7 @@ pub fn run_twice(plan: &Run) -> Outcome {
 }
 
 fn live(run: &Run, seen: &mut Outcome) -> Result<(), Violation> {
-    let mut rng = Rng::new(run.seed);
-    let mut options = draw_options(&mut rng, run);
-    if run.calm {
-        options.remove_faults();
-    }
-    if run.print {
-        eprintln!("{options:#?}");
-    }
-    let mut world = World::new(rng, options, run)?;
+    let mut world = World::new(run)?;
     let result = world.live(run.duration);
     (seen.trace, seen.simulated) = (world.context.trace.hash(), world.context.now);
     seen.counters = world.counters();

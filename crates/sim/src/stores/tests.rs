@@ -3,22 +3,15 @@
 use super::{
     Run,
     context::{NodeEvent, Wish},
-    world::{World, draw_options},
+    world::World,
 };
-use crate::{
-    clock::{MS, SECOND},
-    rng::Rng,
-};
+use crate::clock::{MS, SECOND};
 
 impl World {
     /// Returns a cluster that has stores, and in which no further faults or requests happen.
     fn quiet() -> Self {
         // With this seed, each store has three replicas.
-        let run = Run { calm: true, ..Run::of(4) };
-        let mut rng = Rng::new(run.seed);
-        let mut options = draw_options(&mut rng, &run);
-        options.remove_faults();
-        let mut world = Self::new(rng, options, &run).unwrap();
+        let mut world = Self::new(&Run { calm: true, ..Run::of(4) }).unwrap();
         world.run_until(5 * SECOND).unwrap();
         world.heal().unwrap();
         world.await_operators().unwrap();

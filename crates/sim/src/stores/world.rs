@@ -63,7 +63,7 @@ pub(super) struct World {
 }
 
 /// Selects the options of a run.
-pub(super) fn draw_options(rng: &mut Rng, run: &Run) -> Options {
+fn draw_options(rng: &mut Rng, run: &Run) -> Options {
     let mut options = Options::draw(rng, run.duration);
     options.nodes = rng.between(4, 6);
     (options.quorums, options.lease_drift_ppm) = (None, None);
@@ -83,7 +83,15 @@ pub(super) fn draw_options(rng: &mut Rng, run: &Run) -> Options {
 
 impl World {
     /// A cluster whose nodes have just booted for the first time.
-    pub(super) fn new(mut rng: Rng, mut options: Options, run: &Run) -> Result<Self, Violation> {
+    pub(super) fn new(run: &Run) -> Result<Self, Violation> {
+        let mut rng = Rng::new(run.seed);
+        let mut options = draw_options(&mut rng, run);
+        if run.calm {
+            options.remove_faults();
+        }
+        if run.print {
+            eprintln!("{options:#?}");
+        }
         // The lowest bit of the seed selects the engine of the catalog. Use the other bits to
         // select the list of replica counts, so that every combination of engine and list occurs.
         let list = if run.teams > 0 { REPLICA_COUNTS.len() - 1 } else { run.seed as usize / 2 };

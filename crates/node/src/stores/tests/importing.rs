@@ -114,12 +114,5 @@ async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     stores.purge(&group.to_string(), false).await.unwrap();
     let error = within("an answer", creating).await.unwrap_err().to_string();
     assert!(error.ends_with("it was purged during the import"), "{error}");
-
-    let state = cluster.configs[0].data_dir.join(format!("state/group-{group}"));
-    let gone = async {
-        while state.exists() || stores.node.durable.wal.groups().contains(&GroupId(group)) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the replica is destroyed", gone).await;
+    cluster.wait_until_destroyed(GroupId(group)).await;
 }
