@@ -22,20 +22,48 @@ pub(super) struct CheckpointJob {
     pub(super) job: Box<dyn Job>,
 }
 
-/// Time after a checkpoint at which the thread returns the allocator's unused memory to the
-/// operating system. Returning memory after every small checkpoint would be too expensive.
+/// Time after the start of a checkpoint at which the thread returns the allocator's unused memory to
+/// the operating system. The apply thread frees the memory of the saved changes during this time.
 const RELEASE_AFTER: Duration = Duration::from_secs(1);
+/// Maximum time for which further checkpoints postpone the release of memory.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Decides when the thread returns unused memory to the operating system.
+///
+/// A release searches the whole heap, however little memory was freed. Many groups write many small
+/// checkpoints, so the thread waits for a pause between the checkpoints.
+#[derive(Debug, Default)]
+struct Release {
+    /// The planned time of the next release, and the latest time to which it can be postponed.
+    /// `None` if no memory was freed since the last release.
+    planned: Option<(Time, Time)>,
+}
+
+impl Release {
+    /// Records that memory was freed, and that its release can start at the time `at`.
+    fn plan(&mut self, at: Time) {
+        let latest = self.planned.map_or(at.after(RELEASE_WAIT_MAX), |(_, latest)| latest);
+        self.planned = Some((at.min(latest), latest));
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.planned.map(|(at, _)| at)
+    }
+
+    /// Whether the thread must release the memory now.
+    fn take_due(&mut self, now: Time) -> bool {
+        self.planned.take_if(|(at, _)| *at <= now).is_some()
+    }
+}
 
 /// Writes checkpoints, one at a time.
 pub(super) fn run(shared: &Arc<Shared>) {
     scheduling::run_at_low_priority();
     let (mut taken, mut waiting) = (Vec::new(), VecDeque::new());
-    // The time at which to return unused memory to the operating system. `None` if no checkpoint
-    // and no idle group has freed memory since the last time.
-    let mut release_at = None;
+    let mut release = Release::default();
     loop {
         let wait = if waiting.is_empty() {
-            release_at.map(|at: Time| at.since(clock::now()))
+            release.deadline().map(|at| at.since(clock::now()))
         } else {
             Some(Duration::ZERO)
         };
@@ -43,7 +71,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
         for input in taken.drain(..) {
             match input {
                 CheckpointInput::Write(job) => waiting.push_back(job),
-                CheckpointInput::MemoryFreed => release_at = release_at.or(Some(clock::now())),
+                CheckpointInput::MemoryFreed => release.plan(clock::now().after(RELEASE_AFTER)),
             }
         }
         if !is_open {
@@ -63,13 +91,13 @@ pub(super) fn run(shared: &Arc<Shared>) {
                 if let Some(observer) = &shared.observer {
                     observer.checkpointed(group.id, clock::now().since(began));
                 }
-                release_at.get_or_insert(began.after(RELEASE_AFTER));
+                release.plan(began.after(RELEASE_AFTER));
             }
             shared.applies.push(ApplyJob::CheckpointEnded { group: group.id, outcome });
         } else if !is_open {
             return;
         }
-        if release_at.take_if(|at| *at <= clock::now()).is_some() {
+        if release.take_due(clock::now()) {
             scheduling::release_memory();
         }
     }
@@ -81,4 +109,34 @@ pub(super) fn run(shared: &Arc<Shared>) {
 fn next(waiting: &mut VecDeque<CheckpointJob>) -> Option<CheckpointJob> {
     let place = waiting.iter().position(|job| !job.group.is_isolated);
     waiting.remove(place.unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the times of the releases in the first 25 s, in units of 100 ms. A checkpoint begins
+    /// at each of the given times.
+    fn releases(checkpoints: impl IntoIterator<Item = u32>) -> Vec<u32> {
+        let checkpoints: Vec<u32> = checkpoints.into_iter().collect();
+        let mut release = Release::default();
+        let is_due = |step: &u32| {
+            let now = Time(0).after(Duration::from_millis(100) * *step);
+            if checkpoints.contains(step) {
+                release.plan(now.after(RELEASE_AFTER));
+            }
+            release.take_due(now)
+        };
+        (0..250).filter(is_due).collect()
+    }
+
+    #[test]
+    fn memory_is_released_in_a_pause_between_checkpoints() {
+        assert_eq!(releases([0, 20, 25, 30]), [10, 40]);
+    }
+
+    #[test]
+    fn checkpoints_without_a_pause_postpone_the_release_only_for_a_limited_time() {
+        assert_eq!(releases((0..250).step_by(5)), [110, 225]);
+    }
 }

@@ -138,12 +138,13 @@ fn run(requests: &Receiver<Weak<Generation>>, closing: &AtomicBool, merging: &Me
             }
             Err(RecvTimeoutError::Disconnected) => return,
         };
+        let mut has_merged = false;
         while let Some(weak) = turn.pop_front() {
             if let Some(generation) = merging.begin(&weak) {
                 generation.queued.store(false, Ordering::Release);
                 match generation.compact() {
                     Ok(true) => {
-                        full_pause = None;
+                        (full_pause, has_merged) = (None, true);
                         turn.push_back(weak);
                     }
                     Ok(false) => {}
@@ -175,6 +176,10 @@ fn run(requests: &Receiver<Weak<Generation>>, closing: &AtomicBool, merging: &Me
                 Err(TryRecvError::Disconnected) => return,
             }
         }
-        scheduling::release_memory();
+        // Most requests need no merge. The release takes milliseconds, and blocks the allocations of
+        // other threads.
+        if has_merged {
+            scheduling::release_memory();
+        }
     }
 }
