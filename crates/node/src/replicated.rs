@@ -277,11 +277,19 @@ impl Backend for Replicated {
             leader: role.leader.map(|node| node.0),
             committed_index: group.committed().0,
             applied_index: group.applied().0,
-            // Only the store `default` reports this member as a learner. In that store, a learner
-            // refuses most requests, as in etcd. In other stores, a replica serves all requests
-            // even before it has a vote.
-            is_learner: self.is_default() && self.node.members.is_learner(),
+            is_learner: self.is_learner(),
         }
+    }
+
+    fn term(&self) -> u64 {
+        self.store.group.role().ballot.round
+    }
+
+    /// Only the store `default` reports this member as a learner. In that store, a learner refuses
+    /// most requests, as in etcd. In other stores, a replica serves all requests even before it has
+    /// a vote.
+    fn is_learner(&self) -> bool {
+        self.is_default() && self.node.members.is_learner()
     }
 
     /// Returns the error for a command that has timed out. As in etcd, the error names the cause:

@@ -76,9 +76,19 @@ pub trait Backend: Send + Sync {
     /// The ids of this member and its cluster.
     fn identity(&self) -> Identity;
 
-    /// The replica's consensus state. The services call this method for every request, so it must
-    /// be cheap: a few atomic loads, and no lock that is held for long.
+    /// The replica's consensus state. The services call this method often, so it must be cheap: a
+    /// few atomic loads, and no lock that is held for long.
     fn raft(&self) -> RaftStatus;
+
+    /// The `term` of [`raft`](Self::raft). The services need it for every answer.
+    fn term(&self) -> u64 {
+        self.raft().term
+    }
+
+    /// The `is_learner` of [`raft`](Self::raft). The services need it for every request.
+    fn is_learner(&self) -> bool {
+        self.raft().is_learner
+    }
 
     /// The error to send to a client whose command has timed out.
     fn late(&self, _waited: Duration) -> EtcdError {

@@ -184,15 +184,10 @@ impl Serving {
     /// `local` is true. If the client requires a leader and this member knows no leader, the client
     /// gets an error.
     pub(crate) fn admit(&self, metadata: &MetadataMap, local: bool) -> Result<(), Status> {
-        let requires_leader = Self::requires_leader(metadata);
-        if local && !requires_leader {
-            return Ok(());
-        }
-        let raft = self.backend.raft();
-        if raft.is_learner && !local {
+        if !local && self.backend.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
-        if requires_leader && raft.leader.is_none() {
+        if Self::requires_leader(metadata) && self.backend.raft().leader.is_none() {
             return Err(EtcdError::NoLeader.into());
         }
         Ok(())
@@ -203,7 +198,7 @@ impl Serving {
         let identity = self.backend.identity();
         header.cluster_id = identity.cluster_id;
         header.member_id = identity.member_id;
-        header.raft_term = self.backend.raft().term;
+        header.raft_term = self.backend.term();
     }
 
     /// A header with the store's newest revision.

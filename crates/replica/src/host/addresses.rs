@@ -15,6 +15,7 @@
 use std::collections::VecDeque;
 
 use conclave_consensus::{MEMBERS_MAX, Membership, NodeId, ReplicaId};
+use smallvec::SmallVec;
 
 /// Maximum length of the list [`Addresses::former`], and also of the list [`Addresses::heard`].
 const REMEMBERED_MAX: usize = MEMBERS_MAX;
@@ -22,9 +23,9 @@ const REMEMBERED_MAX: usize = MEMBERS_MAX;
 /// Maps the replicas of one group to their nodes, as far as this host knows them.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    /// Members of the current configuration. The host searches this list for each message, which
-    /// reads less memory than a search in [`Membership::nodes`].
-    in_force: VecDeque<(ReplicaId, NodeId)>,
+    /// Members of the current configuration. The host searches this list for each message. With
+    /// many groups, a list on the heap would cost a cache miss each time.
+    in_force: SmallVec<[(ReplicaId, NodeId); 3]>,
     /// Members of earlier configurations.
     former: VecDeque<(ReplicaId, NodeId)>,
     /// Replicas that sent messages but are in no known configuration.
@@ -43,8 +44,8 @@ impl Addresses {
             remember(&mut self.former, replica, node);
         }
         let Self { in_force, former, heard } = self;
-        former.retain(|(replica, _)| find(in_force, *replica).is_none());
-        heard.retain(|(replica, _)| find(in_force, *replica).is_none());
+        former.retain(|(replica, _)| find(&*in_force, *replica).is_none());
+        heard.retain(|(replica, _)| find(&*in_force, *replica).is_none());
     }
 
     /// Returns the node of a replica, if the host knows it.
@@ -82,8 +83,11 @@ impl Addresses {
     }
 }
 
-fn find(list: &VecDeque<(ReplicaId, NodeId)>, replica: ReplicaId) -> Option<NodeId> {
-    list.iter().find(|(known, _)| *known == replica).map(|(_, node)| *node)
+fn find<'a>(
+    list: impl IntoIterator<Item = &'a (ReplicaId, NodeId)>,
+    replica: ReplicaId,
+) -> Option<NodeId> {
+    list.into_iter().find(|(known, _)| *known == replica).map(|(_, node)| *node)
 }
 
 fn remember(list: &mut VecDeque<(ReplicaId, NodeId)>, replica: ReplicaId, node: NodeId) {

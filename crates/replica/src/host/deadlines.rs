@@ -56,7 +56,7 @@ impl Deadlines {
 impl Group {
     fn deadline(&self) -> Option<Time> {
         let parked = self.parked.front().map(|parked| parked.until);
-        let fetch = self.fetch.as_ref().map(Fetch::deadline);
+        let fetch = self.fetch.as_deref().map(Fetch::deadline);
         let kept = self.kept_fetch.as_ref().map(|(_, until)| *until);
         let (gathered, in_flight) = (self.gathering.until, self.in_flight.check_at());
         [self.core.next_deadline(), parked, self.unpark_at, gathered, in_flight, fetch, kept]

@@ -173,9 +173,9 @@ struct Group {
     parked_count: usize,
     parked_bytes: usize,
     reads: BTreeSet<ReadId>,
-    fetch: Option<Fetch>,
+    fetch: Option<Box<Fetch>>,
     /// A fetch that has ended, and the time until which its received data is kept.
-    kept_fetch: Option<(Fetch, Time)>,
+    kept_fetch: Option<(Box<Fetch>, Time)>,
     /// After a failed fetch, the next fetch does not start before this time.
     fetch_after: Time,
     generation: u64,

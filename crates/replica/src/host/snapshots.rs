@@ -74,7 +74,7 @@ impl Host {
         // an abandoned fetch cannot affect a later fetch.
         g.generation += 1;
         let id = self.config.epoch.0 << 32 | self.fetches;
-        g.fetch = Some(Fetch::new(id, g.generation, at_least, sources, now, timeout));
+        g.fetch = Some(Box::new(Fetch::new(id, g.generation, at_least, sources, now, timeout)));
         self.counters.fetches += 1;
         self.fetch_step(group, Fetch::ask);
     }
