@@ -146,12 +146,13 @@ impl Steward {
             // An earlier replica was destroyed here and left a mark (its *trace*). Remove the trace
             // as soon as the durable catalog no longer lists that replica.
             (_, Here::Destroyed) => self.forget(group, is_durable),
+            // The import of the snapshot creates the replica's log and state. They can be
+            // incomplete until the store is active.
+            (Some(_), _) if store.awaits_snapshot => None,
             (Some((replica, stage)), Here::Nothing) => {
                 let store = Arc::clone(store);
                 if store.first_replicas().contains(&replica) {
-                    // If the store begins with a snapshot, the import of the snapshot creates the
-                    // log.
-                    (!store.awaits_snapshot).then_some(Action::Found { store, replica })
+                    Some(Action::Found { store, replica })
                 } else if stage == Stage::Wanted {
                     Some(Action::Join { store, replica })
                 } else {

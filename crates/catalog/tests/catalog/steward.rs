@@ -51,7 +51,7 @@ fn only_the_listed_directory_founds_and_reopens_a_replica() {
 /// A store that is created from a snapshot must not start with an empty log. Otherwise, a restart
 /// during the import would create the store without its data.
 #[test]
-fn a_store_with_a_snapshot_never_begins_with_an_empty_log() {
+fn a_store_with_a_snapshot_starts_only_after_its_import() {
     let mut catalog = Catalog::with_nodes(1);
     let Command::Create { name, engine, places, quota_bytes, client_names, .. } =
         create("a", on([1]))
@@ -70,9 +70,10 @@ fn a_store_with_a_snapshot_never_begins_with_an_empty_log() {
     });
     let id = group(&store);
     assert_eq!((store.state(), store.purge_at), (State::Deleted, 9));
-    let next = |here| confirmed(1).next(id, &catalog.reader.listing(id), here);
-    assert_eq!(next(Here::Nothing), None);
-    assert!(matches!(next(Here::Stopped), Some(Action::Reopen { .. })));
+    let next = |catalog: &Catalog, here| confirmed(1).next(id, &catalog.reader.listing(id), here);
+    assert_eq!([next(&catalog, Here::Nothing), next(&catalog, Here::Stopped)], [None, None]);
+    catalog.store(Command::Undelete { group: id.0, name: "a".to_owned() });
+    assert!(matches!(next(&catalog, Here::Stopped), Some(Action::Reopen { .. })));
 }
 
 #[test]

@@ -3,13 +3,13 @@
 //! 1. This node adds the store to the catalog, with a single replica on this node. The new catalog
 //!    entry marks the store as deleted, so no client can use the store yet.
 //! 2. The node creates the replica's log, which begins after the last slot of the snapshot. Then
-//!    the node writes the snapshot to the replica's state. It starts the replica in the same way as
-//!    after a restart.
-//! 3. The node makes the store active, in the same way as it restores a deleted store. The
-//!    catalog's leader and the store's leader add the other replicas.
+//!    the node writes the snapshot to the replica's state.
+//! 3. The node makes the store active, in the same way as it restores a deleted store. The replica
+//!    then starts as after a restart. The catalog's leader and the store's leader add the other
+//!    replicas.
 //!
-//! If the node fails before the last step, the catalog's leader or an operator later removes the
-//! entry. The node then destroys the incomplete replica.
+//! If the node stops before the last step, it removes the entry after its next start. The catalog's
+//! leader or an operator can also remove the entry. The node then destroys the incomplete replica.
 
 use std::{fs::File, path::Path, sync::Arc};
 
@@ -57,6 +57,7 @@ impl NodeStores {
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
+        self.discard_interrupted().await?;
         let create = Command::Create {
             name,
             engine: engine.unwrap_or(self.node.config.engine.into()),
@@ -109,6 +110,25 @@ impl NodeStores {
             import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)
         });
         importing.await.map_err(unusable)?.map(drop)
+    }
+
+    /// Removes the stores that this node was importing when it stopped. Their snapshots are gone.
+    ///
+    /// Only the first successful call has an effect. Each import calls this method before it adds
+    /// its store, so the method never removes the store of a running import.
+    pub(super) async fn discard_interrupted(&self) -> Result<(), StoreError> {
+        let discard = || async {
+            let stores = self.catalog_barrier().await?.reader.stores();
+            for store in stores.iter().filter(|of| of.awaits_snapshot && self.has_replica(of)) {
+                tracing::warn!(
+                    store = store.name,
+                    "the import of a store was interrupted: create the store again"
+                );
+                self.discard(GroupId(store.group)).await;
+            }
+            Ok(())
+        };
+        self.has_discarded.get_or_try_init(discard).await.copied()
     }
 
     /// Removes the new store from the catalog after its import has failed. This node then destroys

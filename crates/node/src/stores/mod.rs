@@ -61,6 +61,7 @@ use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::{
+    sync::OnceCell,
     task::JoinHandle,
     time::{Instant, sleep},
 };
@@ -108,6 +109,8 @@ pub(crate) struct NodeStores {
     upkeep: Upkeep,
     /// The groups of new stores whose snapshot this node is still importing.
     importing: Mutex<BTreeSet<GroupId>>,
+    /// Is set when [`discard_interrupted`](Self::discard_interrupted) has finished.
+    has_discarded: OnceCell<()>,
     /// The cached result of `current_shares`, with the catalog version for which it was computed.
     shares: Mutex<Option<(u64, nodes::Shares)>>,
 }
@@ -175,6 +178,7 @@ impl NodeStores {
             readiness: Mutex::new(Readiness::new(Instant::now())),
             upkeep: Upkeep::default(),
             importing: Mutex::default(),
+            has_discarded: OnceCell::new(),
             shares: Mutex::default(),
         });
         let departures = Arc::downgrade(&stores);
@@ -204,6 +208,8 @@ impl NodeStores {
         let _ = self.catalog.set(catalog.clone());
         self.changes.add(&[]);
         self.confirm_catalog(&catalog).await;
+        // After an error, the next import tries again.
+        let _ = self.discard_interrupted().await;
         let end = self.handle.ended(conclave_catalog::CATALOG).await;
         tracing::warn!(
             reason = %end,

@@ -106,7 +106,7 @@ impl NodeStores {
                 hosted.group.membership.borrow().voters.contains(&ReplicaId(replica.id))
             })
         });
-        // If this node has crashed during the import of a snapshot, that replica never starts.
+        // A store has no running replica until the import of its snapshot has ended.
         store.awaits_snapshot || votes && (is_lost(store, nodes) || has_voters(store, nodes))
     }
 }

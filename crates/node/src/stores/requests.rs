@@ -52,7 +52,7 @@ impl NodeStores {
         self.hosted.read().get(&group)?.backend()
     }
 
-    fn has_replica(&self, store: &Store) -> bool {
+    pub(super) fn has_replica(&self, store: &Store) -> bool {
         store.replicas.iter().any(|replica| replica.place() == self.place)
     }
 
@@ -194,11 +194,24 @@ impl NodeStores {
     }
 
     async fn delete_store(&self, name: &str) -> Result<Store, StoreError> {
-        let group = self.entry(name).await?.group;
+        let group = match self.entry(name).await {
+            Err(StoreError::NotFound(_)) => return Err(self.why_not_active(name)),
+            entry => entry?.group,
+        };
         let delete = Command::Delete { group, purge_at: purge_time() };
         let store = self.change_entry(name, delete).await?;
         self.seal(&store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
         Ok(store)
+    }
+
+    /// The error for a name that no active store has. `conclave store list` also shows incomplete
+    /// stores, so "there is no store" would confuse the operator.
+    fn why_not_active(&self, name: &str) -> StoreError {
+        let stores = self.catalog.get().map(|catalog| catalog.reader.stores()).unwrap_or_default();
+        match stores.iter().find(|store| store.awaits_snapshot && store.name == name) {
+            Some(store) => StoreError::Incomplete { store: name.to_owned(), id: store.group },
+            None => StoreError::NotFound(name.to_owned()),
+        }
     }
 
     /// Returns the entry of the only deleted store with this name or id.

@@ -113,20 +113,8 @@ impl NodeStores {
             }
             let action = self.steward.lock().next(group, &listing, here);
             let Some(action) = action else { break };
-            let is_import =
-                matches!(&action, Action::Reopen { store, .. } if store.awaits_snapshot);
             if let Err(error) = self.carry_out(action).await {
                 let error = &error as &dyn std::error::Error;
-                if is_import {
-                    // Another attempt is useful only if the store's entry changes.
-                    tracing::debug!(group = group.0, error, "an imported replica does not start");
-                    tracing::warn!(
-                        id = group.0,
-                        "the import of a store has not finished: remove the store with `conclave \
-                         store purge ID`, and create it again"
-                    );
-                    return true;
-                }
                 tracing::warn!(group = group.0, error, "a change of a store's replica failed");
                 return false;
             }

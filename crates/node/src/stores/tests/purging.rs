@@ -1,6 +1,7 @@
 //! Tests when the data of a store is removed.
 
 use conclave_catalog::{Engine, Place, Store};
+use conclave_consensus::{Slot, SnapshotMeta};
 use tokio::time::Instant;
 
 use super::*;
@@ -14,18 +15,25 @@ use crate::{
 
 impl Cluster {
     /// Adds a store with one replica to the catalog. If `snapshot_until` is not 0, the store waits
-    /// for a snapshot, as after the crash of a member during an import.
-    pub(super) async fn add_entry(&self, name: &str, place: Place, snapshot_until: u64) -> Store {
+    /// for a snapshot, as during an import.
+    async fn add_entry(&self, name: &str, place: Place, snapshot_until: u64) -> Store {
         let create = Command::Create {
             name: name.to_owned(),
             engine: Engine::Raft,
             places: vec![place],
             quota_bytes: 0,
             client_names: Vec::new(),
-            replica_count: 1,
+            // An imported store gets its other replicas when it becomes active.
+            replica_count: if snapshot_until == 0 { 1 } else { 3 },
             snapshot_until,
         };
         self.stores(0).change(create).await.unwrap().unwrap()
+    }
+
+    /// Adds a store that waits for its snapshot at the member `at`.
+    pub(super) async fn begin_import(&self, at: usize, name: &str) -> Store {
+        self.stores(at).discard_interrupted().await.unwrap();
+        self.add_entry(name, self.stores(at).place, purge_time()).await
     }
 
     async fn names(&self) -> Vec<String> {
@@ -38,9 +46,10 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
     cluster.create(0, "b").await;
-    let incomplete = cluster.add_entry("a", stores.place, purge_time()).await;
+    let incomplete = cluster.begin_import(0, "a").await;
     let id = incomplete.group.to_string();
     let refused = Err(StoreError::Incomplete { store: "a".to_owned(), id: incomplete.group });
+    assert_eq!(stores.delete("a").await, refused);
     assert_eq!(stores.undelete("a", None).await, refused);
     assert_eq!(stores.undelete(&id, None).await, refused);
     assert_eq!(stores.purge("a", true).await, refused);
@@ -57,6 +66,32 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.as_deref(), Some("1"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "deleted").await;
+    cluster.stores(0).delete("deleted").await.unwrap();
+    cluster.begin_import(0, "running").await;
+    let interrupted = cluster.begin_import(1, "interrupted").await;
+    let (group, config) = (GroupId(interrupted.group), interrupted.first_membership());
+    let meta = SnapshotMeta { slot: Slot(1), config, ..SnapshotMeta::default() };
+    cluster.stores(1).handle.begin_log(group, meta).await.unwrap();
+    cluster.stop(1).await;
+    cluster.start_all().await;
+    cluster.wait_for_catalog(0).await;
+    let removed = async {
+        while cluster.stores(0).catalog().await.reader.store(group).is_some() {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the interrupted import is removed", removed).await;
+    // Each import begins with this call.
+    cluster.stores(0).discard_interrupted().await.unwrap();
+    cluster.stores(1).discard_interrupted().await.unwrap();
+    assert_eq!(cluster.names().await, ["deleted", "running"]);
+    cluster.wait_until_destroyed(group).await;
+}
+
 /// An import also fails if its store becomes active but does not confirm this in time. Clients may
 /// then use the store, and an operator may delete it.
 #[tokio::test(flavor = "multi_thread")]
@@ -65,7 +100,7 @@ async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     let stores = cluster.stores(0);
     cluster.create(0, "deleted").await;
     stores.delete("deleted").await.unwrap();
-    cluster.add_entry("incomplete", stores.place, purge_time()).await;
+    cluster.begin_import(0, "incomplete").await;
     for store in stores.list().await.unwrap() {
         stores.discard(GroupId(store.group)).await;
     }

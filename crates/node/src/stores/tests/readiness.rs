@@ -73,11 +73,11 @@ async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_ready_after_a_crash_during_an_import() {
-    let mut cluster = Cluster::start(1).await;
+async fn a_member_is_ready_while_another_member_imports_a_store() {
+    let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
-    cluster.add_entry("b", cluster.stores(0).place, u64::MAX).await;
-    cluster.stop(0).await;
+    cluster.begin_import(0, "b").await;
+    cluster.stop(1).await;
     cluster.start_all().await;
-    cluster.wait_until_ready(0).await;
+    cluster.wait_until_ready(1).await;
 }
