@@ -22,8 +22,8 @@ pub(super) struct CheckpointJob {
     pub(super) job: Box<dyn Job>,
 }
 
-/// Time after the start of a checkpoint at which the thread returns the allocator's unused memory to
-/// the operating system. The apply thread frees the memory of the saved changes during this time.
+/// Time after a checkpoint at which the thread returns the allocator's unused memory to the
+/// operating system. The apply thread frees the memory of the saved changes during this time.
 const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum time for which further checkpoints postpone the release of memory.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -40,10 +40,10 @@ struct Release {
 }
 
 impl Release {
-    /// Records that memory was freed, and that its release can start at the time `at`.
-    fn plan(&mut self, at: Time) {
-        let latest = self.planned.map_or(at.after(RELEASE_WAIT_MAX), |(_, latest)| latest);
-        self.planned = Some((at.min(latest), latest));
+    /// Records that a checkpoint or an idle group frees memory.
+    fn plan(&mut self, now: Time) {
+        let latest = self.planned.map_or(now.after(RELEASE_WAIT_MAX), |(_, latest)| latest);
+        self.planned = Some((now.after(RELEASE_AFTER).min(latest), latest));
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -71,7 +71,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
         for input in taken.drain(..) {
             match input {
                 CheckpointInput::Write(job) => waiting.push_back(job),
-                CheckpointInput::MemoryFreed => release.plan(clock::now().after(RELEASE_AFTER)),
+                CheckpointInput::MemoryFreed => release.plan(clock::now()),
             }
         }
         if !is_open {
@@ -91,7 +91,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
                 if let Some(observer) = &shared.observer {
                     observer.checkpointed(group.id, clock::now().since(began));
                 }
-                release.plan(began.after(RELEASE_AFTER));
+                release.plan(clock::now());
             }
             shared.applies.push(ApplyJob::CheckpointEnded { group: group.id, outcome });
         } else if !is_open {
@@ -115,7 +115,7 @@ fn next(waiting: &mut VecDeque<CheckpointJob>) -> Option<CheckpointJob> {
 mod tests {
     use super::*;
 
-    /// Returns the times of the releases in the first 25 s, in units of 100 ms. A checkpoint begins
+    /// Returns the times of the releases in the first 25 s, in units of 100 ms. A checkpoint ends
     /// at each of the given times.
     fn releases(checkpoints: impl IntoIterator<Item = u32>) -> Vec<u32> {
         let checkpoints: Vec<u32> = checkpoints.into_iter().collect();
@@ -123,7 +123,7 @@ mod tests {
         let is_due = |step: &u32| {
             let now = Time(0).after(Duration::from_millis(100) * *step);
             if checkpoints.contains(step) {
-                release.plan(now.after(RELEASE_AFTER));
+                release.plan(now);
             }
             release.take_due(now)
         };
@@ -137,6 +137,6 @@ mod tests {
 
     #[test]
     fn checkpoints_without_a_pause_postpone_the_release_only_for_a_limited_time() {
-        assert_eq!(releases((0..250).step_by(5)), [110, 225]);
+        assert_eq!(releases((0..250).step_by(5)), [100, 205]);
     }
 }

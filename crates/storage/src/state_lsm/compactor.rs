@@ -176,8 +176,8 @@ fn run(requests: &Receiver<Weak<Generation>>, closing: &AtomicBool, merging: &Me
                 Err(TryRecvError::Disconnected) => return,
             }
         }
-        // Most requests need no merge. The release takes milliseconds, and blocks the allocations of
-        // other threads.
+        // Most requests need no merge. The release takes milliseconds, and blocks the allocations
+        // of other threads.
         if has_merged {
             scheduling::release_memory();
         }
