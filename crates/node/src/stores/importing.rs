@@ -26,9 +26,6 @@ use crate::{
 
 /// The name of the snapshot in error messages.
 const SNAPSHOT: &str = "the snapshot";
-/// Maximum number of attempts to remove a new store from the catalog after its import has failed.
-/// If all attempts fail, the entry stays for the retention time of a deleted store.
-const REMOVALS_MAX: usize = 5;
 
 fn unusable(error: impl ToString) -> StoreError {
     StoreError::Snapshot(error.to_string())
@@ -83,7 +80,8 @@ impl NodeStores {
             Err(error) => Err(error),
         };
         if restored.is_err() {
-            self.discard(group).await;
+            // If this fails too, the entry stays as after a crash of this node.
+            let _ = self.discard(group).await;
         }
         restored
     }
@@ -124,7 +122,7 @@ impl NodeStores {
                     store = store.name,
                     "the import of a store was interrupted: create the store again"
                 );
-                self.discard(GroupId(store.group)).await;
+                self.discard(GroupId(store.group)).await?;
             }
             Ok(())
         };
@@ -133,16 +131,15 @@ impl NodeStores {
 
     /// Removes the new store from the catalog after its import has failed. This node then destroys
     /// the replica. Has no effect if the store has been active, because clients may have used it.
-    pub(super) async fn discard(&self, group: GroupId) {
-        for _ in 0..REMOVALS_MAX {
+    pub(super) async fn discard(&self, group: GroupId) -> Result<(), StoreError> {
+        loop {
             let entry = self.catalog().await.reader.store(group);
-            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return };
-            let purge = Command::Purge { group: group.0, version: store.version };
-            match self.change(purge).await {
-                // The entry has changed in the meantime, because the catalog's leader has added
-                // replicas. Try again with the new entry.
-                Err(StoreError::Refused(Refusal::Outdated)) => {}
-                _ => return,
+            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(()) };
+            match self.change(Command::Purge { group: group.0, version: store.version }).await {
+                // The entry has changed in the meantime. This node has applied the refused command,
+                // so its catalog now shows that change.
+                Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
+                outcome => return outcome.map(drop),
             }
         }
     }

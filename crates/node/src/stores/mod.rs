@@ -54,6 +54,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_api::errors::EtcdError;
 use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
 use conclave_replica::{AddError, DestroyError, Handle};
@@ -84,7 +85,8 @@ use crate::{
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Pause before this node tries again to start its replica of the catalog.
+/// Pause before this node tries again to start its replica of the catalog, or to remove an
+/// interrupted import.
 const CATALOG_PAUSE: Duration = Duration::from_secs(5);
 
 /// Manages this node's replicas of the cluster's stores.
@@ -208,8 +210,9 @@ impl NodeStores {
         let _ = self.catalog.set(catalog.clone());
         self.changes.add(&[]);
         self.confirm_catalog(&catalog).await;
-        // After an error, the next import tries again.
-        let _ = self.discard_interrupted().await;
+        while self.discard_interrupted().await.is_err_and(|why| why != EtcdError::Stopped.into()) {
+            sleep(CATALOG_PAUSE).await;
+        }
         let end = self.handle.ended(conclave_catalog::CATALOG).await;
         tracing::warn!(
             reason = %end,

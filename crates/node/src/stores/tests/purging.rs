@@ -102,7 +102,7 @@ async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     stores.delete("deleted").await.unwrap();
     cluster.begin_import(0, "incomplete").await;
     for store in stores.list().await.unwrap() {
-        stores.discard(GroupId(store.group)).await;
+        stores.discard(GroupId(store.group)).await.unwrap();
     }
     assert_eq!(cluster.names().await, ["deleted"]);
 }
