@@ -34,8 +34,8 @@ const RELEASE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// checkpoints, so the thread waits for a pause between the checkpoints.
 #[derive(Debug, Default)]
 struct Release {
-    /// The planned time of the next release, and the latest time to which it can be postponed.
-    /// `None` if no memory was freed since the last release.
+    /// The time at which all freed memory can be released, and the latest time of the next release.
+    /// `None` if there is nothing to release.
     planned: Option<(Time, Time)>,
 }
 
@@ -43,16 +43,21 @@ impl Release {
     /// Records that a checkpoint or an idle group frees memory.
     fn plan(&mut self, now: Time) {
         let latest = self.planned.map_or(now.after(RELEASE_WAIT_MAX), |(_, latest)| latest);
-        self.planned = Some((now.after(RELEASE_AFTER).min(latest), latest));
+        self.planned = Some((now.after(RELEASE_AFTER), latest));
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.planned.map(|(at, _)| at)
+        self.planned.map(|(at, latest)| at.min(latest))
     }
 
     /// Whether the thread must release the memory now.
     fn take_due(&mut self, now: Time) -> bool {
-        self.planned.take_if(|(at, _)| *at <= now).is_some()
+        let due = self.planned.take_if(|(at, latest)| *at <= now || *latest <= now);
+        // This release comes too early for the last checkpoint, so another one must follow.
+        if let Some((at, _)) = due.filter(|(at, _)| *at > now) {
+            self.planned = Some((at, now.after(RELEASE_WAIT_MAX)));
+        }
+        due.is_some()
     }
 }
 
@@ -137,6 +142,6 @@ mod tests {
 
     #[test]
     fn checkpoints_without_a_pause_postpone_the_release_only_for_a_limited_time() {
-        assert_eq!(releases((0..250).step_by(5)), [100, 205]);
+        assert_eq!(releases((0..=200).step_by(5)), [100, 200, 210]);
     }
 }
