@@ -13,6 +13,7 @@
 
 use std::{fs::File, path::Path, sync::Arc};
 
+use conclave_api::errors::EtcdError;
 use conclave_catalog::{Command, DEFAULT_NAME, Refusal, Store, check_name, check_replicas};
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
 use conclave_kv::{feature::Feature, snapshot_file::import_at_level};
@@ -80,7 +81,8 @@ impl NodeStores {
             Err(error) => Err(error),
         };
         if restored.is_err() {
-            // If this fails too, the entry stays as after a crash of this node.
+            // This fails too if the catalog has no quorum. The store then stays incomplete until it
+            // is purged, or until this node restarts.
             let _ = self.discard(group).await;
         }
         restored
@@ -139,6 +141,8 @@ impl NodeStores {
                 // The entry has changed in the meantime. This node has applied the refused command,
                 // so its catalog now shows that change.
                 Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
+                // A second copy of the command is harmless.
+                Err(StoreError::Etcd(EtcdError::TimeoutDueToLeaderFail)) => {}
                 outcome => return outcome.map(drop),
             }
         }
