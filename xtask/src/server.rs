@@ -4,8 +4,8 @@
 //! kill their processes when they are dropped.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, ExitStatus, Stdio};
@@ -14,6 +14,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::io::{Errno, FdFlags, fcntl_setfd};
+use rustix::net;
 
 use crate::command;
 
@@ -83,8 +85,8 @@ impl Ports {
                 % u32::from(FREE.end - FREE.start);
             Some(FREE.start + u16::try_from(place).ok()?)
         });
-        let is_free = |port: &u16| TcpListener::bind(loopback(*port)).is_ok();
-        let ports: Vec<u16> = candidates.filter(is_free).take(2 * nodes).collect();
+        let ports: Vec<u16> =
+            candidates.filter(|port| probe(*port).is_ok()).take(2 * nodes).collect();
         ensure!(ports.len() == 2 * nodes, "too few ports of {FREE:?} are free");
         Ok(ports.chunks_exact(2).map(|p| Ports { client: p[0], peer: p[1] }).collect())
     }
@@ -93,12 +95,7 @@ impl Ports {
     pub fn in_use(all: &[Ports]) -> Vec<u16> {
         all.iter()
             .flat_map(|p| [p.client, p.peer])
-            .filter(|port| {
-                matches!(
-                    TcpListener::bind(loopback(*port)),
-                    Err(e) if e.kind() == io::ErrorKind::AddrInUse
-                )
-            })
+            .filter(|port| probe(*port) == Err(Errno::ADDRINUSE))
             .collect()
     }
 }
@@ -108,6 +105,16 @@ fn port(client: usize) -> Result<Ports> {
         Ok(client) if client < u16::MAX => Ok(Ports { client, peer: client + 1 }),
         _ => bail!("port {client} is beyond the last port, 65535"),
     }
+}
+
+/// Fails if a server cannot listen on this port. The probe itself does not listen. A child process
+/// that another thread starts can hold a copy of the probe, and a listening copy would block the
+/// port.
+fn probe(port: u16) -> Result<(), Errno> {
+    let socket = net::socket(net::AddressFamily::INET, net::SocketType::STREAM, None)?;
+    fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &loopback(port))
 }
 
 fn loopback(port: u16) -> SocketAddr {
@@ -500,6 +507,8 @@ fn http(port: u16, path: &str) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
 
     #[test]
@@ -531,9 +540,7 @@ mod tests {
         let listener = TcpListener::bind(loopback(0)).unwrap();
         let client = listener.local_addr().unwrap().port();
         let peer = Ports::free(1).unwrap()[0].peer;
-        // Check only that the busy port is listed. The free port can seem busy for a moment too,
-        // because another test's child process can hold a copy of the socket that probed this port.
-        assert!(Ports::in_use(&[Ports { client, peer }]).contains(&client));
+        assert_eq!(Ports::in_use(&[Ports { client, peer }]), [client]);
     }
 
     #[test]

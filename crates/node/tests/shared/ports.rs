@@ -1,6 +1,5 @@
 //! Finds free ports, for tests that must know a server's port before the server starts.
 
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// Returns a loopback port that is free now. Never returns the same port twice. Outgoing
@@ -11,8 +10,17 @@ pub(crate) fn free_port() -> u16 {
     loop {
         let next = std::process::id().wrapping_mul(61).wrapping_add(NEXT.fetch_add(1, Relaxed));
         let port = 10_000 + u16::try_from(next % 22_000).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if is_free(port) {
             return port;
         }
     }
+}
+
+/// Whether a server can listen on this port. The probe itself does not listen. A child process that
+/// another thread starts can briefly hold a copy of the probe, and a listening copy would block the
+/// port.
+fn is_free(port: u16) -> bool {
+    let probe = tokio::net::TcpSocket::new_v4().unwrap();
+    probe.set_reuseaddr(true).unwrap();
+    probe.bind(([127, 0, 0, 1], port).into()).is_ok()
 }
