@@ -75,7 +75,7 @@ impl Check {
             }
             Self::SerializableRead => check_read(serving, true).await.map_err(text),
             Self::LinearizableRead => check_read(serving, false).await.map_err(text),
-            Self::NonLearner if serving.backend.raft().is_learner => {
+            Self::NonLearner if serving.backend.is_learner() => {
                 Err(EtcdError::NotSupportedForLearner.to_string())
             }
             Self::NonLearner => Ok(()),

@@ -19,7 +19,7 @@ impl Serving {
         user: &Credentials,
         command: Bytes,
     ) -> Result<Bytes, Status> {
-        if self.backend.raft().is_learner {
+        if self.backend.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
         if command.is_empty() {

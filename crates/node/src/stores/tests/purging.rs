@@ -78,6 +78,7 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     cluster.stores(1).handle.begin_log(group, meta).await.unwrap();
     cluster.stop(1).await;
     cluster.start_all().await;
+    cluster.wait_until_ready(1).await;
     cluster.wait_for_catalog(0).await;
     let removed = async {
         while cluster.stores(0).catalog().await.reader.store(group).is_some() {

@@ -11,7 +11,7 @@ use crate::{membership::Departures as _, stores::readiness::PATIENCE};
 
 impl Cluster {
     /// Waits until `/readyz` answers 200.
-    async fn wait_until_ready(&self, at: usize) {
+    pub(super) async fn wait_until_ready(&self, at: usize) {
         let address = self.nodes[at].as_ref().unwrap().client_addr();
         let ready = async {
             loop {
