@@ -8,15 +8,16 @@
 //!    then starts as after a restart. The catalog's leader and the store's leader add the other
 //!    replicas.
 //!
-//! If the node stops before the last step, it removes the entry after its next start. The catalog's
+//! If the import fails or the node stops before the last step, the entry stays *incomplete*. The
+//! node removes each of its incomplete entries that belongs to no running import. The catalog's
 //! leader or an operator can also remove the entry. The node then destroys the incomplete replica.
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
-use conclave_api::errors::EtcdError;
 use conclave_catalog::{Command, DEFAULT_NAME, Refusal, Store, check_name, check_replicas};
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
 use conclave_kv::{feature::Feature, snapshot_file::import_at_level};
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::{NodeStores, requests::purge_time};
@@ -30,6 +31,22 @@ const SNAPSHOT: &str = "the snapshot";
 
 fn unusable(error: impl ToString) -> StoreError {
     StoreError::Snapshot(error.to_string())
+}
+
+/// The imports that run on this node.
+#[derive(Debug, Default)]
+pub(super) struct Imports {
+    /// An import holds this lock while it adds its store to the catalog. During this time, the
+    /// catalog can already list the store, although `groups` does not contain its group yet.
+    adding: tokio::sync::Mutex<()>,
+    groups: Mutex<BTreeSet<GroupId>>,
+}
+
+impl Imports {
+    /// Whether an import owns the log and the state of this group.
+    pub(super) fn owns(&self, group: GroupId) -> bool {
+        self.groups.lock().contains(&group)
+    }
 }
 
 impl NodeStores {
@@ -55,7 +72,6 @@ impl NodeStores {
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
-        self.discard_interrupted().await?;
         let create = Command::Create {
             name,
             engine: engine.unwrap_or(self.node.config.engine.into()),
@@ -65,27 +81,37 @@ impl NodeStores {
             replica_count,
             snapshot_until: purge_time(),
         };
-        let Some(store) = self.change(create).await? else {
-            return Err(Refusal::Invalid.into());
-        };
+        let store = self.begin_import(create).await?;
         let group = GroupId(store.group);
-        self.importing.lock().insert(group);
-        let imported = self.import(&store, snapshot, revision_bump).await;
-        self.importing.lock().remove(&group);
-        self.changes.add(&[group]);
-        let restored = match imported {
-            Ok(()) => match self.activate(&store, &store.name, "created").await {
+        let activated = async {
+            self.import(&store, snapshot, revision_bump).await?;
+            match self.activate(&store, &store.name).await {
                 Err(StoreError::NotFound(_)) => Err(unusable("it was purged during the import")),
                 outcome => outcome,
-            },
-            Err(error) => Err(error),
+            }
         };
-        if restored.is_err() {
-            // This fails too if the catalog has no quorum. The store then stays incomplete until it
-            // is purged, or until this node restarts.
+        let activated = activated.await;
+        if activated.is_err() {
+            // This fails too if the catalog has no quorum. `discard_interrupted` then tries again.
             let _ = self.discard(group).await;
         }
-        restored
+        self.end_import(group);
+        self.confirm_active(activated?, "created").await
+    }
+
+    /// Adds an incomplete store to the catalog. The caller owns the store's group until it calls
+    /// [`end_import`](Self::end_import).
+    pub(super) async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
+        let _adding = self.imports.adding.lock().await;
+        let store = self.change(create).await?.ok_or(Refusal::Invalid)?;
+        self.imports.groups.lock().insert(GroupId(store.group));
+        Ok(store)
+    }
+
+    /// Lets this node start or destroy its replica of the group.
+    pub(super) fn end_import(&self, group: GroupId) {
+        self.imports.groups.lock().remove(&group);
+        self.changes.add(&[group]);
     }
 
     /// Writes a snapshot to the log and the state of this node's replica.
@@ -112,38 +138,34 @@ impl NodeStores {
         importing.await.map_err(unusable)?.map(drop)
     }
 
-    /// Removes the stores that this node was importing when it stopped. Their snapshots are gone.
-    ///
-    /// Only the first successful call has an effect. Each import calls this method before it adds
-    /// its store, so the method never removes the store of a running import.
-    pub(super) async fn discard_interrupted(&self) -> Result<(), StoreError> {
-        let discard = || async {
-            let stores = self.catalog_barrier().await?.reader.stores();
-            for store in stores.iter().filter(|of| of.awaits_snapshot && self.has_replica(of)) {
-                tracing::warn!(
-                    store = store.name,
-                    "the import of a store was interrupted: create the store again"
-                );
-                self.discard(GroupId(store.group)).await?;
-            }
-            Ok(())
+    /// Removes a store from the catalog if the store waits for a snapshot on this node, but its
+    /// import no longer runs. Such a store can never get its snapshot.
+    pub(super) async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
+        let entry = self.catalog().await.reader.store(group);
+        let Some(store) = entry.filter(|of| of.awaits_snapshot && self.has_replica(of)) else {
+            return Ok(());
         };
-        self.has_discarded.get_or_try_init(discard).await.copied()
+        drop(self.imports.adding.lock().await);
+        if !self.imports.owns(group) && self.discard(group).await? {
+            tracing::warn!(
+                store = store.name,
+                "the import of a store was interrupted: create the store again"
+            );
+        }
+        Ok(())
     }
 
-    /// Removes the new store from the catalog after its import has failed. This node then destroys
-    /// the replica. Has no effect if the store has been active, because clients may have used it.
-    pub(super) async fn discard(&self, group: GroupId) -> Result<(), StoreError> {
+    /// Removes an incomplete store from the catalog, and returns whether this call has removed it.
+    /// Has no effect if the store has been active, because clients may have used it.
+    pub(super) async fn discard(&self, group: GroupId) -> Result<bool, StoreError> {
         loop {
             let entry = self.catalog().await.reader.store(group);
-            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(()) };
+            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(false) };
             match self.change(Command::Purge { group: group.0, version: store.version }).await {
                 // The entry has changed in the meantime. This node has applied the refused command,
                 // so its catalog now shows that change.
                 Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
-                // A second copy of the command is harmless.
-                Err(StoreError::Etcd(EtcdError::TimeoutDueToLeaderFail)) => {}
-                outcome => return outcome.map(drop),
+                outcome => return outcome.map(|_| true),
             }
         }
     }

@@ -48,13 +48,12 @@ mod upkeep;
 mod usage;
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::HashMap,
     fmt,
     sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
-use conclave_api::errors::EtcdError;
 use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
 use conclave_replica::{AddError, DestroyError, Handle};
@@ -62,7 +61,6 @@ use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::{
-    sync::OnceCell,
     task::JoinHandle,
     time::{Instant, sleep},
 };
@@ -72,7 +70,8 @@ pub(crate) use self::{
     recovery::continue_alone,
 };
 use self::{
-    catalog::CatalogGroup, changes::Changes, readiness::Readiness, replicas::Hosted, upkeep::Upkeep,
+    catalog::CatalogGroup, changes::Changes, importing::Imports, readiness::Readiness,
+    replicas::Hosted, upkeep::Upkeep,
 };
 use crate::{
     backend::StoreError,
@@ -85,8 +84,7 @@ use crate::{
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Pause before this node tries again to start its replica of the catalog, or to remove an
-/// interrupted import.
+/// Pause before this node tries again to start its replica of the catalog.
 const CATALOG_PAUSE: Duration = Duration::from_secs(5);
 
 /// Manages this node's replicas of the cluster's stores.
@@ -109,10 +107,7 @@ pub(crate) struct NodeStores {
     hosted: RwLock<HashMap<GroupId, Arc<Hosted>>>,
     readiness: Mutex<Readiness>,
     upkeep: Upkeep,
-    /// The groups of new stores whose snapshot this node is still importing.
-    importing: Mutex<BTreeSet<GroupId>>,
-    /// Is set when [`discard_interrupted`](Self::discard_interrupted) has finished.
-    has_discarded: OnceCell<()>,
+    imports: Imports,
     /// The cached result of `current_shares`, with the catalog version for which it was computed.
     shares: Mutex<Option<(u64, nodes::Shares)>>,
 }
@@ -179,8 +174,7 @@ impl NodeStores {
             hosted: RwLock::default(),
             readiness: Mutex::new(Readiness::new(Instant::now())),
             upkeep: Upkeep::default(),
-            importing: Mutex::default(),
-            has_discarded: OnceCell::new(),
+            imports: Imports::default(),
             shares: Mutex::default(),
         });
         let departures = Arc::downgrade(&stores);
@@ -210,9 +204,6 @@ impl NodeStores {
         let _ = self.catalog.set(catalog.clone());
         self.changes.add(&[]);
         self.confirm_catalog(&catalog).await;
-        while self.discard_interrupted().await.is_err_and(|why| why != EtcdError::Stopped.into()) {
-            sleep(CATALOG_PAUSE).await;
-        }
         let end = self.handle.ended(conclave_catalog::CATALOG).await;
         tracing::warn!(
             reason = %end,

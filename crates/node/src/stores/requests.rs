@@ -78,6 +78,19 @@ impl NodeStores {
         found.ok_or_else(|| StoreError::NotFound(name.to_owned()))
     }
 
+    /// Like [`entry`](Self::entry), for the commands of operators. `conclave store list` also shows
+    /// incomplete stores, so "there is no store" would confuse an operator.
+    async fn entry_to_change(&self, name: &str) -> Result<Arc<Store>, StoreError> {
+        let entry = self.entry(name).await;
+        if let (Err(StoreError::NotFound(_)), Some(catalog)) = (&entry, self.catalog.get()) {
+            let stores = catalog.reader.stores();
+            if let Some(store) = stores.iter().find(|of| of.awaits_snapshot && of.name == name) {
+                return Err(StoreError::Incomplete { store: name.to_owned(), id: store.group });
+            }
+        }
+        entry
+    }
+
     /// Changes the entry of a store. The caller has just read this entry. Returns an error if the
     /// store no longer exists.
     async fn change_entry(&self, name: &str, command: Command) -> Result<Store, StoreError> {
@@ -194,24 +207,11 @@ impl NodeStores {
     }
 
     async fn delete_store(&self, name: &str) -> Result<Store, StoreError> {
-        let group = match self.entry(name).await {
-            Err(StoreError::NotFound(_)) => return Err(self.why_not_active(name)),
-            entry => entry?.group,
-        };
+        let group = self.entry_to_change(name).await?.group;
         let delete = Command::Delete { group, purge_at: purge_time() };
         let store = self.change_entry(name, delete).await?;
         self.seal(&store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
         Ok(store)
-    }
-
-    /// The error for a name that no active store has. `conclave store list` also shows incomplete
-    /// stores, so "there is no store" would confuse the operator.
-    fn why_not_active(&self, name: &str) -> StoreError {
-        let stores = self.catalog.get().map(|catalog| catalog.reader.stores()).unwrap_or_default();
-        match stores.iter().find(|store| store.awaits_snapshot && store.name == name) {
-            Some(store) => StoreError::Incomplete { store: name.to_owned(), id: store.group },
-            None => StoreError::NotFound(name.to_owned()),
-        }
     }
 
     /// Returns the entry of the only deleted store with this name or id.
@@ -261,19 +261,23 @@ impl NodeStores {
         new_name: Option<&str>,
     ) -> Result<Store, StoreError> {
         let store = self.deleted_entry(name_or_id, Purpose::Restore).await?;
-        self.activate(&store, new_name.unwrap_or(&store.name), "restored").await
+        let store = self.activate(&store, new_name.unwrap_or(&store.name)).await?;
+        self.confirm_active(store, "restored").await
     }
 
-    /// Makes a deleted or an imported store active, and waits until this node serves it. `change`
-    /// is the word for this change in [`StoreError::Unconfirmed`].
-    pub(super) async fn activate(
+    /// Marks a deleted or an imported store as active in the catalog.
+    pub(super) async fn activate(&self, store: &Store, name: &str) -> Result<Store, StoreError> {
+        let command = Command::Undelete { group: store.group, name: name.to_owned() };
+        self.change_entry(&store.name, command).await
+    }
+
+    /// Tells a store that it has become active, and waits until this node serves it. `change` is
+    /// the word for this change in [`StoreError::Unconfirmed`].
+    pub(super) async fn confirm_active(
         &self,
-        store: &Store,
-        name: &str,
+        store: Store,
         change: &'static str,
     ) -> Result<Store, StoreError> {
-        let command = Command::Undelete { group: store.group, name: name.to_owned() };
-        let store = self.change_entry(&store.name, command).await?;
         self.seal(&store).await.map_err(|_| unconfirmed(&store, change))?;
         self.wait_until_served(&store).await.map_err(|_| unconfirmed(&store, change))?;
         Ok(store)
@@ -383,7 +387,7 @@ impl Stores for NodeStores {
     fn set(&self, name: &str, change: StoreChange) -> BoxFuture<'_, Result<Store, StoreError>> {
         let name = name.to_owned();
         Box::pin(async move {
-            let mut store = Store::clone(&*self.entry(&name).await?);
+            let mut store = Store::clone(&*self.entry_to_change(&name).await?);
             let group = store.group;
             if let Some(replica_count) = change.replica_count {
                 check_replicas(replica_count)?;

@@ -101,14 +101,18 @@ impl NodeStores {
     /// Does all work that is possible for a group now: starts or destroys this node's replica, and
     /// does the work of the leader if the replica leads. Returns false if an action has failed and
     /// must be repeated.
-    async fn visit(&self, group: GroupId) -> bool {
+    pub(super) async fn visit(&self, group: GroupId) -> bool {
+        if let Err(error) = self.discard_interrupted(group).await {
+            tracing::debug!(group = group.0, %error, "cannot remove an incomplete store yet");
+            return false;
+        }
         let catalog = self.catalog().await;
         loop {
             let listing = catalog.reader.listing(group);
             let here = self.here(group);
             // An import owns the replica's log and state. When the import ends, it asks for another
             // visit.
-            if self.importing.lock().contains(&group) {
+            if self.imports.owns(group) {
                 return true;
             }
             let action = self.steward.lock().next(group, &listing, here);

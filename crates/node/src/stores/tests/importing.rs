@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::{future::poll_fn, io, task::Poll};
 
 use conclave_bolt::{Layout, Writer};
-use conclave_catalog::State;
+use conclave_catalog::{State, Store};
 use conclave_kv::snapshot_file::LogPosition;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
+use crate::backend::BoxFuture;
 use crate::snapshot_file::{self, SnapshotFileError};
 
 impl Cluster {
@@ -97,6 +98,33 @@ async fn a_file_that_is_no_snapshot_leaves_no_store() {
     cluster.create(0, "a").await;
 }
 
+/// Runs an import only until the catalog has a second store. Returns the group of this store.
+async fn run_until_listed(
+    stores: &NodeStores,
+    creating: &mut BoxFuture<'_, Result<Store, StoreError>>,
+) -> u64 {
+    let catalog = &stores.catalog().await.reader;
+    let listed = poll_fn(|context| match catalog.stores().get(1) {
+        Some(store) => Poll::Ready(store.group),
+        None => creating.as_mut().poll(context).map(|ended| panic!("too early: {ended:?}")),
+    });
+    within("the store is listed", listed).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_keeps_the_store_of_an_import_that_does_not_know_its_group_yet() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
+    put(&a, "k", "1").await;
+    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    let group = GroupId(run_until_listed(stores, &mut creating).await);
+    // `biased` lets the member look at the store before the import continues.
+    let both = async { tokio::join!(biased; stores.discard_interrupted(group), creating) };
+    within("an answer", both).await.1.unwrap();
+    assert_eq!(get(&cluster.open(0, "b").await, "k").await.as_deref(), Some("1"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     let cluster = Cluster::start(1).await;
@@ -104,13 +132,7 @@ async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
     put(&a, "k", "1").await;
     let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
-    // Run the import only until the catalog has its store.
-    let catalog = &stores.catalog().await.reader;
-    let listed = poll_fn(|context| match catalog.stores().get(1) {
-        Some(store) => Poll::Ready(store.group),
-        None => creating.as_mut().poll(context).map(|ended| panic!("too early: {ended:?}")),
-    });
-    let group = within("the store is listed", listed).await;
+    let group = run_until_listed(stores, &mut creating).await;
     stores.purge(&group.to_string(), false).await.unwrap();
     let error = within("an answer", creating).await.unwrap_err().to_string();
     assert!(error.ends_with("it was purged during the import"), "{error}");

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::{
+    backend::StoreChange,
     stores::{
         deletions::{Deletions, RETENTION},
         requests::purge_time,
@@ -13,27 +14,40 @@ use crate::{
     utc,
 };
 
+/// The command that adds a store with one replica to the catalog. If `snapshot_until` is not 0, the
+/// store waits for a snapshot, as during an import.
+fn new_entry(name: &str, place: Place, snapshot_until: u64) -> Command {
+    Command::Create {
+        name: name.to_owned(),
+        engine: Engine::Raft,
+        places: vec![place],
+        quota_bytes: 0,
+        client_names: Vec::new(),
+        // An imported store gets its other replicas when it becomes active.
+        replica_count: if snapshot_until == 0 { 1 } else { 3 },
+        snapshot_until,
+    }
+}
+
 impl Cluster {
-    /// Adds a store with one replica to the catalog. If `snapshot_until` is not 0, the store waits
-    /// for a snapshot, as during an import.
     async fn add_entry(&self, name: &str, place: Place, snapshot_until: u64) -> Store {
-        let create = Command::Create {
-            name: name.to_owned(),
-            engine: Engine::Raft,
-            places: vec![place],
-            quota_bytes: 0,
-            client_names: Vec::new(),
-            // An imported store gets its other replicas when it becomes active.
-            replica_count: if snapshot_until == 0 { 1 } else { 3 },
-            snapshot_until,
-        };
-        self.stores(0).change(create).await.unwrap().unwrap()
+        self.stores(0).change(new_entry(name, place, snapshot_until)).await.unwrap().unwrap()
     }
 
     /// Adds a store that waits for its snapshot at the member `at`.
     pub(super) async fn begin_import(&self, at: usize, name: &str) -> Store {
-        self.stores(at).discard_interrupted().await.unwrap();
-        self.add_entry(name, self.stores(at).place, purge_time()).await
+        let stores = self.stores(at);
+        stores.begin_import(new_entry(name, stores.place, purge_time())).await.unwrap()
+    }
+
+    /// Waits until the catalog of the first member no longer lists a store that it has listed.
+    async fn wait_until_removed(&self, group: GroupId) {
+        let removed = async {
+            while self.stores(0).catalog().await.reader.store(group).is_some() {
+                sleep(PAUSE).await;
+            }
+        };
+        within("the incomplete store is removed", removed).await;
     }
 
     async fn names(&self) -> Vec<String> {
@@ -50,6 +64,8 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     let id = incomplete.group.to_string();
     let refused = Err(StoreError::Incomplete { store: "a".to_owned(), id: incomplete.group });
     assert_eq!(stores.delete("a").await, refused);
+    let change = StoreChange { quota_bytes: Some(1 << 20), ..StoreChange::default() };
+    assert_eq!(stores.set("a", change).await, refused);
     assert_eq!(stores.undelete("a", None).await, refused);
     assert_eq!(stores.undelete(&id, None).await, refused);
     assert_eq!(stores.purge("a", true).await, refused);
@@ -71,7 +87,7 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "deleted").await;
     cluster.stores(0).delete("deleted").await.unwrap();
-    cluster.begin_import(0, "running").await;
+    let running = cluster.begin_import(0, "running").await;
     let interrupted = cluster.begin_import(1, "interrupted").await;
     let (group, config) = (GroupId(interrupted.group), interrupted.first_membership());
     let meta = SnapshotMeta { slot: Slot(1), config, ..SnapshotMeta::default() };
@@ -80,21 +96,41 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     cluster.start_all().await;
     cluster.wait_until_ready(1).await;
     cluster.wait_for_catalog(0).await;
-    let removed = async {
-        while cluster.stores(0).catalog().await.reader.store(group).is_some() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the interrupted import is removed", removed).await;
-    // Each import begins with this call.
-    cluster.stores(0).discard_interrupted().await.unwrap();
-    cluster.stores(1).discard_interrupted().await.unwrap();
+    cluster.wait_until_removed(group).await;
+    for at in 0..3 {
+        assert!(cluster.stores(at).visit(GroupId(running.group)).await);
+    }
     assert_eq!(cluster.names().await, ["deleted", "running"]);
     cluster.wait_until_destroyed(group).await;
 }
 
-/// An import also fails if its store becomes active but does not confirm this in time. Clients may
-/// then use the store, and an operator may delete it.
+/// The command that adds the store can take effect after the import has failed with a timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_removes_an_incomplete_store_that_appears_after_its_import_has_failed() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "active").await;
+    let late = cluster.add_entry("late", cluster.stores(0).place, purge_time()).await;
+    cluster.wait_until_removed(GroupId(late.group)).await;
+    assert_eq!(cluster.names().await, ["active"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_removes_a_failed_import_when_the_catalog_has_a_quorum_again() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "active").await;
+    let group = GroupId(cluster.begin_import(0, "failed").await.group);
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let mut role = cluster.stores(0).catalog().await.role.clone();
+    within("no leader", role.wait_for(|role| role.leader.is_none())).await.unwrap();
+    cluster.stores(0).end_import(group);
+    assert!(!cluster.stores(0).visit(group).await, "a failed visit must be repeated");
+    cluster.start_all().await;
+    cluster.wait_until_removed(group).await;
+}
+
+/// An import also fails if its store becomes active but the catalog does not confirm this in time.
+/// Clients may then use the store, and an operator may delete it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     let cluster = Cluster::start(1).await;
