@@ -11,7 +11,10 @@ use xtask::server::http_get;
 
 use crate::connection::Call;
 use crate::load::{self, Measured};
+use crate::ratio::Ratio;
+use crate::report::{self, select};
 use crate::side_by_side::{CLIENTS_A_CONNECTION, Course, Point};
+use crate::stores::{heading, row};
 use crate::subject::{Running, Subject};
 use crate::workload::Workload;
 
@@ -19,45 +22,93 @@ use crate::workload::Workload;
 /// node.
 const SENT: &str = "conclave_network_peer_sent_messages_total";
 
-/// Measures reads of single keys at each consistency level. The levels run one after the other on
-/// the same nodes.
+const LINEARIZABLE: &str = "linearizable";
+const SESSION: &str = "session";
+const BOUNDED: &str = "bounded=100ms";
+const STALE: &str = "stale";
+
+/// Measures reads of single keys at each consistency level. The levels run in turn on the same
+/// nodes.
 ///
 /// # Errors
 /// A server fails, or none of the `subjects` supports consistency levels.
 pub async fn run(subjects: &[Subject], course: &Course) -> Result<Vec<Point>> {
     // Leave out nodes with TLS, because this benchmark reads the metrics over plain HTTP.
     let has_levels = |subject: &&Subject| subject.name.starts_with("conclave") && !subject.tls;
+    let mut clusters = Vec::new();
+    for subject in subjects.iter().filter(has_levels) {
+        let running = subject.start()?;
+        running.fill(course.keys, &Arc::default()).await?;
+        let followers = Followers::find(&running).await?;
+        let idle = followers.count_messages(&running, sleep(course.duration)).await?.1;
+        eprintln!("{}: {idle:.0} messages/s to the leader without reads", subject.name);
+        clusters.push(Cluster { subject: subject.name, running, idle });
+    }
+    ensure!(!clusters.is_empty(), "--consistency measures only Conclave without TLS");
     let mut points = Vec::new();
+    let mut order = [LINEARIZABLE, SESSION, BOUNDED, STALE];
     for round in 1..=course.rounds {
-        for subject in subjects.iter().filter(has_levels) {
-            eprintln!("round {round} of {}: {}", course.rounds, subject.name);
-            let running = subject.start()?;
-            running.fill(course.keys, &Arc::default()).await?;
-            let followers = Followers::find(&running).await?;
-            let idle = followers.count_messages(&running, sleep(course.duration)).await?.1;
-            eprintln!("  {idle:.0} messages/s to the leader without reads");
-            let session = format!("session={}", followers.revision);
-            for (name, level) in [
-                ("linearizable", "linearizable"),
-                ("session", &*session),
-                ("bounded=100ms", "bounded=100ms"),
-                ("stale", "stale"),
-            ] {
-                for &clients in &course.clients {
-                    let measured = followers.measure(&running, course, level, clients).await;
-                    let (measured, messages) =
-                        measured.with_context(|| format!("{name} by {clients} clients"))?;
-                    let more = (messages - idle).max(0.0);
-                    let note = Some(format!("{more:.0} messages/s to the leader"));
-                    let (subject, what) = (subject.name, name.to_owned());
-                    points.push(Point { subject, what, clients, measured, note });
-                }
+        for cluster in &clusters {
+            eprintln!("round {round} of {}: {}", course.rounds, cluster.subject);
+            cluster.measure(course, order, &mut points).await?;
+        }
+        // With a fixed order, a drift of the machine's speed would always favour the same level.
+        order.reverse();
+    }
+    for cluster in clusters {
+        cluster.running.stop().await?;
+    }
+    Ok(points)
+}
+
+/// The nodes of one subject.
+struct Cluster {
+    subject: &'static str,
+    running: Running,
+    /// Messages per second that the followers send to the leader without reads.
+    idle: f64,
+}
+
+impl Cluster {
+    /// Measures one round: each level in `order`, with each number of clients.
+    async fn measure(
+        &self,
+        course: &Course,
+        order: [&str; 4],
+        points: &mut Vec<Point>,
+    ) -> Result<()> {
+        // The leader may have changed since the last round.
+        let followers = Followers::find(&self.running).await?;
+        let session = format!("{SESSION}={}", followers.revision);
+        for &clients in &course.clients {
+            for name in order {
+                let level = if name == SESSION { &session } else { name };
+                let measured = followers.measure(&self.running, course, level, clients).await;
+                let (measured, messages) =
+                    measured.with_context(|| format!("{name} by {clients} clients"))?;
+                let more = (messages - self.idle).max(0.0);
+                let note = Some(format!("{more:.0} messages/s to the leader"));
+                let (subject, what) = (self.subject, name.to_owned());
+                points.push(Point { subject, what, clients, measured, note });
             }
-            running.stop().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Prints how the rates of the levels `bounded` and `stale` compare with linearizable reads.
+pub fn print_ratios(points: &[Point], course: &Course) {
+    heading();
+    for subject in report::subjects(points) {
+        for level in [BOUNDED, STALE] {
+            for &clients in &course.clients {
+                let [of, to] = [level, LINEARIZABLE].map(|of| select(points, subject, of, clients));
+                let ratio = Ratio::of(&of, &to, |of| of.operations_per_second);
+                let what = format!("{subject}: rate of `{level}`, clients: {clients}");
+                row(&what, ratio, "at least 1.5 times the rate of `linearizable`");
+            }
         }
     }
-    ensure!(!points.is_empty(), "--consistency measures only Conclave without TLS");
-    Ok(points)
 }
 
 /// The nodes that do not lead.

@@ -30,6 +30,7 @@ pub mod growth;
 pub mod load;
 pub mod memory;
 pub mod process;
+mod ratio;
 pub mod report;
 pub mod side_by_side;
 pub mod stores;

@@ -39,7 +39,8 @@ struct Cli {
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
     /// Number of repetitions. Most reports show the medians. `--only spread` and the quiet store
-    /// combine all rounds into one result.
+    /// combine all rounds into one result. From six rounds on, `--transactions` and `--consistency`
+    /// show the 95 % confidence interval of each ratio in brackets.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Number of keys that are written before the measurement. All requests use these keys.
@@ -189,7 +190,9 @@ async fn run(cli: Cli) -> Result<()> {
         connections: cli.connections,
     };
     if cli.consistency {
-        println!("{}", report::table(&consistency::run(&subjects, &course).await?));
+        let points = consistency::run(&subjects, &course).await?;
+        println!("{}", report::table(&points));
+        consistency::print_ratios(&points, &course);
         return Ok(());
     }
     if cli.transactions {

@@ -49,16 +49,6 @@ pub(crate) fn median(of: &[&Measured], figure: impl Fn(&Measured) -> f64) -> f64
     middle(of.iter().map(|m| figure(m)).collect())
 }
 
-/// Divides a figure in `of` by the same figure in `to`, round by round. Returns the median of these
-/// ratios. The speed of a shared machine drifts, so only results of the same round are comparable.
-pub(crate) fn median_ratio(
-    of: &[&Measured],
-    to: &[&Measured],
-    figure: fn(&Measured) -> f64,
-) -> f64 {
-    middle(of.iter().zip(to).map(|(of, to)| figure(of) / figure(to)).collect())
-}
-
 /// The median of these figures.
 pub(crate) fn middle(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);

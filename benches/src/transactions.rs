@@ -10,7 +10,8 @@ use conclave_api::conclave::v1::{CreateRequest, Store};
 
 use crate::connection::{Call, Connection};
 use crate::load::{self, Measured};
-use crate::report::{self, median_ratio, select};
+use crate::ratio::Ratio;
+use crate::report::{self, select};
 use crate::side_by_side::{Course, Point};
 use crate::stores::{heading, row};
 use crate::subject::{Running, Subject, fill};
@@ -121,20 +122,20 @@ fn print_ratios(points: &[Point], clients: usize) {
     for subject in report::subjects(points) {
         let rounds = |what: &str| select(points, subject, what, clients);
         let ratio = |what: &str, to: &str, figure: fn(&Measured) -> f64| {
-            median_ratio(&rounds(what), &rounds(to), figure)
+            Ratio::of(&rounds(what), &rounds(to), figure)
         };
         let singles = [(TWO_KEYS, "both keys"), (ONE_KEY, "one key")];
         for (single, keys) in singles.into_iter().filter(|_| !rounds(ACROSS).is_empty()) {
             let p50 = ratio(ACROSS, single, |of| of.latencies_us.value_at_quantile(0.5) as f64);
             let cpu = ratio(ACROSS, single, |of| of.server_cpu_us);
             let what = format!("{subject}: two stores, compared with {keys} in one store");
-            row(&format!("{what}: p50"), format!("{p50:.2} times"), "at most 2.2 times");
-            row(&format!("{what}: CPU time"), format!("{cpu:.2} times"), "at most 2.5 times");
+            row(&format!("{what}: p50"), p50, "at most 2.2 times");
+            row(&format!("{what}: CPU time"), cpu, "at most 2.5 times");
         }
         if !rounds(BESIDE).is_empty() {
-            let lost = 1.0 - ratio(BESIDE, ALONE, |of| of.operations_per_second);
+            let rate = ratio(BESIDE, ALONE, |of| of.operations_per_second);
             let what = format!("{subject}: loss of puts per second beside such transactions");
-            row(&what, format!("{:.1} %", lost * 1e2), "at most 5 %");
+            row(&what, rate.as_loss(), "at most 5 %");
         }
     }
 }

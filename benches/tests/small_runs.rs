@@ -67,6 +67,7 @@ fn stale_reads_send_fewer_messages_to_the_leader_than_linearizable_ones() {
     for level in ["session", "bounded=100ms"] {
         assert!(messages(level) * 2 < messages("linearizable"), "{text}");
     }
+    assert_eq!(text.matches(" times | at least 1.5 times ").count(), 2, "{text}");
 }
 
 #[test]
