@@ -2,12 +2,13 @@
 //! operation when the answer arrives.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::v3lockpb::{LockResponse, UnlockRequest};
 use hdrhistogram::Histogram;
+use tokio::task::JoinHandle;
 
 use crate::connection::{Answer, Call, CallError, Connection, Conversation, Framed};
 use crate::process::{self, Sample};
@@ -19,6 +20,8 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 /// Maximum number of consecutive errors before a client gives up. With so many errors, the results
 /// say nothing about the speed of the servers.
 const ERRORS_IN_A_ROW_MAX: u32 = 100;
+/// Maximum time for which a measurement continues after its duration, while it has no answer.
+const EXTENSION_MAX: Duration = Duration::from_secs(10);
 
 /// The parameters of one measurement.
 #[derive(Clone, Debug)]
@@ -149,22 +152,43 @@ enum Phase {
     Stop,
 }
 
+/// The state that a measurement shares with its clients.
+struct Progress {
+    /// A [`Phase`].
+    phase: AtomicU8,
+    /// Whether an answer has arrived in the phase `Measure`.
+    has_answer: AtomicBool,
+}
+
 /// Runs a workload over `connections` and measures the resource usage of the processes in `pids`.
 ///
 /// # Errors
 /// Fails if a server has exited, or if no request was answered.
 pub async fn run(plan: &Plan, connections: &[Connection], pids: &[u32]) -> Result<Measured> {
-    let phase = Arc::new(AtomicU8::new(Phase::WarmUp as u8));
+    let progress = Arc::new(Progress {
+        phase: AtomicU8::new(Phase::WarmUp as u8),
+        has_answer: AtomicBool::new(false),
+    });
     let clients = (0..plan.clients).map(|index| Client::new(plan, index, connections));
     let clients: Vec<Client> = clients.collect::<Result<_>>()?;
-    let clients: Vec<_> =
-        clients.into_iter().map(|client| tokio::spawn(drive(client, Arc::clone(&phase)))).collect();
+    let clients: Vec<_> = clients
+        .into_iter()
+        .map(|client| tokio::spawn(drive(client, Arc::clone(&progress))))
+        .collect();
 
     tokio::time::sleep(plan.warm_up).await;
     let meter = Meter::start(pids)?;
-    phase.store(Phase::Measure as u8, Ordering::Relaxed);
+    progress.phase.store(Phase::Measure as u8, Ordering::Relaxed);
     tokio::time::sleep(plan.duration).await;
-    phase.store(Phase::Stop as u8, Ordering::Relaxed);
+    // One slow sync can outlast a short round. Extend such a round, so that it has a result.
+    let extended_until = Instant::now() + EXTENSION_MAX;
+    while !progress.has_answer.load(Ordering::Relaxed)
+        && !clients.iter().all(JoinHandle::is_finished)
+        && Instant::now() < extended_until
+    {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    progress.phase.store(Phase::Stop as u8, Ordering::Relaxed);
     let used = meter.stop()?;
 
     let mut seen = Seen::new()?;
@@ -261,7 +285,8 @@ impl Client {
     }
 }
 
-async fn drive(mut client: Client, phase: Arc<AtomicU8>) -> Result<Seen> {
+async fn drive(mut client: Client, progress: Arc<Progress>) -> Result<Seen> {
+    let Progress { phase, has_answer } = &*progress;
     let Plan { workload, clients, keys, .. } = client.plan;
     let interval = workload.interval(clients, keys);
     let mut next = tokio::time::Instant::now()
@@ -288,6 +313,9 @@ async fn drive(mut client: Client, phase: Arc<AtomicU8>) -> Result<Seen> {
                 // and the CPU usage are measured only for that phase.
                 if phase.load(Ordering::Relaxed) == Phase::Measure as u8 {
                     seen.answered(latency);
+                    if seen.latencies_us.len() == 1 {
+                        has_answer.store(true, Ordering::Relaxed);
+                    }
                 }
                 continue;
             }

@@ -74,10 +74,11 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
         eprintln!("round {round} of {}: {}", course.rounds, subject.name);
         for &(what, workload) in &order {
             let (measured, note) = if what == BESIDE {
-                let (puts, txns) = tokio::join!(
-                    load(workload, clients),
-                    load(Workload::TxnAcross, CLIENTS_BESIDE)
-                );
+                // Do not measure the nodes a second time for the transactions. Reading their usage
+                // takes milliseconds, which would slow down the puts.
+                let beside = course.plan(Workload::TxnAcross, CLIENTS_BESIDE);
+                let (puts, txns) =
+                    tokio::join!(load(workload, clients), load::run(&beside, &connections, &[]));
                 let (mut puts, txns) = (puts.context(what)?, txns.context(what)?);
                 puts.errors += txns.errors;
                 puts.error = puts.error.or(txns.error);

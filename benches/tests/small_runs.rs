@@ -71,6 +71,13 @@ fn stale_reads_send_fewer_messages_to_the_leader_than_linearizable_ones() {
 }
 
 #[test]
+fn a_round_that_is_too_short_for_an_answer_is_extended() {
+    let size = ["--keys", "10", "--clients", "1", "--seconds", "0.000001", "--warm-up", "0"];
+    let text = run(&[&["--transactions", "--rounds", "3"], &size[..]].concat());
+    assert!(text.contains("loss of puts per second"), "{text}");
+}
+
+#[test]
 fn transactions_over_two_stores_succeed_and_are_compared_with_one_store() {
     let size = ["--keys", "1000", "--clients", "8", "--seconds", "1", "--warm-up", "1"];
     let text = run(&[&["--transactions", "--rounds", "1"], &size[..]].concat());
