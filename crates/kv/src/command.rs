@@ -41,14 +41,16 @@ pub enum Revision {
     At(i64),
 }
 
-/// Numbers of the fields of a [`Command`] that [`is_ordinary_write`] must recognize.
-mod field {
+/// Numbers of the fields of a [`Command`] that this module recognizes without decoding the
+/// command.
+pub(crate) mod field {
     pub(super) const REVISION: u32 = 1;
     pub(super) const PUT: u32 = 2;
     pub(super) const DELETE_RANGE: u32 = 3;
     pub(super) const TXN: u32 = 4;
     pub(super) const LEASE_GRANT: u32 = 9;
     pub(super) const LEASE_REVOKE: u32 = 10;
+    pub(crate) const TRANSACTION_STEP: u32 = 26;
 }
 
 /// Encodes a put as a command.
@@ -234,6 +236,13 @@ pub fn is_ordinary_write(mut command: &[u8]) -> bool {
         key = decode_key(&mut command);
     }
     matches!(key, Ok((PUT | DELETE_RANGE | TXN | LEASE_GRANT | LEASE_REVOKE, _)))
+}
+
+/// Whether the command is a step of a [transaction across stores](crate::across). Like
+/// [`is_ordinary_write`], this function reads only the first bytes.
+#[must_use]
+pub fn is_transaction_step(mut command: &[u8]) -> bool {
+    matches!(decode_key(&mut command), Ok((field::TRANSACTION_STEP, _)))
 }
 
 /// Encodes a [`Command`] with a borrowed request. The generated type would need an owned request.
@@ -603,6 +612,16 @@ mod tests {
             ] {
                 assert!(!is_ordinary_write(&other), "{other:?}");
             }
+        }
+    }
+
+    #[test]
+    fn steps_of_transactions_differ_from_other_commands() {
+        let step = crate::across::resolve(conclave_twopc::TxnId::default());
+        assert!(is_transaction_step(&step));
+        assert!(is_transaction_step(&called_by(&step, &Caller::default())));
+        for other in [txn(Revision::Next, &TxnRequest::default()), mark(), Bytes::new()] {
+            assert!(!is_transaction_step(&other), "{other:?}");
         }
     }
 }

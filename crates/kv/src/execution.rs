@@ -59,7 +59,7 @@ impl Execution<'_> {
             Ok(decoded)
         });
         match decoded {
-            Ok(command) if state.has_locks() || command.is_transaction_step() => {
+            Ok(command) if state.may_wait(&command.operation) || command.is_transaction_step() => {
                 self.apply_among_transactions(state, entry, command, answers)
             }
             Ok(command) => self.run(state, entry.slot, command, answers),

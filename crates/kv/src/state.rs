@@ -21,6 +21,7 @@ use crate::{
     alarms::{AlarmFront, Alarms},
     auth::{Auth, AuthFront},
     changes::Observers,
+    command::AnyOperation,
     feature,
     hash::Mark,
     head::{Head, HeadEntry, NOWHERE},
@@ -275,10 +276,11 @@ impl State {
         (self.keys, self.leases, self.unloaded_leases) = (keys, leases, 0);
     }
 
-    /// Whether transactions across stores hold any locks. If there are none, no command has to
-    /// wait.
-    pub(crate) fn has_locks(&self) -> bool {
-        self.across.as_ref().is_some_and(|across| across.has_locks())
+    /// Whether an operation might have to wait for the locks of transactions across stores.
+    pub(crate) fn may_wait(&self, operation: &AnyOperation) -> bool {
+        self.across
+            .as_ref()
+            .is_some_and(|across| across.has_locks() && !across.is_free_put(operation))
     }
 
     /// Returns the state of cross-store transactions for modification.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Slot, Status, Time,
 };
-use conclave_kv::Reader;
+use conclave_kv::{Reader, command::is_transaction_step};
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -32,6 +32,16 @@ pub(crate) struct Group<R = Reader> {
 }
 
 impl Group {
+    /// Proposes a command. A step of a transaction across stores can wait briefly, so that it
+    /// travels with the next write that this node proposes to the store.
+    pub(crate) async fn propose_to_store(&self, command: Bytes) -> Result<Bytes, ProposeError> {
+        if is_transaction_step(&command) {
+            self.handle.propose_piggybacked(self.id, command).await
+        } else {
+            self.propose(command).await
+        }
+    }
+
     /// Loads the store into memory if it was unloaded. Returns false if this fails.
     pub(crate) async fn load(&self) -> bool {
         if self.reader.is_loaded() {

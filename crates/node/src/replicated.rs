@@ -171,7 +171,7 @@ impl Replicated {
         }
         let outcome = match can_wait {
             true => group.propose_unhurried(command).await,
-            false => group.propose(command).await,
+            false => group.propose_to_store(command).await,
         };
         outcome.map_err(|error| match error {
             Failure::Busy => ProposeError::Overloaded,

@@ -17,10 +17,10 @@ use conclave_twopc::{Epoch, Outcome, Patience, Proposal, TxnId, Verdict};
 use prost::Message;
 
 use super::wire;
-use crate::command::{Revision, encode};
+use crate::command::{Revision, encode, field};
 
 fn step(step: Step) -> Bytes {
-    encode(Revision::Next, 26, &TransactionStep { step: Some(step) })
+    encode(Revision::Next, field::TRANSACTION_STEP, &TransactionStep { step: Some(step) })
 }
 
 /// Encodes a command that prepares this store's part of a transaction. The store takes the locks of

@@ -15,7 +15,7 @@ use conclave_api::{
 };
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
-use conclave_twopc::{Lock, locks::Span};
+use conclave_twopc::{Lock, LockTable, locks::Span};
 
 use crate::{interval::Interval, leases::Leases};
 
@@ -63,6 +63,15 @@ pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec
         | Operation::CheckpointLeases(_) => {}
     }
     locks
+}
+
+/// Whether the locks of a put are certainly free. Always false for a put with a lease or with a
+/// long key.
+pub(super) fn is_free_put(put: &PutRequest, table: &LockTable) -> bool {
+    let mut buffer = [KEYS; 256];
+    let Some(key) = buffer.get_mut(..=put.key.len()) else { return false };
+    key[1..].copy_from_slice(&put.key);
+    put.lease == 0 && table.is_unused(key)
 }
 
 /// Whether this part of a transaction can change keys.

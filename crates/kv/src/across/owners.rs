@@ -6,7 +6,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::{
     conclave::kv::v1::{
-        DecideTransaction, TransactionStep, command::FeatureOperation, decide_transaction::Verdict,
+        DecideTransaction, TransactionStep,
+        command::{FeatureOperation, Operation},
+        decide_transaction::Verdict,
         transaction_step::Step,
     },
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
@@ -274,6 +276,14 @@ impl Across {
     /// So the result is also false if an earlier command waits for a conflicting lock.
     pub(super) fn are_free(&self, locks: &[Lock]) -> bool {
         locks.iter().all(|lock| self.locks.is_free(lock))
+    }
+
+    /// Whether `operation` is a put that certainly needs no lock of another command. This check is
+    /// a shortcut for the most frequent command: unlike [`are_free`](Self::are_free), it needs no
+    /// allocation.
+    pub(crate) fn is_free_put(&self, operation: &AnyOperation) -> bool {
+        let AnyOperation::Basic(Operation::Put(put)) = operation else { return false };
+        locks::is_free_put(put, &self.locks)
     }
 
     /// Whether a prepared part of a transaction holds a lock that conflicts with `lock`.

@@ -26,7 +26,8 @@ use crate::{
 impl Execution<'_> {
     /// Applies a command that must respect the locks of transactions across stores. The command
     /// waits if it needs a lock that is not free. This method handles every step of a transaction.
-    /// While locks exist, it also handles all other commands.
+    /// While locks exist, it also handles all other commands, except for
+    /// [free puts](super::Across::is_free_put).
     ///
     /// Returns the reply if a client waits for it. Returns `None` if no client waits, or if the
     /// client gets its reply later.

@@ -141,7 +141,8 @@ impl NodeStores {
         let deadline = Instant::now() + self.node.config.request_timeout();
         let late = |_| StoreError::Etcd(EtcdError::Timeout);
         let catalog = timeout_at(deadline, self.catalog()).await.map_err(late)?;
-        let reply = propose(catalog, command.encode(), deadline).await?;
+        let command = command.encode();
+        let reply = retry(deadline, || catalog.propose(command.clone())).await?;
         Ok(read_reply(&reply)?)
     }
 
@@ -156,15 +157,23 @@ impl NodeStores {
     }
 }
 
-/// Proposes a command. After an error, retries until the deadline, but only if the command
-/// certainly had no effect.
-pub(super) async fn propose<R>(
-    group: &Group<R>,
+/// Proposes a command to a store. See [`retry`].
+pub(super) async fn propose(
+    store: &Group,
     command: Bytes,
     deadline: Instant,
 ) -> Result<Bytes, EtcdError> {
+    retry(deadline, || store.propose_to_store(command.clone())).await
+}
+
+/// Calls `propose`. After an error, retries until the deadline, but only if the command certainly
+/// had no effect.
+async fn retry<F>(deadline: Instant, propose: impl Fn() -> F) -> Result<Bytes, EtcdError>
+where
+    F: Future<Output = Result<Bytes, ProposeError>>,
+{
     loop {
-        match timeout_at(deadline, group.propose(command.clone())).await {
+        match timeout_at(deadline, propose()).await {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(ProposeError::TooLarge)) => return Err(EtcdError::RequestTooLarge),
             Ok(Err(ProposeError::Unknown)) => return Err(EtcdError::TimeoutDueToLeaderFail),

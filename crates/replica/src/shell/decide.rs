@@ -69,7 +69,8 @@ async fn step_on(
         }
         let wave_at = waves.deadline();
         shared.holds_proposals.store(wave_at.is_some(), Ordering::Relaxed);
-        let deadline = [host.next_deadline(), wave_at].into_iter().flatten().min();
+        let deadline =
+            [host.next_deadline(), wave_at, proposals.deadline()].into_iter().flatten().min();
         let mut wait = deadline.map(|at| at.since(clock::now()));
         reading.retain(|group| groups.get(*group).is_some_and(|of| of.gate.is_waiting()));
         if !reading.is_empty() {
@@ -90,7 +91,12 @@ async fn step_on(
                     }
                 }
                 ShellInput::Unhurried { group, proposal } => {
-                    if let Some(full) = proposals.hold(group, proposal) {
+                    if let Some(full) = proposals.hold(now, group, proposal) {
+                        host.step(now, full);
+                    }
+                }
+                ShellInput::Piggybacked { group, proposal } => {
+                    if let Some(full) = proposals.piggyback(now, group, proposal) {
                         host.step(now, full);
                     }
                 }
@@ -141,7 +147,7 @@ async fn step_on(
                 ShellInput::End { group, why } => ends.push(Ending { group, why }),
             }
         }
-        while let Some(joined) = proposals.next_urgent() {
+        while let Some(joined) = proposals.next_urgent(now) {
             host.step(now, joined);
         }
         if waves.is_due(now, proposals.size(), meets_wave) {

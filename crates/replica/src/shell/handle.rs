@@ -66,6 +66,23 @@ impl Handle {
             .await
     }
 
+    /// Like [`propose`](Self::propose), but lets the command share the messages and the syncs of
+    /// other commands. If this node gets about 2,000 [unhurried](Self::propose_unhurried) commands
+    /// per second for the group, or more, the command waits for the next of them. The wait ends
+    /// after about 5 ms at the latest. A later call of `propose` for the same group also ends the
+    /// wait, so the commands keep their order.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose_piggybacked(
+        &self,
+        group: GroupId,
+        payload: Bytes,
+    ) -> Result<Bytes, ProposeError> {
+        let input = |id| ShellInput::Piggybacked { group, proposal: Proposal { id, payload } };
+        self.submit(group, input).await
+    }
+
     /// Like [`propose`](Self::propose), but never forwards the command to another node. This node
     /// proposes the command only if it is the leader of `ballot`. If the call fails with
     /// [`LeaderChanged`](ProposeError::LeaderChanged), the command will never be chosen. The

@@ -32,6 +32,7 @@ mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
+mod piggyback;
 mod proposals;
 mod reads;
 mod setup;

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use conclave_consensus::{GroupId, Proposal};
+use conclave_consensus::{GroupId, Proposal, Time};
 
+use super::piggyback::Piggyback;
 use crate::HostInput;
 
 /// A group's batch is passed to the host when it reaches this size in bytes. A follower forwards
@@ -18,6 +19,8 @@ pub(super) struct Proposals {
     /// The groups whose batch must not wait for the next wave.
     urgent: Vec<GroupId>,
     commands: usize,
+    /// Proposals that wait for a batch. Their groups have no element in `batches`.
+    piggyback: Piggyback,
 }
 
 /// The total size of several batches.
@@ -38,12 +41,41 @@ impl Proposals {
     /// batch if it has reached [`JOINED_BYTES`].
     pub(super) fn add(&mut self, group: GroupId, batch: Vec<Proposal>) -> Option<HostInput> {
         self.urgent.push(group);
-        self.join(group, batch)
+        let earlier = self.piggyback.take(group).unwrap_or_default();
+        self.join(group, earlier.into_iter().chain(batch))
     }
 
-    /// Like [`add`](Self::add), but does not make the batch urgent.
-    pub(super) fn hold(&mut self, group: GroupId, proposal: Proposal) -> Option<HostInput> {
-        self.join(group, [proposal])
+    /// Like [`add`](Self::add), but for an unhurried proposal. The batch becomes urgent only if
+    /// piggybacked proposals join it, because these proposals must not wait for a wave.
+    pub(super) fn hold(
+        &mut self,
+        now: Time,
+        group: GroupId,
+        proposal: Proposal,
+    ) -> Option<HostInput> {
+        self.piggyback.count(now, group);
+        match self.piggyback.take(group) {
+            Some(mut batch) => {
+                batch.push(proposal);
+                self.add(group, batch)
+            }
+            None => self.join(group, [proposal]),
+        }
+    }
+
+    /// Like [`add`](Self::add), but the proposal can [wait](super::piggyback) for another proposal
+    /// of its group.
+    pub(super) fn piggyback(
+        &mut self,
+        now: Time,
+        group: GroupId,
+        proposal: Proposal,
+    ) -> Option<HostInput> {
+        if self.batches.contains_key(&group) {
+            return self.add(group, vec![proposal]);
+        }
+        let batch = self.piggyback.add(now, group, proposal)?;
+        self.add(group, batch)
     }
 
     fn join(
@@ -60,21 +92,30 @@ impl Proposals {
         if joined.bytes >= JOINED_BYTES { self.remove(group) } else { None }
     }
 
-    /// Removes and returns the batch of a group.
+    /// Removes and returns all proposals of a group.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<HostInput> {
+        if let Some(batch) = self.piggyback.take(group) {
+            return Some(HostInput::Propose { group, batch });
+        }
         let Joined { batch, .. } = self.batches.remove(&group)?;
         self.commands -= batch.len();
         Some(HostInput::Propose { group, batch })
     }
 
     /// Removes and returns an urgent batch.
-    pub(super) fn next_urgent(&mut self) -> Option<HostInput> {
-        loop {
-            let group = self.urgent.pop()?;
+    pub(super) fn next_urgent(&mut self, now: Time) -> Option<HostInput> {
+        while let Some(group) = self.urgent.pop() {
             if let Some(batch) = self.remove(group) {
                 return Some(batch);
             }
         }
+        let (group, batch) = self.piggyback.take_due(now)?;
+        Some(HostInput::Propose { group, batch })
+    }
+
+    /// The time at which the task must call [`next_urgent`](Self::next_urgent) again.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.piggyback.deadline()
     }
 
     /// Removes and returns the batch of the next group.
@@ -126,12 +167,12 @@ mod tests {
         let mut proposals = Proposals::default();
         for sequence in 1..5 {
             let held = proposal(sequence, 10).remove(0);
-            assert!(proposals.hold(GroupId(sequence % 2), held).is_none());
+            assert!(proposals.hold(Time(0), GroupId(sequence % 2), held).is_none());
         }
-        assert!(proposals.next_urgent().is_none());
+        assert!(proposals.next_urgent(Time(0)).is_none());
         assert!(proposals.add(GroupId(1), proposal(5, 10)).is_none());
-        assert_eq!(told(proposals.next_urgent()), Some((1, vec![1, 3, 5])));
-        assert!(proposals.next_urgent().is_none());
+        assert_eq!(told(proposals.next_urgent(Time(0))), Some((1, vec![1, 3, 5])));
+        assert!(proposals.next_urgent(Time(0)).is_none());
         assert_eq!(proposals.size(), Size { groups: 1, commands: 2 });
     }
 

@@ -91,6 +91,11 @@ pub(super) enum ShellInput {
         group: GroupId,
         proposal: Proposal,
     },
+    /// A proposal that can [wait](super::piggyback) for the next proposal of its group.
+    Piggybacked {
+        group: GroupId,
+        proposal: Proposal,
+    },
     /// The [`Room`] of this node has changed: its disks have more or less free space.
     Room(Room),
     /// The group must remove its log entries below a slot, because they take too much disk space.

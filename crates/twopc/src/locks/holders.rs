@@ -73,19 +73,32 @@ impl Holders {
 
     /// Whether a transaction in the list holds a lock that conflicts with `lock`.
     pub(super) fn is_held(&self, lock: &Lock) -> bool {
-        let wanted = bits(&lock.span).unwrap_or(0);
-        let mut candidates = self.list.iter().filter(|holder| holder.filter & wanted == wanted);
-        let conflicts = |held: &Lock| {
+        self.candidates(bits(&lock.span).unwrap_or(0)).any(|held| {
             (held.exclusive || lock.exclusive)
                 && matches!(&held.span, Span::Key(key) if lock.span.contains(key))
-        };
-        candidates.any(|holder| holder.locks.iter().any(conflicts))
+        })
+    }
+
+    /// Whether a transaction in the list holds any lock on this key.
+    pub(super) fn uses(&self, key: &[u8]) -> bool {
+        self.candidates(bits_of_key(key))
+            .any(|held| matches!(&held.span, Span::Key(own) if own == key))
+    }
+
+    /// The locks of all holders whose filter has the `wanted` bits.
+    fn candidates(&self, wanted: u64) -> impl Iterator<Item = &Lock> {
+        let holders = self.list.iter().filter(move |holder| holder.filter & wanted == wanted);
+        holders.flat_map(|holder| &holder.locks)
     }
 }
 
 /// The bits that stand for a key in a [filter](Holder::filter). `None` for a range.
 fn bits(span: &Span) -> Option<u64> {
     let Span::Key(key) = span else { return None };
+    Some(bits_of_key(key))
+}
+
+fn bits_of_key(key: &[u8]) -> u64 {
     let hash = FxBuildHasher.hash_one(key);
-    Some((1 << (hash % 64)) | (1 << (hash / 64 % 64)))
+    (1 << (hash % 64)) | (1 << (hash / 64 % 64))
 }

@@ -241,6 +241,13 @@ impl LockTable {
         !self.holders.is_held(lock) && self.queues.is_free(lock)
     }
 
+    /// Whether no transaction holds or waits for any lock on this key. This is the same as
+    /// [`is_free`](Self::is_free) for an exclusive lock, but the caller needs no [`Lock`].
+    #[must_use]
+    pub fn is_unused(&self, key: &[u8]) -> bool {
+        !self.holders.uses(key) && self.queues.is_unused(key)
+    }
+
     /// Whether a transaction holds a lock that conflicts with `lock`. Transactions that wait hold
     /// no lock.
     #[must_use]

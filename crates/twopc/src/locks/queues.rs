@@ -183,6 +183,11 @@ impl Queues {
         !self.any_cell(&lock.span, |cell| !cell.admits(lock.exclusive))
     }
 
+    /// Whether no transaction holds or waits for any lock on this key.
+    pub(super) fn is_unused(&self, key: &[u8]) -> bool {
+        self.owners.is_empty() || self.cell_of(key).is_none_or(|cell| cell.queue.is_empty())
+    }
+
     /// Whether a transaction holds a lock that conflicts with `lock`.
     pub(super) fn is_held(&self, lock: &Lock) -> bool {
         self.any_cell(&lock.span, |cell| {
@@ -199,10 +204,7 @@ impl Queues {
     fn any_cell(&self, span: &Span, test: impl Fn(&Cell) -> bool) -> bool {
         match span {
             _ if self.owners.is_empty() => false,
-            Span::Key(key) => {
-                let below = self.cuts.range::<Bytes, _>(..=key).next_back();
-                below.is_some_and(|(at, cut)| test(if at == key { &cut.key } else { &cut.gap }))
-            }
+            Span::Key(key) => self.cell_of(key).is_some_and(test),
             Span::Range(..) if span.is_empty() => false,
             Span::Range(first, end) => {
                 let end = end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -217,6 +219,13 @@ impl Queues {
                 false
             }
         }
+    }
+
+    /// The cell that contains a key.
+    fn cell_of(&self, key: &[u8]) -> Option<&Cell> {
+        let (at, cut) =
+            self.cuts.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        Some(if at == key { &cut.key } else { &cut.gap })
     }
 
     /// Makes a cut at `key`, which splits the gap that contains this key. Both new cells get the

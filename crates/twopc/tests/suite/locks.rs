@@ -234,6 +234,9 @@ fn the_table_grants_the_same_locks_as_a_simple_model() {
                     let conflicts = |others: &Spans| Dumb::conflict(others, &[*span]);
                     let is_free = !dumb.0.iter().any(|(_, others)| conflicts(others));
                     assert_eq!(table.is_free(lock), is_free, "{lock:?}");
+                    if let Lock { span: Span::Key(key), exclusive: true } = lock {
+                        assert_eq!(table.is_unused(key), is_free, "{lock:?}");
+                    }
                     let is_held = held.iter().any(|others| conflicts(others));
                     assert_eq!(table.is_held(lock), is_held, "{lock:?}");
                 }

@@ -43,6 +43,18 @@ fn a_lease_does_not_end_while_a_part_wants_to_use_it() {
 }
 
 #[test]
+fn a_put_of_a_free_key_does_not_overtake_the_revocation_of_its_lease() {
+    let (mut store, _) = leasing();
+    store.prepared(txn(1), &part([], [put_leased("a", 7)], []));
+    store.propose(revoke());
+    let put = PutRequest { lease: 7, ..crate::harness::put("free", "leased") };
+    let waiting = store.propose(command::put(Revision::Next, &put));
+    assert!(store.outcome(waiting).is_none());
+    store.abort(txn(1));
+    assert!(store.outcome(waiting).unwrap().is_err(), "the lease has ended");
+}
+
+#[test]
 fn a_lease_does_not_take_away_a_key_that_a_part_has_read() {
     let (mut store, granted) = leasing();
     put_with_lease(&mut store, "a");

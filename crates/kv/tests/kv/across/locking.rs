@@ -45,6 +45,17 @@ fn a_write_waits_for_a_part_that_has_compared_its_key() {
 }
 
 #[test]
+fn only_the_put_of_the_locked_key_waits_however_long_the_key_is() {
+    for length in [1, 254, 255, 256, 1_000] {
+        let (mut store, locked) = (Store::new(), "a".repeat(length));
+        store.prepared(txn(1), &reads(&locked));
+        let (waiting, free) = (store.put(&locked, "1"), store.put(&format!("{locked}a"), "1"));
+        assert!(store.outcome(waiting).is_none(), "{length}");
+        assert!(store.outcome(free).is_some(), "{length}");
+    }
+}
+
+#[test]
 fn commands_that_wait_run_in_the_order_of_their_arrival() {
     let mut store = Store::new();
     store.prepared(txn(1), &writes("a", "0"));
