@@ -67,10 +67,10 @@ impl Handle {
     }
 
     /// Like [`propose`](Self::propose), but lets the command share the messages and the syncs of
-    /// other commands. If this node gets about 2,000 [unhurried](Self::propose_unhurried) commands
-    /// per second for the group, or more, the command waits for the next of them. The wait ends
-    /// after about 5 ms at the latest. A later call of `propose` for the same group also ends the
-    /// wait, so the commands keep their order.
+    /// other commands. If this node has recently got many [unhurried](Self::propose_unhurried)
+    /// commands for the group, the command can wait for the next of them, for up to about 5 ms. A
+    /// later call of `propose` for the same group also ends the wait, so the commands keep their
+    /// order.
     ///
     /// # Errors
     /// See [`ProposeError`].

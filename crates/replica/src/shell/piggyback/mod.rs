@@ -16,8 +16,9 @@
 //! 3. Waiting commands leave when they reach [`COMMANDS_MAX`] or [`BYTES_MAX`], because such a
 //!    batch is worth its cost.
 //! 4. A wait is *useless* if no other command arrives. This happens if the group gets its commands
-//!    in bursts, or if its clients depend on the waiting command. The node allows [`USELESS_MAX`]
-//!    useless waits in a row, and then one per [`USELESS_EVERY`]. Other commands do not wait.
+//!    in bursts, or if its clients depend on the waiting command. All groups share a budget of
+//!    [`USELESS_MAX`] useless waits, which regains one wait per [`USELESS_EVERY`]. While the budget
+//!    is spent, no command waits.
 
 use std::time::Duration;
 
