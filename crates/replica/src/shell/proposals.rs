@@ -41,12 +41,10 @@ impl Proposals {
     /// batch if it has reached [`JOINED_BYTES`].
     pub(super) fn add(&mut self, group: GroupId, batch: Vec<Proposal>) -> Option<HostInput> {
         self.urgent.push(group);
-        let earlier = self.piggyback.take(group).unwrap_or_default();
-        self.join(group, earlier.into_iter().chain(batch))
+        self.join(group, batch)
     }
 
-    /// Like [`add`](Self::add), but for an unhurried proposal. The batch becomes urgent only if
-    /// piggybacked proposals join it, because these proposals must not wait for a wave.
+    /// Like [`add`](Self::add), but for an unhurried proposal, which is not urgent itself.
     pub(super) fn hold(
         &mut self,
         now: Time,
@@ -54,13 +52,7 @@ impl Proposals {
         proposal: Proposal,
     ) -> Option<HostInput> {
         self.piggyback.count(now, group);
-        match self.piggyback.take(group) {
-            Some(mut batch) => {
-                batch.push(proposal);
-                self.add(group, batch)
-            }
-            None => self.join(group, [proposal]),
-        }
+        self.join(group, [proposal])
     }
 
     /// Like [`add`](Self::add), but the proposal can [wait](super::piggyback) for another proposal
@@ -78,13 +70,19 @@ impl Proposals {
         self.add(group, batch)
     }
 
+    /// Adds proposals to the group's batch. Waiting piggybacked proposals of the group go first.
+    /// They make the batch urgent, because they must not wait for a wave.
     fn join(
         &mut self,
         group: GroupId,
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Option<HostInput> {
+        let earlier = self.piggyback.take(group).unwrap_or_default();
+        if !earlier.is_empty() {
+            self.urgent.push(group);
+        }
         let joined = self.batches.entry(group).or_default();
-        for proposal in proposals {
+        for proposal in earlier.into_iter().chain(proposals) {
             self.commands += 1;
             joined.bytes += proposal.payload.len();
             joined.batch.push(proposal);

@@ -11,10 +11,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::*;
-use crate::{
-    HostInput, Prepared, ProposeError, ShellConfig,
-    shell::{proposals::Proposals, waves::Waves},
-};
+use crate::{HostInput, Prepared, ProposeError, ShellConfig, shell::proposals::Proposals};
 
 const BUSY: GroupId = GroupId(1);
 const QUIET: GroupId = GroupId(2);
@@ -151,12 +148,10 @@ fn many_or_large_commands_leave_at_once() {
 /// host gets it.
 #[tokio::test]
 async fn a_shell_ends_the_wait_if_no_further_command_arrives() {
-    let config = ShellConfig::of(NodeId(1), Epoch(1));
-    let waves = Waves::new(&config.host);
-    let prepared = Prepared::new(config, Vec::new(), None);
+    let prepared = Prepared::new(ShellConfig::of(NodeId(1), Epoch(1)), Vec::new(), None);
     let transport = Arc::new(MemoryNetwork::new().join(NodeId(1), prepared.inbound()));
     let (log, runtime) = (Arc::new(MemoryLog::default()), tokio::runtime::Handle::current());
-    let shell = prepared.start_with(waves, log, transport, &runtime).unwrap();
+    let shell = prepared.start(log, transport, &runtime).unwrap();
     let handle = shell.handle();
     join_all((0..2 * BUSY_MIN).map(|_| handle.propose_unhurried(BUSY, Bytes::new()))).await;
     let last = timeout(Duration::from_secs(20), handle.propose_piggybacked(BUSY, Bytes::new()));
