@@ -13,7 +13,7 @@ use crate::connection::Call;
 use crate::load::{self, Measured};
 use crate::ratio::Ratio;
 use crate::report::{self, select};
-use crate::side_by_side::{CLIENTS_A_CONNECTION, Course, Point};
+use crate::side_by_side::{CLIENTS_A_CONNECTION, Course, Note, Point};
 use crate::stores::{heading, row};
 use crate::subject::{Running, Subject};
 use crate::workload::Workload;
@@ -87,7 +87,7 @@ impl Cluster {
                 let (measured, messages) =
                     measured.with_context(|| format!("{name} by {clients} clients"))?;
                 let more = (messages - self.idle).max(0.0);
-                let note = Some(format!("{more:.0} messages/s to the leader"));
+                let note = Some(Note::of(more, "messages/s to the leader"));
                 let (subject, what) = (self.subject, name.to_owned());
                 points.push(Point { subject, what, clients, measured, note });
             }

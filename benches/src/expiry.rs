@@ -7,6 +7,7 @@ use conclave_api::etcdserverpb::{LeaseLeasesRequest, LeaseLeasesResponse, LeaseS
 
 use crate::connection::{Call, Connection, Framed};
 use crate::load::{self, Measured, Plan};
+use crate::side_by_side::Note;
 use crate::subject::Running;
 
 /// Time from the first grant until the leases end. Each lease ends at most half a second before or
@@ -24,7 +25,7 @@ pub async fn run(
     running: &Running,
     plan: &Plan,
     connections: &[Connection],
-) -> Result<(Measured, Measured, String)> {
+) -> Result<(Measured, Measured, Note)> {
     let pids = running.pids();
     let end = Instant::now() + END_AFTER;
     let ttl = move || end.saturating_duration_since(Instant::now()).as_secs_f64().round() as i64;
@@ -47,5 +48,6 @@ pub async fn run(
     let is_ours = |lease: &&LeaseStatus| ours.binary_search(&lease.id).is_ok();
     let left = left.decode::<LeaseLeasesResponse>()?.leases.iter().filter(is_ours).count();
     let took = end.elapsed().as_secs_f64();
-    Ok((calm, storm, format!("{left} leases left after {took:.0} s")))
+    let text = format!("{left} leases left after {took:.0} s");
+    Ok((calm, storm, Note { figure: left as f64, text }))
 }

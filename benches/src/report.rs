@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 
 use crate::load::Measured;
-use crate::side_by_side::Point;
+use crate::side_by_side::{Note, Point};
 
 /// A report shows a thread only if the thread uses at least this much CPU time, in microseconds per
 /// operation.
@@ -59,6 +59,14 @@ pub(crate) fn middle(mut figures: Vec<f64>) -> f64 {
     }
 }
 
+/// The note with the median figure. Of two notes in the middle, this is the one with the higher
+/// figure.
+fn middle_note<'a>(points: impl Iterator<Item = &'a Point>) -> Option<&'a Note> {
+    let mut notes: Vec<&Note> = points.filter_map(|point| point.note.as_ref()).collect();
+    notes.sort_by(|a, b| a.figure.total_cmp(&b.figure));
+    notes.get(notes.len() / 2).copied()
+}
+
 /// Formats all results as a table, in the order of measurement.
 pub fn table(points: &[Point]) -> String {
     let mut text = String::new();
@@ -106,8 +114,8 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
             }
             let of_row =
                 |p: &&Point| p.subject == subject && p.what == what && p.clients == clients;
-            if let Some(note) = points.iter().filter(of_row).find_map(|p| p.note.as_deref()) {
-                write!(out, "  {note}")?;
+            if let Some(note) = middle_note(points.iter().filter(of_row)) {
+                write!(out, "  {}", note.text)?;
             }
             writeln!(out)?;
             rows.push((subject, row));
@@ -215,4 +223,26 @@ pub(crate) fn select<'a>(
         .filter(|p| p.subject == subject && p.what == what && p.clients == clients)
         .map(|p| &p.measured)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::load::{Meter, Seen};
+
+    fn round(messages: f64) -> Point {
+        let mut seen = Seen::new().unwrap();
+        seen.answered(Duration::from_millis(1));
+        let measured = Meter::start(&[]).unwrap().measured(seen).unwrap();
+        let note = Some(Note::of(messages, "messages"));
+        Point { subject: "conclave", what: "get".to_owned(), clients: 1, measured, note }
+    }
+
+    #[test]
+    fn the_table_shows_the_note_with_the_median_figure() {
+        let text = table(&[900.0, 1.0, 500.0, 30.0, 2.0].map(round));
+        assert!(text.ends_with("  30 messages\n"), "{text}");
+    }
 }

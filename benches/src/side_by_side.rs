@@ -75,7 +75,23 @@ pub struct Point {
     /// The results of the measurement.
     pub measured: Measured,
     /// An additional result of the workload, such as the memory of each watch.
-    pub note: Option<String>,
+    pub note: Option<Note>,
+}
+
+/// An additional result of a measurement.
+#[derive(Debug)]
+pub struct Note {
+    /// The main number in the text. The table shows the note with the median of these numbers.
+    pub figure: f64,
+    /// The text for the table.
+    pub text: String,
+}
+
+impl Note {
+    /// A note that consists of a number and its unit.
+    pub(crate) fn of(figure: f64, unit: &str) -> Self {
+        Self { figure, text: format!("{figure:.0} {unit}") }
+    }
 }
 
 /// Measures all subjects, which are the servers to compare.
@@ -114,7 +130,7 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
                     measured.latencies_us.value_at_quantile(0.99) as f64 / 1000.0,
                     measured.server_cpu_us,
                     measured.client_cpu_us,
-                    note.as_deref().unwrap_or_default()
+                    note.as_ref().map_or("", |note| &note.text)
                 );
                 points.push(Point { subject: subject.name, what, clients, measured, note });
             }
@@ -123,7 +139,7 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     running.stop().await
 }
 
-type Found = (String, Measured, Option<String>);
+type Found = (String, Measured, Option<Note>);
 
 async fn point(
     running: &Running,

@@ -11,8 +11,8 @@ use conclave_api::conclave::v1::{CreateRequest, Store};
 use crate::connection::{Call, Connection};
 use crate::load::{self, Measured};
 use crate::ratio::Ratio;
-use crate::report::{self, middle, select};
-use crate::side_by_side::{Course, Point};
+use crate::report::{self, select};
+use crate::side_by_side::{Course, Note, Point};
 use crate::stores::{heading, row};
 use crate::subject::{Running, Subject, fill};
 use crate::workload::{Random, SECOND_STORE, Workload};
@@ -69,11 +69,11 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     if course.workloads.contains(&Workload::Put) {
         order.extend([(ALONE, Workload::Put), (BESIDE, Workload::Put)]);
     }
-    let (mut random, mut rates_beside) = (Random::new(1), Vec::new());
+    let mut random = Random::new(1);
     for round in 1..=course.rounds {
         eprintln!("round {round} of {}: {}", course.rounds, subject.name);
         for &(what, workload) in &order {
-            let measured = if what == BESIDE {
+            let (measured, note) = if what == BESIDE {
                 // Do not measure the nodes a second time for the transactions. Reading their usage
                 // takes milliseconds, which would slow down the puts.
                 let beside = course.plan(Workload::TxnAcross, CLIENTS_BESIDE);
@@ -82,24 +82,20 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
                 let (mut puts, txns) = (puts.context(what)?, txns.context(what)?);
                 puts.errors += txns.errors;
                 puts.error = puts.error.or(txns.error);
-                rates_beside.push(txns.operations_per_second);
-                puts
+                let rate = txns.operations_per_second;
+                let text = format!("CPU includes {rate:.0} transactions/s");
+                (puts, Some(Note { figure: rate, text }))
             } else {
-                load(workload, clients).await.context(what)?
+                (load(workload, clients).await.context(what)?, None)
             };
             let (subject, what) = (subject.name, what.to_owned());
-            points.push(Point { subject, what, clients, measured, note: None });
+            points.push(Point { subject, what, clients, measured, note });
         }
         // The nodes write a checkpoint after a fixed amount of data. With a fixed order, the
         // checkpoints could slow down the same workload in every round.
         if random.below(2) == 0 {
             order.reverse();
         }
-    }
-    if let Some(last) =
-        points.iter_mut().rfind(|point| point.subject == subject.name && point.what == BESIDE)
-    {
-        last.note = Some(format!("CPU includes {:.0} transactions/s", middle(rates_beside)));
     }
     running.stop().await
 }

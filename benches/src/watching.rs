@@ -11,6 +11,7 @@ use crate::audience::Audience;
 use crate::connection::{Call, Connection, Framed};
 use crate::load::{self, Measured, Meter, Plan, Seen};
 use crate::process;
+use crate::side_by_side::Note;
 use crate::subject::Running;
 use crate::workload::{Random, VALUE_BYTES, Workload, key};
 
@@ -58,9 +59,9 @@ async fn open(running: &Running, streams: usize) -> Result<Audience> {
 ///
 /// If other workloads ran earlier, the result is too low, because the servers first reuse the
 /// memory that those workloads have freed.
-fn growth(pids: &[u32], before: u64, parts: usize, what: &str) -> Result<String> {
+fn growth(pids: &[u32], before: u64, parts: usize, what: &str) -> Result<Note> {
     let now: u64 = process::resident_bytes(pids)?.iter().sum();
-    Ok(format!("{} bytes {what}", now.saturating_sub(before) / parts as u64))
+    Ok(Note::of(now.saturating_sub(before) as f64 / parts as f64, &format!("bytes {what}")))
 }
 
 /// Writes one key repeatedly, while [`WATCHERS`] clients watch it. After each write, waits until
@@ -72,7 +73,7 @@ pub async fn fan_out(
     running: &Running,
     plan: &Plan,
     connections: &[Connection],
-) -> Result<(Measured, String)> {
+) -> Result<(Measured, Note)> {
     let pids = running.pids();
     let before: u64 = process::resident_bytes(&pids)?.iter().sum();
     let audience = open(running, WATCHERS).await?;
@@ -113,7 +114,7 @@ pub async fn each(
     running: &Running,
     plan: &Plan,
     connections: &[Connection],
-) -> Result<(Measured, String)> {
+) -> Result<(Measured, Note)> {
     let pids = running.pids();
     let audience = open(running, SHARED_STREAMS).await?;
     tokio::time::sleep(PAUSE).await;
@@ -133,7 +134,7 @@ pub async fn history(
     running: &Running,
     plan: &Plan,
     connections: &[Connection],
-) -> Result<(Measured, Measured, String)> {
+) -> Result<(Measured, Measured, Note)> {
     let pids = running.pids();
     let calm = load::run(plan, connections, &pids).await?;
     let (begun, read) = (Instant::now(), AtomicU64::new(0));
@@ -159,5 +160,5 @@ pub async fn history(
         ended = reading => return ended,
     };
     let megabytes = read.load(SeqCst) as f64 / 1e6 / begun.elapsed().as_secs_f64();
-    Ok((calm, busy, format!("{megabytes:.0} MB of history a second")))
+    Ok((calm, busy, Note::of(megabytes, "MB of history a second")))
 }
