@@ -4,12 +4,15 @@
 //! over two stores. The puts and the transactions use different keys.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_api::conclave::v1::{CreateRequest, Store};
+use tokio::time::sleep;
 
 use crate::connection::{Call, Connection};
-use crate::load::{self, Measured};
+use crate::load::{self, Measured, Plan};
+use crate::process::Sample;
 use crate::ratio::Ratio;
 use crate::report::{self, select};
 use crate::side_by_side::{Course, Note, Point};
@@ -30,7 +33,23 @@ const ONE_KEY: &str = "txn, one key";
 const ALONE: &str = "put alone";
 const BESIDE: &str = "put beside txns";
 
-/// Runs all measurements in turn on the same nodes, and prints the results.
+/// The workloads of the comparison. The number is the length of a round, as a multiple of the
+/// course's duration. The slow workload gets longer rounds, so that it writes about as much data as
+/// the workload with two keys. With less data, its merges would be cheaper.
+const COMPARED: [(&str, Workload, u32); 3] = [
+    (ACROSS, Workload::TxnAcross, 2),
+    (TWO_KEYS, Workload::TxnTwoKeys, 1),
+    (ONE_KEY, Workload::Txn, 1),
+];
+
+/// The threads of a node that write checkpoints and merges.
+const BACKGROUND_THREADS: [&str; 2] = ["checkpoint", "state-compactor"];
+/// The background work has ended if these threads use no CPU time for this long.
+const IDLE_MIN: Duration = Duration::from_millis(400);
+/// Maximum time for which the background work can continue after the last write.
+const BACKGROUND_MAX: Duration = Duration::from_secs(300);
+
+/// Runs the measurements, and prints the results.
 ///
 /// # Errors
 /// A server fails, or none of the measured systems supports several stores.
@@ -41,8 +60,13 @@ pub async fn run(subjects: &[Subject], course: &Course) -> Result<()> {
     ensure!(course.keys >= 2, "--transactions needs at least two keys");
     let mut points = Vec::new();
     for subject in subjects {
-        let measured = measure(subject, course, &mut points).await;
-        measured.with_context(|| format!("measuring {}", subject.name))?;
+        let context = || format!("measuring {}", subject.name);
+        if course.workloads.contains(&Workload::Txn) {
+            compare(subject, course, &mut points).await.with_context(context)?;
+        }
+        if course.workloads.contains(&Workload::Put) {
+            put_beside(subject, course, &mut points).await.with_context(context)?;
+        }
     }
     println!("{}", report::table(&points));
     for subject in report::subjects(&points) {
@@ -54,31 +78,73 @@ pub async fn run(subjects: &[Subject], course: &Course) -> Result<()> {
     Ok(())
 }
 
-async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) -> Result<()> {
-    let (running, clients) = (subject.start()?, course.clients[0]);
-    fill_stores(&running, course.keys).await?;
-    let (connections, pids) = (course.connect(&running, clients).await?, running.pids());
-    let load = async |workload, clients| {
-        load::run(&course.plan(workload, clients), &connections, &pids).await
-    };
-    let mut order = Vec::new();
-    if course.workloads.contains(&Workload::Txn) {
-        order.push((ACROSS, Workload::TxnAcross));
-        order.extend([(TWO_KEYS, Workload::TxnTwoKeys), (ONE_KEY, Workload::Txn)]);
+/// Measures transactions over two stores and in one store.
+///
+/// Writes cause checkpoints and merges, which run seconds later. On shared nodes, the slow workload
+/// would also pay for this work of the fast workloads. So each workload has its own cluster. The
+/// clusters get their load in turn, because the speed of a shared machine drifts.
+async fn compare(subject: &Subject, course: &Course, points: &mut Vec<Point>) -> Result<()> {
+    let clients = course.clients[0];
+    let mut clusters = Vec::new();
+    for (what, workload, length) in COMPARED {
+        let plan = Plan { duration: course.duration * length, ..course.plan(workload, clients) };
+        let running = start(subject, course.keys).await?;
+        await_background_work(&running).await?;
+        clusters.push((what, plan, running));
     }
-    if course.workloads.contains(&Workload::Put) {
-        order.extend([(ALONE, Workload::Put), (BESIDE, Workload::Put)]);
-    }
-    let mut random = Random::new(1);
     for round in 1..=course.rounds {
         eprintln!("round {round} of {}: {}", course.rounds, subject.name);
-        for &(what, workload) in &order {
+        for (what, plan, running) in &clusters {
+            let connections = course.connect(running, clients).await?;
+            let measured = load::run(plan, &connections, &running.pids()).await.context(*what)?;
+            await_background_work(running).await?;
+            let (subject, what) = (subject.name, (*what).to_owned());
+            points.push(Point { subject, what, clients, measured, note: None });
+        }
+        // With a fixed order, a drift of the machine's speed would always favour the same workload.
+        clusters.reverse();
+    }
+    for (_, _, running) in clusters {
+        running.stop().await?;
+    }
+    Ok(())
+}
+
+/// Waits until the nodes have ended their checkpoints and merges, so that this work cannot slow
+/// down another cluster.
+async fn await_background_work(running: &Running) -> Result<()> {
+    let (pids, began) = (running.pids(), Instant::now());
+    while began.elapsed() < BACKGROUND_MAX {
+        let before = Sample::of(&pids)?;
+        sleep(IDLE_MIN).await;
+        let threads = Sample::of(&pids)?.since(&before).threads;
+        let mut cpu_us = 0.0;
+        for name in BACKGROUND_THREADS {
+            cpu_us += threads.get(name).with_context(|| format!("no thread `{name}`"))?.cpu_us;
+        }
+        if cpu_us == 0.0 {
+            return Ok(());
+        }
+    }
+    bail!("the nodes still write checkpoints or merges {BACKGROUND_MAX:?} after the last write")
+}
+
+/// Measures puts alone and beside transactions over two stores. Both cases write at almost the same
+/// rate, so they can share the nodes.
+async fn put_beside(subject: &Subject, course: &Course, points: &mut Vec<Point>) -> Result<()> {
+    let (running, clients) = (start(subject, course.keys).await?, course.clients[0]);
+    let (connections, pids) = (course.connect(&running, clients).await?, running.pids());
+    let puts = course.plan(Workload::Put, clients);
+    let txns = course.plan(Workload::TxnAcross, CLIENTS_BESIDE);
+    let (mut random, mut order) = (Random::new(1), [ALONE, BESIDE]);
+    for round in 1..=course.rounds {
+        eprintln!("round {round} of {}: {}", course.rounds, subject.name);
+        for what in order {
+            let puts = load::run(&puts, &connections, &pids);
             let (measured, note) = if what == BESIDE {
                 // Do not measure the nodes a second time for the transactions. Reading their usage
                 // takes milliseconds, which would slow down the puts.
-                let beside = course.plan(Workload::TxnAcross, CLIENTS_BESIDE);
-                let (puts, txns) =
-                    tokio::join!(load(workload, clients), load::run(&beside, &connections, &[]));
+                let (puts, txns) = tokio::join!(puts, load::run(&txns, &connections, &[]));
                 let (mut puts, txns) = (puts.context(what)?, txns.context(what)?);
                 puts.errors += txns.errors;
                 puts.error = puts.error.or(txns.error);
@@ -86,13 +152,13 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
                 let text = format!("CPU includes {rate:.0} transactions/s");
                 (puts, Some(Note { figure: rate, text }))
             } else {
-                (load(workload, clients).await.context(what)?, None)
+                (puts.await.context(what)?, None)
             };
             let (subject, what) = (subject.name, what.to_owned());
             points.push(Point { subject, what, clients, measured, note });
         }
         // The nodes write a checkpoint after a fixed amount of data. With a fixed order, the
-        // checkpoints could slow down the same workload in every round.
+        // checkpoints could slow down the same case in every round.
         if random.below(2) == 0 {
             order.reverse();
         }
@@ -100,8 +166,9 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     running.stop().await
 }
 
-/// Creates the second store, and writes the keys of all workloads to both stores.
-async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
+/// Starts a cluster with a second store, and writes the keys of all workloads to both stores.
+async fn start(subject: &Subject, keys: u64) -> Result<Running> {
+    let running = subject.start()?;
     // Write `2 * keys` keys. The transactions over two stores use keys of the second half, and all
     // other workloads use the first half.
     let keys = keys * 2;
@@ -115,7 +182,7 @@ async fn fill_stores(running: &Running, keys: u64) -> Result<()> {
     for store in [&connections, &second, &connections, &second] {
         fill(store, keys, &Arc::default()).await?;
     }
-    Ok(())
+    Ok(running)
 }
 
 /// Prints how transactions over two stores compare with transactions in one store.
