@@ -272,7 +272,9 @@ pub struct Random(u64);
 impl Random {
     /// Creates a generator. Each seed gives a different sequence.
     pub fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+        // All generators follow the same long cycle. Start at a random place in this cycle, so that
+        // a client does not repeat the keys of another client a moment later.
+        Random(Random(seed).next())
     }
 
     fn next(&mut self) -> u64 {
@@ -302,6 +304,15 @@ mod tests {
     fn keys_have_24_bytes_and_sort_as_their_indices() {
         assert_eq!(key(7).len(), 24);
         assert!(key(9) < key(10) && key(999_999) < key(1_000_000));
+    }
+
+    #[test]
+    fn clients_do_not_repeat_the_numbers_of_other_clients() {
+        let mut seen = std::collections::HashSet::new();
+        for client in 0..512 {
+            let mut random = Random::new(client);
+            assert!((0..100).all(|_| seen.insert(random.next())), "client {client}");
+        }
     }
 
     #[test]
