@@ -78,7 +78,9 @@ struct Cli {
     consistency: bool,
     /// Run no workloads. Instead, compare transactions over two stores with transactions in one
     /// store, and measure puts while transactions run. Uses only the first number of `--clients`.
-    /// `--only txn` or `--only put` selects one of these two measurements.
+    /// `--only txn` or `--only put` selects one of these two measurements. The comparison needs
+    /// rounds of about 10 seconds, and runs the transactions over two stores twice as long. The
+    /// puts need many short rounds.
     #[arg(long)]
     transactions: bool,
     /// Run no workloads. Instead, create this many stores, and measure what they cost.

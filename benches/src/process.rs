@@ -8,6 +8,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
+/// The name of the thread that merges the data files of a Conclave node.
+pub(crate) const MERGE_THREAD: &str = "state-compactor";
+
 /// CPU time and context switches since the start of a process or thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {

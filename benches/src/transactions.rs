@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::connection::{Call, Connection};
 use crate::load::{self, Measured, Plan};
-use crate::process::Sample;
+use crate::process::{MERGE_THREAD, Sample};
 use crate::ratio::Ratio;
 use crate::report::{self, select};
 use crate::side_by_side::{Course, Note, Point};
@@ -33,9 +33,9 @@ const ONE_KEY: &str = "txn, one key";
 const ALONE: &str = "put alone";
 const BESIDE: &str = "put beside txns";
 
-/// The workloads of the comparison. The number is the length of a round, as a multiple of the
-/// course's duration. The slow workload gets longer rounds, so that it writes about as much data as
-/// the workload with two keys. With less data, its merges would be cheaper.
+/// The workloads of the comparison, each with a factor for `--seconds` and `--warm-up`. The workload
+/// with two stores runs twice as long, so that it writes about as much data as the workload with two
+/// keys. With less data, its merges would be cheaper.
 const COMPARED: [(&str, Workload, u32); 3] = [
     (ACROSS, Workload::TxnAcross, 2),
     (TWO_KEYS, Workload::TxnTwoKeys, 1),
@@ -43,8 +43,8 @@ const COMPARED: [(&str, Workload, u32); 3] = [
 ];
 
 /// The threads of a node that write checkpoints and merges.
-const BACKGROUND_THREADS: [&str; 2] = ["checkpoint", "state-compactor"];
-/// The background work has ended if these threads use no CPU time for this long.
+const BACKGROUND_THREADS: [&str; 2] = ["checkpoint", MERGE_THREAD];
+/// If these threads use no CPU time for this long, the benchmark assumes that their work has ended.
 const IDLE_MIN: Duration = Duration::from_millis(400);
 /// Maximum time for which the background work can continue after the last write.
 const BACKGROUND_MAX: Duration = Duration::from_secs(300);
@@ -80,14 +80,16 @@ pub async fn run(subjects: &[Subject], course: &Course) -> Result<()> {
 
 /// Measures transactions over two stores and in one store.
 ///
-/// Writes cause checkpoints and merges, which run seconds later. On shared nodes, the slow workload
-/// would also pay for this work of the fast workloads. So each workload has its own cluster. The
-/// clusters get their load in turn, because the speed of a shared machine drifts.
+/// Writes cause checkpoints and merges, which run seconds later. On shared nodes, the workload with
+/// two stores would also pay for the writes of the other workloads, which write faster. So each
+/// workload has its own cluster. The clusters get their load in turn, because the speed of a shared
+/// machine drifts.
 async fn compare(subject: &Subject, course: &Course, points: &mut Vec<Point>) -> Result<()> {
     let clients = course.clients[0];
     let mut clusters = Vec::new();
-    for (what, workload, length) in COMPARED {
-        let plan = Plan { duration: course.duration * length, ..course.plan(workload, clients) };
+    for (what, workload, factor) in COMPARED {
+        let (warm_up, duration) = (course.warm_up * factor, course.duration * factor);
+        let plan = Plan { warm_up, duration, ..course.plan(workload, clients) };
         let running = start(subject, course.keys).await?;
         await_background_work(&running).await?;
         clusters.push((what, plan, running));
@@ -97,9 +99,12 @@ async fn compare(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
         for (what, plan, running) in &clusters {
             let connections = course.connect(running, clients).await?;
             let measured = load::run(plan, &connections, &running.pids()).await.context(*what)?;
-            await_background_work(running).await?;
+            let seconds = (plan.warm_up + plan.duration).as_secs_f64();
+            let operations = measured.operations_per_second * seconds;
+            let later_us = await_background_work(running).await? / operations;
+            let note = Some(Note::of(later_us, "us/op more for background work after the round"));
             let (subject, what) = (subject.name, (*what).to_owned());
-            points.push(Point { subject, what, clients, measured, note: None });
+            points.push(Point { subject, what, clients, measured, note });
         }
         // With a fixed order, a drift of the machine's speed would always favour the same workload.
         clusters.reverse();
@@ -110,20 +115,21 @@ async fn compare(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     Ok(())
 }
 
-/// Waits until the nodes have ended their checkpoints and merges, so that this work cannot slow
-/// down another cluster.
-async fn await_background_work(running: &Running) -> Result<()> {
-    let (pids, began) = (running.pids(), Instant::now());
+/// Waits for the running checkpoints and merges, because they would slow down the next cluster.
+/// Returns their CPU time during the wait, in microseconds.
+async fn await_background_work(running: &Running) -> Result<f64> {
+    let used_us = || -> Result<f64> {
+        let threads = Sample::of(&running.pids())?.threads;
+        let used =
+            |name| Ok(threads.get(name).with_context(|| format!("no thread {name}"))?.cpu_us);
+        BACKGROUND_THREADS.into_iter().map(used).sum()
+    };
+    let (began, first_us) = (Instant::now(), used_us()?);
+    let mut last_us = first_us;
     while began.elapsed() < BACKGROUND_MAX {
-        let before = Sample::of(&pids)?;
         sleep(IDLE_MIN).await;
-        let threads = Sample::of(&pids)?.since(&before).threads;
-        let mut cpu_us = 0.0;
-        for name in BACKGROUND_THREADS {
-            cpu_us += threads.get(name).with_context(|| format!("no thread `{name}`"))?.cpu_us;
-        }
-        if cpu_us == 0.0 {
-            return Ok(());
+        if std::mem::replace(&mut last_us, used_us()?) == last_us {
+            return Ok(last_us - first_us);
         }
     }
     bail!("the nodes still write checkpoints or merges {BACKGROUND_MAX:?} after the last write")
@@ -169,8 +175,8 @@ async fn put_beside(subject: &Subject, course: &Course, points: &mut Vec<Point>)
 /// Starts a cluster with a second store, and writes the keys of all workloads to both stores.
 async fn start(subject: &Subject, keys: u64) -> Result<Running> {
     let running = subject.start()?;
-    // Write `2 * keys` keys. The transactions over two stores use keys of the second half, and all
-    // other workloads use the first half.
+    // Write `2 * keys` keys. The transactions over two stores use keys of the second half, so that
+    // they never lock the keys of the puts beside them.
     let keys = keys * 2;
     let mut connections = running.connect(1).await?;
     let request = CreateRequest { name: SECOND_STORE.to_owned(), ..CreateRequest::default() };

@@ -13,7 +13,7 @@ use super::{Sizes, create, name, row};
 use crate::arrivals;
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
-use crate::process::Sample;
+use crate::process::{MERGE_THREAD, Sample};
 use crate::report::{THREAD_CPU_US_MIN, middle};
 use crate::subject::{Running, Subject, fill};
 use crate::workload::Workload;
@@ -101,9 +101,12 @@ impl<'a> Spread<'a> {
         Sample::of(&self.running.pids())
     }
 
-    /// The CPU time of all nodes since `before`, divided by the number of puts.
-    fn cpu_us(&self, before: &Sample) -> Result<f64> {
-        Ok(self.sample()?.since(before).total.cpu_us / self.puts as f64)
+    /// The CPU time of all nodes since `before`, divided by the number of puts. The second result
+    /// is the part of this time that the merges have used.
+    fn cpu_us(&self, before: &Sample) -> Result<(f64, f64)> {
+        let Sample { total, threads } = self.sample()?.since(before);
+        let merges = threads.get(MERGE_THREAD).context("the nodes have no thread for merges")?;
+        Ok((total.cpu_us / self.puts as f64, merges.cpu_us / self.puts as f64))
     }
 }
 
@@ -122,7 +125,8 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
         many.write(sizes).await?;
     }
     tokio::time::sleep(sizes.idle).await;
-    let (one_us, many_us) = (one.cpu_us(&one_before)?, many.cpu_us(&many_before)?);
+    let (one_us, one_merges_us) = one.cpu_us(&one_before)?;
+    let (many_us, many_merges_us) = many.cpu_us(&many_before)?;
     let what = format!(
         "CPU time of a put, {} clients: in one store, and spread over {}",
         sizes.clients,
@@ -131,6 +135,8 @@ pub(super) async fn spread(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let more_percent = (many_us / one_us - 1.0) * 1e2;
     let result = format!("{one_us:.1} µs and {many_us:.1} µs ({more_percent:+.0} %)");
     row(&what, result, "at most 15 % more");
+    let merges = format!("{one_merges_us:.1} µs and {many_merges_us:.1} µs");
+    row("the part of this time that merges use", merges, "");
     one.running.stop().await?;
     many.running.stop().await
 }
