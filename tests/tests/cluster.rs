@@ -11,6 +11,8 @@ mod coordination;
 mod forwards;
 #[path = "cluster/leases.rs"]
 mod leases;
+#[path = "cluster/lists.rs"]
+mod lists;
 #[path = "cluster/moving.rs"]
 mod moving;
 #[path = "cluster/recovery.rs"]

@@ -1,5 +1,6 @@
 //! Moves money between two stores on different engines, while the nodes that carry out the
-//! transactions are killed.
+//! transactions are killed. At the same time, other clients use [lists](super::lists) in the same
+//! stores.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +25,7 @@ use conclave_tests::trial::{Setup, Trial, program};
 use futures::future::try_join_all;
 use tokio::{task::JoinHandle, time::timeout};
 
-use super::{pause, until};
+use super::{lists::Lists, pause, until};
 
 /// The stores with their engines. The store with the highest id records the outcome of a
 /// transaction; here this is the second store.
@@ -34,6 +35,7 @@ const ACCOUNTS: u64 = 10;
 /// The initial balance of each account.
 const BALANCE: i64 = 1_000;
 const TELLERS: u64 = 8;
+const LIST_CLIENTS: u64 = 6;
 /// Number of transfers that must be acknowledged before the next step of the test.
 const STEP: usize = 30;
 /// Maximum time until a client gets an answer, even if the answer is an error.
@@ -136,6 +138,15 @@ async fn audit_often(stores: [Client; 2], stop: Arc<AtomicBool>) -> Result<usize
 
 const TOTAL: i64 = 2 * ACCOUNTS as i64 * BALANCE;
 
+/// Connects a client to both stores. The clients prefer the nodes in turn, so that every node
+/// coordinates transactions.
+fn connect(trial: &Trial, number: u64) -> Result<[Client; 2]> {
+    let mut endpoints = trial.endpoints();
+    endpoints.rotate_left(number as usize % trial.ports().len());
+    let client = Client::connect(endpoints)?.with_timeout(PATIENCE / 2);
+    Ok([client.in_store(STORES[0].0)?, client.in_store(STORES[1].0)?])
+}
+
 impl Bank {
     async fn open(trial: &Trial) -> Result<Self> {
         let client = Client::connect(trial.endpoints())?.with_timeout(PATIENCE / 2);
@@ -154,11 +165,7 @@ impl Bank {
         let (acknowledged, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
         let mut tellers = Vec::new();
         for teller in 0..TELLERS {
-            // Each client prefers a different node, so every node coordinates transactions.
-            let mut endpoints = trial.endpoints();
-            endpoints.rotate_left(teller as usize % trial.ports().len());
-            let client = Client::connect(endpoints)?.with_timeout(PATIENCE / 2);
-            let stores = [client.in_store(STORES[0].0)?, client.in_store(STORES[1].0)?];
+            let stores = connect(trial, teller)?;
             let (count, ends) = (Arc::clone(&acknowledged), Arc::clone(&stop));
             tellers.push(tokio::spawn(move_money(stores, teller, count, ends)));
         }
@@ -232,6 +239,8 @@ async fn nothing_is_prepared(trial: &Trial) -> Result<()> {
 async fn money_moves_between_stores_while_their_nodes_fail() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let bank = Bank::open(&trial).await?;
+    let handles = (0..LIST_CLIENTS).map(|number| connect(&trial, number));
+    let lists = Lists::start(handles.collect::<Result<_>>()?);
     bank.progress("the first transfers").await?;
     for (victim, store) in [("anchor", 1), ("participant", 0), ("coordinator", 1)] {
         let leader = leader(&trial, &bank.stores[store]).await?;
@@ -250,6 +259,7 @@ async fn money_moves_between_stores_while_their_nodes_fail() -> Result<()> {
         bank.progress(&format!("transfers after the return of the {victim}")).await?;
     }
     let (transfers, audits) = bank.close().await?;
+    timeout(2 * PATIENCE, lists.check()).await.context("a client of the lists hangs")??;
     ensure!(audits > 0, "no client has read all accounts");
     nothing_is_prepared(&trial).await?;
     println!("{transfers} transfers and {audits} audits");
