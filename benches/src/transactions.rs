@@ -33,9 +33,9 @@ const ONE_KEY: &str = "txn, one key";
 const ALONE: &str = "put alone";
 const BESIDE: &str = "put beside txns";
 
-/// The workloads of the comparison, each with a factor for `--seconds` and `--warm-up`. The workload
-/// with two stores runs twice as long, so that it writes about as much data as the workload with two
-/// keys. With less data, its merges would be cheaper.
+/// The workloads of the comparison, each with a factor for `--seconds` and `--warm-up`. The rounds
+/// with two stores last twice as long, so that they write about as much data as the rounds with two
+/// keys. With less data, the merges would be cheaper.
 const COMPARED: [(&str, Workload, u32); 3] = [
     (ACROSS, Workload::TxnAcross, 2),
     (TWO_KEYS, Workload::TxnTwoKeys, 1),
