@@ -65,6 +65,13 @@ impl Sample {
         Ok(sample)
     }
 
+    /// The CPU time of all threads with this name, in microseconds. Fails if there is no such
+    /// thread.
+    pub(crate) fn thread_cpu_us(&self, name: &str) -> Result<f64> {
+        let usage = self.threads.get(name).with_context(|| format!("no thread {name}"))?;
+        Ok(usage.cpu_us)
+    }
+
     /// The usage between an earlier sample and this one.
     #[must_use]
     pub fn since(&self, earlier: &Sample) -> Sample {

@@ -119,18 +119,18 @@ async fn compare(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
 /// Returns their CPU time during the wait, in microseconds.
 async fn await_background_work(running: &Running) -> Result<f64> {
     let used_us = || -> Result<f64> {
-        let threads = Sample::of(&running.pids())?.threads;
-        let used =
-            |name| Ok(threads.get(name).with_context(|| format!("no thread {name}"))?.cpu_us);
-        BACKGROUND_THREADS.into_iter().map(used).sum()
+        let sample = Sample::of(&running.pids())?;
+        BACKGROUND_THREADS.into_iter().map(|name| sample.thread_cpu_us(name)).sum()
     };
     let (began, first_us) = (Instant::now(), used_us()?);
     let mut last_us = first_us;
     while began.elapsed() < BACKGROUND_MAX {
         sleep(IDLE_MIN).await;
-        if std::mem::replace(&mut last_us, used_us()?) == last_us {
-            return Ok(last_us - first_us);
+        let now_us = used_us()?;
+        if now_us == last_us {
+            return Ok(now_us - first_us);
         }
+        last_us = now_us;
     }
     bail!("the nodes still write checkpoints or merges {BACKGROUND_MAX:?} after the last write")
 }

@@ -104,9 +104,8 @@ impl<'a> Spread<'a> {
     /// The CPU time of all nodes since `before`, divided by the number of puts. The second result
     /// is the part of this time that the merges have used.
     fn cpu_us(&self, before: &Sample) -> Result<(f64, f64)> {
-        let Sample { total, threads } = self.sample()?.since(before);
-        let merges = threads.get(MERGE_THREAD).context("the nodes have no thread for merges")?;
-        Ok((total.cpu_us / self.puts as f64, merges.cpu_us / self.puts as f64))
+        let (used, puts) = (self.sample()?.since(before), self.puts as f64);
+        Ok((used.total.cpu_us / puts, used.thread_cpu_us(MERGE_THREAD)? / puts))
     }
 }
 
