@@ -17,7 +17,8 @@ use xtask::{command, skipped, workspace};
 use crate::stages::{self, Stage};
 
 /// Test programs that only compute. None of their tests measures time.
-const COMPUTING: [&str; 10] = [
+const COMPUTING: [&str; 11] = [
+    "crates/across",
     "crates/bolt",
     "crates/catalog",
     "crates/consensus",

@@ -170,6 +170,27 @@ impl Store {
         listed.filter(|replica| !self.arriving.contains(&replica.id))
     }
 
+    /// The nodes that serve the store, except the node `asker`. A new replica is included only
+    /// after it has received the data.
+    ///
+    /// Each asker gets the list in another rotation, so that not all nodes ask the same replica
+    /// first.
+    #[must_use]
+    pub fn served_elsewhere(&self, asker: u64) -> Vec<u64> {
+        let serving = |replicas: &[Replica]| -> Vec<u64> {
+            let voting = replicas.iter().filter(|replica| !self.arriving.contains(&replica.id));
+            voting.map(|replica| replica.node).filter(|node| *node != asker).collect()
+        };
+        let mut nodes = serving(&self.replicas);
+        if nodes.is_empty() {
+            // The new replicas have no data yet. So the old replicas still serve the store.
+            nodes = serving(&self.leaving);
+        }
+        let first = asker as usize % nodes.len().max(1);
+        nodes.rotate_left(first);
+        nodes
+    }
+
     /// Whether replicas must still join the group or leave it.
     #[must_use]
     pub fn is_moving(&self) -> bool {

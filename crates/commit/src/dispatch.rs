@@ -13,19 +13,22 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Poll, Waker},
 };
 
 use conclave_twopc::{
-    Answer, Coordinator, CoordinatorStatus, DecisionLog, Epoch, Participant, ParticipantId,
-    Proposal, Rule, Transaction, TxnId,
+    Answer, Coordinator, CoordinatorStatus, DecisionLog, Participant, ParticipantId, Proposal,
+    Rule, Transaction, TxnId,
     coordinator::{Effect, Input},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustc_hash::FxHashMap;
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
     task::AbortHandle,
     time::Instant,
 };
@@ -67,9 +70,12 @@ pub(crate) struct Dispatcher {
     pub(crate) unforgotten: Counter,
     origin: Instant,
     state: Mutex<State>,
-    /// The current [`Epoch`]. It becomes part of the id of each new transaction.
-    epoch: watch::Sender<Option<Epoch>>,
-    /// Signals that the manager needs a new [`Epoch`] from the log, or that the manager is closed.
+    /// Whether the core has an *epoch*. The epoch becomes part of the id of each new transaction.
+    has_epoch: AtomicBool,
+    /// Signals that the core has got an epoch. A `watch` channel would wake the waiting
+    /// transactions in a random order, and a simulator could not repeat its runs.
+    epoch_opened: Notify,
+    /// Signals that the manager needs a new epoch from the log, or that the manager is closed.
     pub(crate) epoch_wanted: Notify,
     /// Wakes the clock task when the core has a deadline again. That task calls
     /// [`tick`](Self::tick).
@@ -80,8 +86,6 @@ pub(crate) struct Dispatcher {
 
 struct State {
     core: Coordinator,
-    /// The epoch that `Dispatcher.epoch` last sent to its receivers.
-    epoch: Option<Epoch>,
     /// The channel to the task that removes finished transactions from the log. `None` after
     /// `forget_the_last` has closed the channel.
     forget: Option<mpsc::Sender<Forgotten>>,
@@ -123,7 +127,6 @@ impl Dispatcher {
     ) -> Arc<Self> {
         let state = State {
             core,
-            epoch: None,
             forget: Some(forget),
             effects: Vec::new(),
             links: FxHashMap::default(),
@@ -139,7 +142,8 @@ impl Dispatcher {
             unforgotten: Counter::default(),
             origin: Instant::now(),
             state: Mutex::new(state),
-            epoch: watch::Sender::new(None),
+            has_epoch: AtomicBool::new(false),
+            epoch_opened: Notify::new(),
             epoch_wanted: Notify::new(),
             clock_wanted: Notify::new(),
             idle: Notify::new(),
@@ -290,11 +294,18 @@ impl Dispatcher {
     }
 
     pub(crate) fn has_epoch(&self) -> bool {
-        self.epoch.borrow().is_some()
+        self.has_epoch.load(Ordering::Acquire)
     }
 
-    pub(crate) fn epoch(&self) -> watch::Receiver<Option<Epoch>> {
-        self.epoch.subscribe()
+    /// Waits until the core has an epoch.
+    pub(crate) async fn wait_for_epoch(&self) {
+        loop {
+            let opened = self.epoch_opened.notified();
+            if self.has_epoch() {
+                return;
+            }
+            opened.await;
+        }
     }
 
     pub(crate) fn status(&self) -> CoordinatorStatus {
@@ -318,9 +329,10 @@ impl Dispatcher {
             self.metrics.late_answers.increment();
             tracing::trace!(%late, "an answer had no effect");
         }
-        let epoch = state.core.status().epoch;
-        if mem::replace(&mut state.epoch, epoch) != epoch {
-            self.epoch.send_replace(epoch);
+        let has_epoch = state.core.status().epoch.is_some();
+        if has_epoch != self.has_epoch() {
+            self.has_epoch.store(has_epoch, Ordering::Release);
+            self.epoch_opened.notify_waiters();
         }
     }
 

@@ -212,11 +212,11 @@ impl TransactionManager {
     /// only within an epoch.
     async fn wait_for_epoch(&self) {
         if !self.dispatcher.has_epoch() {
-            let mut epoch = self.dispatcher.epoch();
             // Ignore a timeout. If there is no epoch, `begin` refuses the transaction with the
             // right error.
-            let _ = timeout(self.dispatcher.options.epoch_timeout, epoch.wait_for(Option::is_some))
-                .await;
+            let _ =
+                timeout(self.dispatcher.options.epoch_timeout, self.dispatcher.wait_for_epoch())
+                    .await;
         }
     }
 

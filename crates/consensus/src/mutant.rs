@@ -261,6 +261,9 @@ mutants! {
     /// After the coordinator of a transaction is lost, a store with a prepared part never asks for
     /// the outcome. The store's leader should ask the anchor, which decides the outcome.
     LostPartNeverAsks = "lost-part-never-asks",
+    /// A coordinator does not notice that a member has lost its power. It sends each step of a
+    /// transaction to this member first.
+    WaitsForSilentMember = "waits-for-silent-member",
 
     // Bugs of the service.
 
@@ -352,6 +355,7 @@ impl Mutant {
                 | Self::PurgeDoesNotWait
                 | Self::PartAbortsAlone
                 | Self::LostPartNeverAsks
+                | Self::WaitsForSilentMember
         )
     }
 

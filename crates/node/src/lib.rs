@@ -42,7 +42,6 @@
 
 #![forbid(unsafe_code)]
 
-mod across;
 mod arriving;
 mod auth;
 pub mod awaited;

@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use conclave_across::InTransactions;
 use conclave_consensus::{Epoch, NodeId};
 use conclave_kv::{Machine, feature::LEVEL_FIRST};
 use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell, ShellConfig};
@@ -26,7 +27,7 @@ use crate::{
     quota::Enforcement,
     replicated::{NodeParts, Observer, Replicated},
     store::OpenStore,
-    stores::{DefaultObserver, InTransactions, NodeStores},
+    stores::{DefaultObserver, NodeStores},
 };
 
 /// Maximum time that a shutdown waits for the last writes. The shutdown then waits for requests

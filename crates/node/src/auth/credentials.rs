@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use conclave_across::Sender;
 use conclave_kv::auth::Caller;
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderValue};
@@ -66,6 +68,31 @@ impl Credentials {
     pub(crate) fn of_token(mut token: HeaderValue) -> Self {
         token.set_sensitive(true);
         Self::Token(token)
+    }
+}
+
+impl From<Credentials> for Sender {
+    fn from(credentials: Credentials) -> Self {
+        match credentials {
+            Credentials::Token(token) => Self::Token(Bytes::copy_from_slice(token.as_bytes())),
+            Credentials::Certificate(name) => Self::Certificate(name),
+            Credentials::Member => Self::Member,
+            // `Login` never occurs in a request for a transaction.
+            Credentials::Anonymous | Credentials::Login(_) => Self::Anonymous,
+        }
+    }
+}
+
+impl From<&Sender> for Credentials {
+    fn from(sender: &Sender) -> Self {
+        match sender {
+            // The token comes from a header, so this conversion never fails.
+            Sender::Token(token) => HeaderValue::from_maybe_shared(token.clone())
+                .map_or(Self::Anonymous, Self::of_token),
+            Sender::Certificate(name) => Self::Certificate(Arc::clone(name)),
+            Sender::Member => Self::Member,
+            Sender::Anonymous => Self::Anonymous,
+        }
     }
 }
 

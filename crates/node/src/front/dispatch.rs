@@ -34,7 +34,6 @@ use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
 use super::store_access::StoreAccess;
 use super::stores::{self, NamedByHost, OtherStores};
-use crate::across::Across;
 use crate::auth::Secured;
 use crate::backend::{Backend, Stores};
 use crate::config::Config;
@@ -95,10 +94,13 @@ impl Dispatch {
         let serving = Arc::new(Serving::new(config, backend, stopping.clone()));
         let calls = Arc::new(Calls::default());
         let administration = StoresService::new(config, serving.clone(), Arc::clone(&stores));
-        let orders = Arc::new(Orders::default());
-        let member = serving.backend.identity().member_id;
-        let across = Across::new(Arc::clone(&orders) as _, member, config);
-        let transactions = TransactionsService::new(serving.clone(), Arc::clone(&stores), across);
+        let orders = Arc::new(Orders::new(&stores));
+        let transactions = TransactionsService::new(
+            config,
+            serving.clone(),
+            Arc::clone(&stores),
+            Arc::clone(&orders),
+        );
         let transactions = Arc::new(transactions);
         tokio::spawn(Arc::clone(&transactions).recover(stopping.clone()));
         let console = config.console.then(|| {

@@ -1,33 +1,33 @@
-//! Routes commands for transactions across stores. Each command goes to a member that has a replica
-//! of the command's store.
+//! Connects transactions across stores to this member's replicas and to the other members. The
+//! crate `conclave_across` chooses the member for each command.
 
-use std::future::{Ready, ready};
+use std::future::{Ready, pending, ready};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_across::{CallError, Node, Replica, Running, Sender};
 use conclave_api::conclave::kv::v1::TransactionId;
 use conclave_api::conclave::v1::{ListTransactionsRequest, ListTransactionsResponse};
 use conclave_api::errors::EtcdError;
 use conclave_catalog::DEFAULT;
 use conclave_commit::twopc::{Epoch, TxnId};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use conclave_kv::Reader;
+use futures::FutureExt as _;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::server::UnaryService;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::forwarding::LOST;
 use super::member_calls::{self, UNREACHABLE};
 use super::stores::OtherStores;
-use crate::across::{Route, Running};
 use crate::auth::{Credentials, Secured};
-use crate::backend::{BoxFuture, StoreError};
-use crate::service::{Serving, TransactionsService};
+use crate::backend::{self, BoxFuture, Stores};
+use crate::service::{PartsOfMembers, Serving, TransactionsService};
 
 /// The path of a call with an [`Order`].
 const ORDER: &str = "/conclave.members.Stores/Order";
@@ -37,8 +37,6 @@ const PARTS: &str = "/conclave.members.Stores/Parts";
 /// The path of a call that asks a coordinator which transactions it still runs.
 const RUNNING: &str = "/conclave.members.Stores/Running";
 
-/// Pause before the next attempt to reach a replica of the store.
-const PAUSE: Duration = Duration::from_millis(20);
 /// Maximum time to wait until another member has listed its prepared transaction parts.
 const PARTS_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum overhead of an [`Order`] in bytes. An order can exceed the size limit for client
@@ -95,76 +93,168 @@ fn txns(ids: Vec<TransactionId>) -> Vec<TxnId> {
 }
 
 impl Order {
-    fn into_request(self, user: &Credentials) -> Request<Self> {
+    fn into_request(self, sender: &Sender) -> Request<Self> {
         let mut request = Request::new(self);
-        match user {
-            Credentials::Token(token) => {
+        match sender {
+            Sender::Token(token) => {
                 // This cannot fail, because every token comes from a header, or was checked in the
                 // same way as a header.
-                if let Ok(token) = AsciiMetadataValue::try_from(token.as_bytes()) {
+                if let Ok(token) = AsciiMetadataValue::try_from(&token[..]) {
                     request.metadata_mut().insert("token", token);
                 }
             }
-            Credentials::Certificate(name) => {
+            Sender::Certificate(name) => {
                 let common_name = Some(Arc::clone(name));
                 request.extensions_mut().insert(Secured { common_name });
             }
-            Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => {}
+            Sender::Anonymous | Sender::Member => {}
         }
         request
     }
 }
 
-/// Routes the commands of this member's transactions to their stores.
-#[derive(Default)]
-pub(super) struct Orders(OnceLock<Weak<OtherStores>>);
+/// Carries the commands of this member's transactions to their stores.
+pub(super) struct Orders {
+    /// A weak reference, because a transaction manager that is ending can outlive the member.
+    stores: Weak<dyn Stores>,
+    all: OnceLock<Weak<OtherStores>>,
+}
 
 impl Orders {
+    pub(super) fn new(stores: &Arc<dyn Stores>) -> Self {
+        Self { stores: Arc::downgrade(stores), all: OnceLock::new() }
+    }
+
     /// Sets the reference to `OtherStores`. The reference is weak to avoid a cycle: `OtherStores`
     /// owns the transactions, and the transactions own `self`.
     pub(super) fn set_stores(&self, all: &Arc<OtherStores>) {
         // `set` cannot fail, because this function is called only once.
-        let _ = self.0.set(Arc::downgrade(all));
+        let _ = self.all.set(Arc::downgrade(all));
     }
 
     pub(super) fn stores(&self) -> Result<Arc<OtherStores>, Status> {
-        self.0.get().and_then(Weak::upgrade).ok_or_else(|| EtcdError::Stopped.into())
+        self.all.get().and_then(Weak::upgrade).ok_or_else(|| EtcdError::Stopped.into())
+    }
+
+    fn replica(&self, store: u64) -> Option<Arc<dyn backend::Replica>> {
+        self.stores.upgrade()?.replicas()?.replica(store)
     }
 }
 
-impl Route for Orders {
-    fn apply<'a>(
+/// Tells from the status of a failed command whether the command can still take effect.
+fn call_error(status: Status) -> CallError {
+    match (status.code(), status.message()) {
+        (_, NOT_HERE | UNREACHABLE) => CallError::Unreachable,
+        (_, LOST) => CallError::Lost,
+        (
+            Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::Internal,
+            _,
+        ) => CallError::Open(status.into()),
+        _ => CallError::Refused(status.into()),
+    }
+}
+
+impl Node for Orders {
+    fn apply_here<'a>(
         &'a self,
         store: u64,
-        user: &'a Credentials,
+        sender: &'a Sender,
         command: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Status>> {
-        Box::pin(async move { self.stores()?.apply(store, user, command, false).await })
-    }
-
-    fn apply_step<'a>(
-        &'a self,
-        store: u64,
-        user: &'a Credentials,
-        command: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Status>> {
-        Box::pin(async move { self.stores()?.apply(store, user, command, true).await })
-    }
-
-    fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
-            let all = self.stores()?;
-            let again = async {
-                sleep(all.config.election_timeout / 2).await;
-                all.ask_all(store, &command).await
-            };
-            tokio::select! {
-                outcome = all.apply(store, &Credentials::Member, command.clone(), true) => outcome,
-                Some(reply) = again => Ok(reply),
+            let (all, user) = (self.stores().map_err(call_error)?, Credentials::from(sender));
+            match all.apply_here(store, &user, command).await {
+                Some(outcome) => outcome.map_err(call_error),
+                None if all.stores.replicas().is_some() => Err(CallError::Unreachable),
+                // This member knows no other stores, so a retry cannot help.
+                None => Err(CallError::Open(Status::unavailable(NOT_HERE).into())),
             }
         })
     }
 
+    fn apply_at<'a>(
+        &'a self,
+        member: u64,
+        store: u64,
+        sender: &'a Sender,
+        command: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let (all, of_member) = (self.stores().map_err(call_error)?, *sender == Sender::Member);
+            let request = Order { store, command, of_member }.into_request(sender);
+            let done =
+                member_calls::call(&all, ORDER.to_owned(), vec![member], ORDER, request).await;
+            done.map(|Done { reply }| reply).map_err(call_error)
+        })
+    }
+
+    fn running_at(&self, member: u64, of: Vec<TxnId>) -> BoxFuture<'_, Option<Running>> {
+        Box::pin(async move {
+            let (all, request) = (self.stores().ok()?, Request::new(Question { txns: ids(&of) }));
+            let topic = RUNNING.to_owned();
+            let Answer { undecided, decided } =
+                match member_calls::call(&all, topic, vec![member], RUNNING, request).await {
+                    // A member of an older version does not know this call, but it has answered.
+                    Err(status) if status.code() == Code::Unimplemented => Answer::default(),
+                    answer => answer.ok()?,
+                };
+            Some(Running { undecided: txns(undecided), decided: txns(decided) })
+        })
+    }
+
+    fn elsewhere(&self, store: u64) -> Vec<u64> {
+        let members = || Some(self.stores.upgrade()?.replicas()?.elsewhere(store));
+        members().unwrap_or_default()
+    }
+
+    fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool> {
+        let known = async move { Some(self.stores.upgrade()?.replicas()?.is_deleted(store).await) };
+        Box::pin(known.map(Option::unwrap_or_default))
+    }
+
+    fn is_removed(&self, store: u64) -> BoxFuture<'_, bool> {
+        let known = async move { Some(self.stores.upgrade()?.replicas()?.is_removed(store).await) };
+        Box::pin(known.map(Option::unwrap_or_default))
+    }
+
+    fn reader(&self, store: u64) -> Option<Reader> {
+        self.replica(store).map(|replica| replica.reader().clone())
+    }
+
+    fn catch_up(&self, store: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(replica) = self.replica(store) {
+                replica.catch_up().await;
+            }
+        })
+    }
+
+    fn in_transactions(&self) -> Vec<Replica> {
+        let busy = || Some(self.stores.upgrade()?.replicas()?.in_transactions());
+        let describe = |replica: Arc<dyn backend::Replica>| Replica {
+            store: replica.store_id(),
+            reader: replica.reader().clone(),
+            leads: replica.leads(),
+            has_leader: replica.has_leader(),
+        };
+        busy().into_iter().flatten().map(describe).collect()
+    }
+
+    fn transactions_begin(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self.stores.upgrade().as_ref().and_then(|stores| stores.replicas()) {
+                Some(replicas) => replicas.transactions_begin().await,
+                None => pending().await,
+            }
+        })
+    }
+}
+
+impl PartsOfMembers for Orders {
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>> {
         Box::pin(async move {
             let (all, request) = (self.stores()?, Request::new(ListTransactionsRequest {}));
@@ -172,110 +262,9 @@ impl Route for Orders {
             timeout(PARTS_WAIT_MAX, listed).await.map_err(|_| Status::from(EtcdError::Timeout))?
         })
     }
-
-    fn running_at(&self, member: u64, of: Vec<TxnId>) -> BoxFuture<'_, Result<Running, Status>> {
-        Box::pin(async move {
-            let (all, request) = (self.stores()?, Request::new(Question { txns: ids(&of) }));
-            let topic = RUNNING.to_owned();
-            let Answer { undecided, decided } =
-                member_calls::call(&all, topic, vec![member], RUNNING, request).await?;
-            Ok(Running { undecided: txns(undecided), decided: txns(decided) })
-        })
-    }
 }
 
 impl OtherStores {
-    /// Applies a command on this member, or on another member with a replica of the store. Retries
-    /// until the request timeout has passed. `is_step` says that the command is an idempotent step
-    /// of two-phase commit, see [`Route::apply_step`].
-    async fn apply(
-        self: &Arc<Self>,
-        store: u64,
-        user: &Credentials,
-        command: Bytes,
-        is_step: bool,
-    ) -> Result<Bytes, Status> {
-        let deadline = Instant::now() + self.config.request_timeout();
-        let of_member = matches!(user, Credentials::Member);
-        let mut attempts = 0;
-        loop {
-            if let Some(outcome) = self.apply_here(store, user, command.clone()).await {
-                return outcome;
-            }
-            let Some(replicas) = self.stores.replicas() else {
-                return Err(Status::unavailable(NOT_HERE));
-            };
-            let mut members = replicas.elsewhere(store);
-            if members.is_empty() && replicas.is_removed(store).await {
-                return Err(Status::not_found("etcdserver: the data of the store is removed"));
-            }
-            if !members.is_empty() {
-                let first = attempts % members.len();
-                members.rotate_left(first);
-                // The future of `order` is large, and `apply` usually does not call `order`. The
-                // box keeps the future of `apply` small.
-                let called = Box::pin(self.order(members, store, user, command.clone()));
-                let called = if is_step {
-                    // If the member does not answer in time, send the step to the next member. The
-                    // leader of the store may have changed.
-                    let lost = |_| Err(Status::unavailable(LOST));
-                    timeout(self.step_max(), called).await.unwrap_or_else(lost)
-                } else {
-                    called.await
-                };
-                match called {
-                    Err(status) if [NOT_HERE, UNREACHABLE].contains(&status.message()) => {}
-                    Err(status) if is_step && status.message() == LOST => {}
-                    outcome => return outcome,
-                }
-            }
-            if !of_member && replicas.is_deleted(store).await {
-                let name = replicas.name(store).unwrap_or_else(|| store.to_string());
-                return Err(StoreError::NotFound(name).into());
-            }
-            if Instant::now() + PAUSE >= deadline {
-                return Err(EtcdError::Timeout.into());
-            }
-            sleep(PAUSE).await;
-            attempts += 1;
-        }
-    }
-
-    /// Sends a command to all other members that have a replica of the store. This member issues
-    /// the command on its own behalf, not for a client. Returns the first reply, or `None` if all
-    /// calls fail.
-    async fn ask_all(self: &Arc<Self>, store: u64, command: &Bytes) -> Option<Bytes> {
-        let ask = |member| self.order(vec![member], store, &Credentials::Member, command.clone());
-        let members = self.stores.replicas()?.elsewhere(store);
-        let mut calls: FuturesUnordered<_> = members.into_iter().map(ask).collect();
-        loop {
-            if let Ok(reply) = calls.next().await? {
-                return Some(reply);
-            }
-        }
-    }
-
-    /// Sends a command to the first reachable member in `members`.
-    async fn order(
-        self: &Arc<Self>,
-        members: Vec<u64>,
-        store: u64,
-        user: &Credentials,
-        command: Bytes,
-    ) -> Result<Bytes, Status> {
-        let of_member = matches!(user, Credentials::Member);
-        let request = Order { store, command, of_member }.into_request(user);
-        let Done { reply } =
-            member_calls::call(self, store.to_string(), members, ORDER, request).await?;
-        Ok(reply)
-    }
-
-    /// Maximum time to wait for one member's answer to a transaction step. After this time, the
-    /// step goes to the next member.
-    fn step_max(&self) -> Duration {
-        2 * self.config.election_timeout
-    }
-
     /// Applies a command on this member. Returns `None` if this member has no replica of the store.
     async fn apply_here(
         self: &Arc<Self>,

@@ -23,6 +23,7 @@ mod reading;
 mod serving;
 mod snapshot;
 mod stores;
+mod transaction_metrics;
 mod transactions;
 mod watch;
 
@@ -40,5 +41,6 @@ pub(crate) use maintenance::{
 pub(crate) use nodes::NodesService;
 pub(crate) use serving::{DISK_FULL, Serving, check_read};
 pub(crate) use stores::{OwnNames, StoresService, state_text, store_below};
-pub(crate) use transactions::{PartStores, TransactionsService};
+pub(crate) use transaction_metrics::TransactionMetrics;
+pub(crate) use transactions::{PartStores, PartsOfMembers, TransactionsService};
 pub(crate) use watch::{WatchService, Watches};

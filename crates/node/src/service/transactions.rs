@@ -5,30 +5,46 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use conclave_across::{Across, CallError, Counts, Failure, Node, PARTS_MAX, Part, Running, Sender};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::transactions_server;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{TxnRequest, TxnResponse};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, check_name};
 use conclave_commit::twopc::TxnId;
+use conclave_consensus::NodeId;
 use conclave_kv::across::validate_part;
 use conclave_kv::auth::Access;
 use conclave_kv::validate::validate_txn;
 use futures::future::join_all;
 use http::HeaderValue;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::Serving;
 use super::serving::refusal;
-use crate::across::{Across, Failure, Metrics, PARTS_MAX, Part, Running};
+use super::transaction_metrics::TransactionMetrics;
 use crate::auth::Credentials;
-use crate::backend::Stores;
+use crate::backend::{BoxFuture, StoreError, Stores};
+use crate::config::Config;
 
 /// Key in the metadata of an error. Its value is the name of the store that caused the error.
 const STORE: &str = "conclave-store";
+/// A transaction manager ends if no transaction uses it for this long.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Reaches the other members, to list the prepared parts of the whole cluster.
+pub(crate) trait PartsOfMembers: Send + Sync {
+    /// Asks `member` for its [own parts](TransactionsService::own_parts).
+    ///
+    /// # Errors
+    /// Fails if the member does not answer.
+    fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<pb::ListTransactionsResponse, Status>>;
+}
 
 /// Returns an error if a client cannot use the store with this name.
 type StoreCheck = dyn Fn(&str) -> Result<(), Status> + Send + Sync;
@@ -53,23 +69,36 @@ pub(crate) struct TransactionsService {
     /// The state of the store `default`. This store holds the list of members.
     serving: Arc<Serving>,
     stores: Arc<dyn Stores>,
+    members: Arc<dyn PartsOfMembers>,
     across: Across,
+    metrics: TransactionMetrics,
 }
 
 impl TransactionsService {
-    pub(crate) fn new(serving: Arc<Serving>, stores: Arc<dyn Stores>, across: Across) -> Self {
-        Self { serving, stores, across }
+    pub(crate) fn new(
+        config: &Config,
+        serving: Arc<Serving>,
+        stores: Arc<dyn Stores>,
+        node: Arc<impl Node + PartsOfMembers + 'static>,
+    ) -> Self {
+        let config = conclave_across::Config {
+            member: NodeId(serving.backend.identity().member_id),
+            election_timeout: config.election_timeout,
+            request_timeout: config.request_timeout(),
+            idle_max: IDLE_MAX,
+        };
+        let across = Across::new(Arc::clone(&node) as _, config);
+        Self { serving, stores, members: node, across, metrics: TransactionMetrics::default() }
     }
 
     /// Finishes abandoned transactions, for example after a crash of their coordinator. Runs until
     /// this member stops.
     pub(crate) async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
-        let Some(replicas) = self.stores.replicas() else { return };
         tokio::select! {
             // An error means that `Front`, the client-facing server, was dropped. The recovery must
             // end in this case too.
             _ = stopping.wait_for(|stopping| *stopping) => {}
-            () = self.across.recover(replicas) => {}
+            () = self.across.recover() => {}
         }
     }
 
@@ -83,8 +112,8 @@ impl TransactionsService {
         self.across.stop();
     }
 
-    pub(crate) fn metrics(&self) -> &Metrics {
-        &self.across.metrics
+    pub(crate) fn metrics(&self) -> (&TransactionMetrics, Counts) {
+        (&self.metrics, self.across.counts())
     }
 
     /// Returns the prepared transaction parts of all stores that this member leads. So in the whole
@@ -100,7 +129,7 @@ impl TransactionsService {
             return pb::ListTransactionsResponse::default();
         };
         let name = |store: u64| replicas.name(store).unwrap_or_else(|| store.to_string());
-        let parts = self.across.prepared_parts(replicas).into_iter().map(|part| pb::PreparedPart {
+        let parts = self.across.prepared_parts().into_iter().map(|part| pb::PreparedPart {
             transaction: part.txn.to_string(),
             store: name(part.store),
             decided_by: name(part.anchor),
@@ -115,7 +144,7 @@ impl TransactionsService {
     /// Checks the parts of a request, and finds their stores. Returns each part together with the
     /// name of its store.
     async fn read(&self, request: Request<pb::TxnRequest>) -> Result<Vec<(String, Part)>, Status> {
-        let user = Credentials::of(&request);
+        let client = Sender::from(Credentials::of(&request));
         let (_, extensions, pb::TxnRequest { parts }) = request.into_parts();
         let connection = extensions.get::<PartStores>();
         if parts.is_empty() {
@@ -148,11 +177,11 @@ impl TransactionsService {
             let checked =
                 if is_alone { validate_txn(&txn, limits) } else { validate_part(&txn, limits) };
             checked.map_err(|why| in_store(&store, refusal(why)))?;
-            let user = match &*token {
-                "" => user.clone(),
+            let sender = match &*token {
+                "" => client.clone(),
                 token => token_of(token).map_err(|why| in_store(&store, why))?,
             };
-            read.push((store, Part { store: 0, user, txn }));
+            read.push((store, Part { store: 0, sender, txn }));
         }
         for (name, part) in &mut read {
             part.store = self.find(name).await.map_err(|why| in_store(name, why))?;
@@ -176,10 +205,10 @@ fn keep_one_report(parts: &mut Vec<pb::PreparedPart>) {
     parts.retain(|part| seen.insert((part.store.clone(), part.transaction.clone())));
 }
 
-fn token_of(token: &str) -> Result<Credentials, Status> {
+fn token_of(token: &str) -> Result<Sender, Status> {
     // A valid token contains only characters that a header can contain.
     let token = HeaderValue::from_str(token).map_err(|_| EtcdError::InvalidAuthToken)?;
-    Ok(Credentials::of_token(token))
+    Ok(Credentials::of_token(token).into())
 }
 
 /// Adds the name of a store to an error from that store.
@@ -193,9 +222,28 @@ fn in_store(store: &str, why: Status) -> Status {
     named
 }
 
+/// The status for a client whose call to the store `name` has failed.
+fn call_status(error: CallError, name: &str) -> Status {
+    match error {
+        CallError::Refused(why) | CallError::Open(why) => match why.downcast::<EtcdError>() {
+            Ok(error) => (*error).into(),
+            Err(why) => Status::from_error(why),
+        },
+        CallError::Deleted => StoreError::NotFound(name.to_owned()).into(),
+        CallError::Removed => Status::not_found(format!("etcdserver: {error}")),
+        CallError::Timeout => EtcdError::Timeout.into(),
+        CallError::Lost | CallError::Unreachable => {
+            Status::unavailable(format!("etcdserver: {error}"))
+        }
+    }
+}
+
 fn status(failure: Failure, name: impl Fn(u64) -> String) -> Status {
     match failure {
-        Failure::Refused { store, why } => in_store(&name(store), why),
+        Failure::Call { store, why } => {
+            let name = name(store);
+            in_store(&name, call_status(why, &name))
+        }
         Failure::Invalid { store, why } => in_store(&name(store), refusal(why)),
         Failure::Again { store, why } => {
             let status = Status::aborted(format!("etcdserver: {why}; nothing has changed"));
@@ -222,7 +270,13 @@ impl transactions_server::Transactions for TransactionsService {
             let at = ids.iter().position(|known| *known == id);
             at.map_or_else(String::new, |at| names[at].clone())
         };
-        let responses = self.across.run(parts).await.map_err(|failure| status(failure, name))?;
+        let began = Instant::now();
+        let outcome = self.across.run(parts).await;
+        // A transaction with one part is an ordinary transaction of its store.
+        if ids.len() > 1 {
+            self.metrics.ended(&outcome, began.elapsed());
+        }
+        let responses = outcome.map_err(|failure| status(failure, name))?;
         let succeeded = responses.iter().all(|response| response.succeeded);
         let identity = self.serving.backend.identity();
         let response = |(store, TxnResponse { header, responses, .. }): (String, _)| {
@@ -243,7 +297,7 @@ impl transactions_server::Transactions for TransactionsService {
         let mut all = self.own_parts();
         let others = self.serving.backend.members().into_iter().filter(|member| member.id != own);
         let ask = |member: conclave_api::etcdserverpb::Member| async move {
-            (self.across.parts_at(member.id).await, member)
+            (self.members.parts_at(member.id).await, member)
         };
         for (answer, member) in join_all(others.map(ask)).await {
             match answer {

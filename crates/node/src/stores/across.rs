@@ -1,18 +1,15 @@
 //! Lets cross-store transactions access this node's replicas, including the replicas of deleted
 //! stores.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use conclave_across::InTransactions;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, StoreObserver};
-use parking_lot::Mutex;
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::{
     NodeStores,
@@ -24,32 +21,6 @@ use crate::{
     membership::RegistryChanges,
     replicated::Replicated,
 };
-
-/// The groups that may have an unfinished transaction across stores. A transaction is unfinished
-/// while it is prepared. After its commit, it stays unfinished as long as another store may still
-/// have to apply the commit.
-#[derive(Debug, Default)]
-pub(crate) struct InTransactions {
-    groups: Mutex<BTreeSet<GroupId>>,
-    begun: Notify,
-}
-
-impl InTransactions {
-    pub(super) fn add(&self, group: GroupId) {
-        if self.groups.lock().insert(group) {
-            self.begun.notify_one();
-        }
-    }
-
-    /// Removes the groups for which `is_busy` is false, and returns the remaining groups. The lock
-    /// is held during the whole call. So a concurrent `add` runs after the removal, and a group
-    /// that becomes busy again is not lost.
-    fn retain(&self, is_busy: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
-        let mut groups = self.groups.lock();
-        groups.retain(|group| is_busy(*group));
-        groups.iter().copied().collect()
-    }
-}
 
 /// Receives the changes of the store `default`.
 #[derive(Debug)]
@@ -120,26 +91,6 @@ impl Replica for NodeReplica {
 }
 
 impl NodeStores {
-    /// Returns the other nodes that serve a store. A new replica is included only after it has
-    /// received the data. This node is never included, because callers need the list only when the
-    /// store is not served here.
-    ///
-    /// Each node rotates the list differently, so that not all nodes ask the same replica first.
-    pub(super) fn others(&self, store: &Store) -> Vec<u64> {
-        let serving = |replicas: &[conclave_catalog::Replica]| -> Vec<u64> {
-            let voting = replicas.iter().filter(|replica| !store.arriving.contains(&replica.id));
-            voting.map(|replica| replica.node).filter(|node| *node != self.place.node).collect()
-        };
-        let mut nodes = serving(&store.replicas);
-        if nodes.is_empty() {
-            // The new replicas have no data yet. So the old replicas still serve the store.
-            nodes = serving(&store.leaving);
-        }
-        let first = self.place.node as usize % nodes.len().max(1);
-        nodes.rotate_left(first);
-        nodes
-    }
-
     fn listed(&self, store: u64) -> Option<Arc<Store>> {
         self.catalog.get()?.reader.store(GroupId(store))
     }
@@ -170,7 +121,7 @@ impl Replicas for NodeStores {
     }
 
     fn elsewhere(&self, store: u64) -> Vec<u64> {
-        self.listed(store).map(|store| self.others(&store)).unwrap_or_default()
+        self.listed(store).map(|store| store.served_elsewhere(self.place.node)).unwrap_or_default()
     }
 
     fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool> {
@@ -200,27 +151,6 @@ impl Replicas for NodeStores {
     }
 
     fn transactions_begin(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.changes.in_transactions.begun.notified())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[test]
-    fn only_a_new_group_wakes_the_recovery() {
-        let all = InTransactions::default();
-        for group in [16, 17, 16] {
-            all.add(GroupId(group));
-        }
-        assert!(all.begun.notified().now_or_never().is_some());
-        assert_eq!(all.retain(|group| group == GroupId(17)), [GroupId(17)]);
-        all.add(GroupId(17));
-        assert!(all.begun.notified().now_or_never().is_none());
-        all.add(GroupId(16));
-        assert!(all.begun.notified().now_or_never().is_some());
+        Box::pin(self.changes.in_transactions.added())
     }
 }

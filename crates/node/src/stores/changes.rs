@@ -3,13 +3,12 @@
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
+use conclave_across::InTransactions;
 use conclave_catalog::CatalogObserver;
 use conclave_consensus::GroupId;
 use conclave_kv::StoreObserver;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-
-use super::InTransactions;
 
 /// The changes since the last call of [`next`](Changes::next).
 #[derive(Debug, Default)]

@@ -54,6 +54,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_across::InTransactions;
 use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
 use conclave_replica::{AddError, DestroyError, Handle};
@@ -65,10 +66,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub(crate) use self::{
-    across::{DefaultObserver, InTransactions},
-    recovery::continue_alone,
-};
+pub(crate) use self::{across::DefaultObserver, recovery::continue_alone};
 use self::{
     catalog::CatalogGroup, changes::Changes, importing::Imports, readiness::Readiness,
     replicas::Hosted, upkeep::Upkeep,

@@ -339,7 +339,7 @@ impl Stores for NodeStores {
 
     fn elsewhere(&self, name: &str) -> Vec<u64> {
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
-        entry.map(|store| self.others(&store)).unwrap_or_default()
+        entry.map(|store| store.served_elsewhere(self.place.node)).unwrap_or_default()
     }
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {

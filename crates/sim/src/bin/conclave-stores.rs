@@ -266,8 +266,9 @@ impl Total {
 fn transactions(c: &Counters) -> String {
     format!(
         "{} transactions over several stores, {} attempts and {} requests repeated, {} reads \
-         waited, {} requests for the alarm of a full store, {} parts and {} outcomes finished for \
-         lost coordinators, which kept keys locked for up to {} ms",
+         waited, {} requests for the alarm of a full store, {} parts and {} commits finished for \
+         lost coordinators, keys locked for up to {} ms after the restart of all nodes, and for up \
+         to {} ms after {} power cuts of one node",
         c.transactions,
         c.attempts,
         c.repeated,
@@ -275,7 +276,9 @@ fn transactions(c: &Counters) -> String {
         c.alarms,
         c.resolved,
         c.delivered,
-        c.longest_lock / MS
+        c.longest_lock / MS,
+        c.longest_outage_lock / MS,
+        c.outages
     )
 }
 

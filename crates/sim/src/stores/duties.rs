@@ -54,7 +54,6 @@ impl Node {
         self.start_checkpoints(context);
         self.unload_stores(context)?;
         self.at(context, DUTY_TICK, NodeEvent::Lead);
-        self.recover_transactions(context)?;
         let Some(catalog) = self.catalog() else { return Ok(()) };
         let Some(life) = &self.life else { return Ok(()) };
         let mut duties = Vec::new();

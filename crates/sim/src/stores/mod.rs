@@ -29,7 +29,9 @@
 //!
 //! # Caveats
 //!
-//! In a real node, asynchronous tasks carry out the decisions of the steward and the duties of
+//! The tasks that coordinate and recover transactions are the same as in a real node.
+//!
+//! In a real node, asynchronous tasks also carry out the decisions of the steward and the duties of
 //! leaders. The simulator uses events instead. The documentation of each module names the
 //! production code that the module replaces. In a real cluster, the store `default` determines the
 //! members of the cluster. In the simulator, the members are a plain list.
@@ -150,7 +152,7 @@ pub struct Counters {
     /// Number of transaction parts that got their outcome from the *anchor* instead of their
     /// coordinator. The anchor is the store that decides whether the transaction commits.
     pub resolved: u64,
-    /// Number of outcomes that were sent on behalf of a lost coordinator. The sender is the leader
+    /// Number of commits that were sent on behalf of a lost coordinator. The sender is the leader
     /// of the deciding store (the *anchor*).
     pub delivered: u64,
     /// Number of requests to raise the alarm of a full store.
@@ -159,6 +161,11 @@ pub struct Counters {
     /// measurement starts when each store has a leader again, and a replica that has replayed its
     /// log.
     pub longest_lock: SimTime,
+    /// Number of times that one node lost its power in an otherwise healthy cluster.
+    pub outages: u64,
+    /// The longest time for which keys stayed locked after such a power cut. The time includes the
+    /// election.
+    pub longest_outage_lock: SimTime,
 }
 
 /// The result of a run.
@@ -224,6 +231,8 @@ impl Counters {
         self.delivered += other.delivered;
         self.alarms += other.alarms;
         self.longest_lock = self.longest_lock.max(other.longest_lock);
+        self.outages += other.outages;
+        self.longest_outage_lock = self.longest_outage_lock.max(other.longest_outage_lock);
     }
 }
 

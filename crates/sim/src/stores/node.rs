@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_across::InTransactions;
 use conclave_catalog::{CATALOG, CatalogObserver, Steward};
 use conclave_consensus::{Ballot, Epoch, GroupId, NodeId, ProposalId, ReadId, ReplicaId, Time};
 use conclave_kv::StoreObserver;
@@ -180,15 +181,23 @@ impl CatalogObserver for Changes {
     }
 }
 
-/// Reports when a store was sealed or restored.
+/// Reports when a store was sealed or restored, and when it has an unfinished transaction.
 #[derive(Debug)]
-pub(super) struct SealObserver(pub(super) GroupId, pub(super) Arc<Changes>);
+pub(super) struct Observer {
+    pub(super) group: GroupId,
+    pub(super) changes: Arc<Changes>,
+    pub(super) pending: Arc<InTransactions>,
+}
 
-impl StoreObserver for SealObserver {
+impl StoreObserver for Observer {
     fn nodes_changed(&self) {}
 
     fn stores_changed(&self) {
-        self.1.add(&[self.0]);
+        self.changes.add(&[self.group]);
+    }
+
+    fn transactions_pending(&self) {
+        self.pending.add(self.group);
     }
 }
 
@@ -241,6 +250,7 @@ impl Node {
         }
         if context.has_transactions {
             self.keep_leases(context)?;
+            self.start_tasks(context)?;
         }
         self.drain(context)
     }

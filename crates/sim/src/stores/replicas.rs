@@ -17,7 +17,7 @@ use conclave_storage::{
 use super::{
     across::LeaseNews,
     context::{Context, NodeEvent, Proposed, Task},
-    node::{Node, Reader, Running, SealObserver},
+    node::{Node, Observer, Reader, Running},
     threads::FULL_PAUSE,
 };
 use crate::{
@@ -102,7 +102,10 @@ impl Node {
                 .map_err(|error| broken(error.to_string()))?;
             (Box::new(machine), Reader::Catalog(reader))
         } else {
-            let observer = Arc::new(SealObserver(group, Arc::clone(&life.changes)));
+            let (changes, pending) = (Arc::clone(&life.changes), Arc::clone(&life.across.pending));
+            // The state on the disk can contain unfinished transactions.
+            pending.add(group);
+            let observer = Arc::new(Observer { group, changes, pending });
             let options = KvOptions {
                 observer: Some(observer),
                 lease_observer: Some(Arc::clone(&lease_news) as Arc<dyn LeaseObserver>),

@@ -2,14 +2,19 @@
 
 use std::fmt::Display;
 
+use conclave_across::Counts;
 use conclave_api::conclave::v1::PreparedPart;
 
-use crate::across::Metrics;
 use crate::metrics::Exposition;
+use crate::service::TransactionMetrics;
 
 /// Writes the metrics of transactions across stores. `parts` lists the prepared parts of
 /// transactions in the stores that this member leads.
-pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedPart]) {
+pub(super) fn expose(
+    out: &mut Exposition,
+    (metrics, counts): (&TransactionMetrics, Counts),
+    parts: &[PreparedPart],
+) {
     let total = "conclave_transactions_total";
     out.family(
         total,
@@ -28,12 +33,12 @@ pub(super) fn expose(out: &mut Exposition, metrics: &Metrics, parts: &[PreparedP
         "conclave_transactions_repeated_total",
         "The total number of repeated attempts, usually because another transaction held the \
          locks.",
-        metrics.repeated.value(),
+        counts.repeated,
     );
     out.counter(
         "conclave_transactions_resolved_total",
         "The total number of outcomes that this member delivered in place of a coordinator.",
-        metrics.resolved.value(),
+        counts.resolved,
     );
     out.histogram(
         "conclave_transactions_duration_seconds",
@@ -60,10 +65,10 @@ mod tests {
     #[test]
     fn the_oldest_part_and_each_outcome_are_shown() {
         let part = |prepared_ms| PreparedPart { prepared_ms, ..PreparedPart::default() };
-        let metrics = Metrics::default();
+        let metrics = TransactionMetrics::default();
         metrics.committed.add(3);
         let mut out = Exposition::default();
-        expose(&mut out, &metrics, &[part(250), part(31_500)]);
+        expose(&mut out, (&metrics, Counts::default()), &[part(250), part(31_500)]);
         let text = out.finish();
         for line in [
             "conclave_transactions_total{outcome=\"committed\"} 3",

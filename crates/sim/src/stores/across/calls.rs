@@ -8,7 +8,7 @@ use conclave_api::etcdserverpb::{
     RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request as OpRequest,
     response_op::Response as OpResponse,
 };
-use conclave_catalog::Replica;
+use conclave_catalog::State;
 use conclave_consensus::{Ballot, GroupId, NodeId, Time};
 use conclave_kv::{
     Reply, View,
@@ -16,9 +16,11 @@ use conclave_kv::{
 };
 use conclave_replica::ProposeError;
 use conclave_transport::Lane;
+use conclave_twopc::TxnId;
 use prost::Message as _;
+use tokio::sync::oneshot;
 
-use super::{AcrossEvent, coordinating::Purpose};
+use super::AcrossEvent;
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
@@ -42,28 +44,43 @@ const REFUSALS_MAX: u32 = 4;
 pub(in crate::stores) enum Call {
     /// Applies a command.
     Apply(Bytes),
-    /// Applies a command that decides a transaction and has the store's own part. Unlike other
-    /// decisions, such a command comes from a user.
-    DecideWithPart(Bytes),
+    /// Applies a client's part of a transaction. Unlike the other steps of two-phase commit, such a
+    /// command is refused if the store is deleted or if the node's disk is full.
+    ApplyPart(Bytes),
     /// Reads keys with linearizable consistency.
     Read(RangeRequest),
     /// Renews a lease. Only the leader of the store can do this.
     Renew(i64),
     /// Waits until the replica has applied all entries that are committed now.
     CatchUp,
+    /// Asks the node, and not a store, which of these transactions it still coordinates.
+    Running(Vec<TxnId>),
+}
+
+/// Who waits for the answer to a call.
+#[derive(Debug)]
+pub(in crate::stores) enum Purpose {
+    /// The client of this request, which is a command for a single store.
+    Command(u64),
+    /// The client of this request, which is a read or the renewal of a lease.
+    Read(u64),
+    /// A task that coordinates or recovers a transaction.
+    Task(oneshot::Sender<Result<Bytes, CallError>>),
 }
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stores) enum CallError {
-    /// The call had no effect and never will.
+    /// The node does not serve the store. The call had no effect.
+    Absent,
+    /// The disk of the node is full. The call had no effect.
+    Full,
+    /// The call had no effect for another reason, and never will.
     Refused,
     /// It is unknown whether the store has carried out the call, or will still carry it out.
     Unknown,
-    /// The store is purged. The call had no effect.
-    Gone,
-    /// Like `Gone`, for a [`Call::DecideWithPart`].
-    PartGone,
+    /// The connection broke, or the call took too long. The call can still have an effect.
+    Broken,
 }
 
 /// What a node does after a store has answered.
@@ -99,7 +116,7 @@ pub(in crate::stores) struct Read {
 }
 
 impl Node {
-    /// Calls a store. Has no effect if the same call is already running.
+    /// Calls a store for a client, on this node or on a random node with a replica.
     pub(super) fn call(
         &mut self,
         context: &mut Context,
@@ -107,106 +124,47 @@ impl Node {
         call: Call,
         purpose: Purpose,
     ) -> Result<(), Violation> {
-        let runs_here = self.runs(group);
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
-        let election = context.options.timing.election.as_nanos() as SimTime;
-        // A connection can break at any time, so most calls wait for a random time.
-        let wait = match purpose {
-            // This call uses no connection that could break. It ends with the request timeout.
-            Purpose::CatchUp(..) => 5 * SECOND + 2 * election,
-            Purpose::Command(_)
-            | Purpose::Read(_)
-            | Purpose::Renewal(_)
-            | Purpose::Decide(_)
-            | Purpose::Probe(..)
-            | Purpose::Resolve(..) => self.rng.between(300 * MS, 4 * SECOND),
-            _ => self.rng.between(300 * MS, (2 * election).max(300 * MS)),
+        let to = match entry.filter(|store| !self.runs(group) && !store.replicas.is_empty()) {
+            Some(store) => NodeId(self.rng.pick(&store.replicas).node),
+            None => self.id(),
         };
-        let until = context.now + wait;
-        let asks_others = matches!(purpose, Purpose::Probe(..) | Purpose::Resolve(..));
-        let Some(asker) = self.begin_call(context, purpose, until) else { return Ok(()) };
-        let call = Arc::new(call);
-        if asks_others {
-            let event = NodeEvent::Across(AcrossEvent::AskOthers(group, Arc::clone(&call), asker));
-            let event = Event::At { machine: self.machine, life: asker.life, event };
-            context.queue.push(context.now + election / 2, event);
-        }
-        if runs_here {
-            return self.serve_call(context, group, &call, asker);
-        }
-        // A real node waits for a read barrier on the catalog here, and then knows the newest
-        // entries.
-        if entry.is_none() && context.facts.catalog.store(group).is_none() {
-            let has_part = matches!(*call, Call::DecideWithPart(_));
-            let gone = if has_part { CallError::PartGone } else { CallError::Gone };
-            return self.answer_call(context, asker, Err(gone));
-        }
-        let replicas = entry.map(|store| store.replicas.clone()).unwrap_or_default();
-        let Some(replica) = replicas.get(self.rng.index(replicas.len())) else {
-            return self.answer_call(context, asker, Err(CallError::Refused));
-        };
-        self.send_call(context, NodeId(replica.node), group, &call, asker);
-        Ok(())
+        self.call_at(context, to, group, call, purpose)
     }
 
-    /// If a call still has no answer, sends the call to all other replicas, as `Route::ask` does.
-    /// This helps if the first replica cannot answer, for example because it is fetching a
-    /// snapshot. The node also keeps waiting for the first replica. If the node abandoned slow
-    /// calls and sent new ones, a slow store would get more and more calls, and answer each one too
-    /// late.
-    pub(super) fn ask_others(
+    /// Calls a store on the node `to`.
+    pub(super) fn call_at(
         &mut self,
-        context: &mut Context,
-        group: GroupId,
-        call: &Arc<Call>,
-        asker: Asker,
-    ) {
-        let waits =
-            self.life.as_ref().is_some_and(|life| life.across.calls.contains_key(&asker.request));
-        let entry = self.catalog().and_then(|catalog| catalog.store(group));
-        let Some(store) = entry.filter(|_| waits) else { return };
-        let serving = |replicas: &[Replica]| -> Vec<NodeId> {
-            let voting = replicas.iter().filter(|replica| !store.arriving.contains(&replica.id));
-            voting.map(|replica| NodeId(replica.node)).filter(|node| *node != self.id()).collect()
-        };
-        let mut nodes = serving(&store.replicas);
-        if nodes.is_empty() {
-            nodes = serving(&store.leaving);
-        }
-        nodes.into_iter().for_each(|to| self.send_call(context, to, group, call, asker));
-    }
-
-    fn send_call(
-        &self,
         context: &mut Context,
         to: NodeId,
         group: GroupId,
-        call: &Arc<Call>,
-        asker: Asker,
-    ) {
-        let event = || NodeEvent::Across(AcrossEvent::Call(group, Arc::clone(call), asker));
-        context.send(self.machine, (machine_of(to), 0), Lane::Consensus, true, event);
-    }
-
-    /// Begins to wait for an answer until the time `until`. Returns `None` if the same call is
-    /// already running.
-    pub(super) fn begin_call(
-        &mut self,
-        context: &mut Context,
+        call: Call,
         purpose: Purpose,
-        until: SimTime,
-    ) -> Option<Asker> {
-        let life = self.life.as_mut()?;
-        if life.across.calls.values().any(|running| *running == purpose) {
-            return None;
-        }
+    ) -> Result<(), Violation> {
+        let is_here = to == self.id();
+        let election = context.options.timing.election.as_nanos() as SimTime;
+        let request_timeout = 5 * SECOND + 2 * election;
+        let wait = match purpose {
+            Purpose::Task(_) if is_here => request_timeout,
+            // After this time, a real node closes its connection to a silent member.
+            Purpose::Task(_) if context.healed => election + request_timeout / 2,
+            // A connection can break at any time.
+            _ => self.rng.between(300 * MS, 4 * SECOND),
+        };
+        let Some(life) = &mut self.life else { return Ok(()) };
         life.across.called += 1;
-        let number = life.across.called;
-        life.across.calls.insert(number, purpose);
-        let asker = Asker { machine: self.machine, life: life.number, request: number };
-        let event = NodeEvent::Across(AcrossEvent::Broken(number));
-        context.queue.push(until, Event::At { machine: self.machine, life: asker.life, event });
-        Some(asker)
+        let (machine, request) = (self.machine, life.across.called);
+        life.across.calls.insert(request, purpose);
+        let asker = Asker { machine, life: life.number, request };
+        let event = NodeEvent::Across(AcrossEvent::Answered(request, Err(CallError::Broken)));
+        context.queue.push(context.now + wait, Event::At { machine, life: asker.life, event });
+        if is_here {
+            return self.serve_call(context, group, &call, asker);
+        }
+        let call = Arc::new(call);
+        let event = || NodeEvent::Across(AcrossEvent::Call(group, Arc::clone(&call), asker));
+        context.send(machine, (machine_of(to), 0), Lane::Consensus, true, event);
+        Ok(())
     }
 
     /// Whether a replica of the store runs on this node.
@@ -224,12 +182,30 @@ impl Node {
         asker: Asker,
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
-        let running = self.life.as_ref().and_then(|life| life.groups.get(&group));
-        let Some(running) = running.filter(|running| !running.has_ended) else {
-            return self.answer_call(context, asker, Err(CallError::Refused));
+        let Some(life) = &self.life else { return Ok(()) };
+        let running = life.groups.get(&group).filter(|running| !running.has_ended);
+        let is_active = || {
+            let entry = self.catalog().and_then(|catalog| catalog.store(group));
+            entry.is_some_and(|store| store.state() == State::Active)
         };
         match call {
-            Call::Apply(payload) | Call::DecideWithPart(payload) => {
+            Call::Running(txns) => {
+                let answer = life.across.tasks.as_ref().map(|tasks| tasks.running(txns));
+                self.answer_call(context, asker, answer.ok_or(CallError::Absent))
+            }
+            _ if running.is_none() => self.answer_call(context, asker, Err(CallError::Absent)),
+            Call::ApplyPart(_) if !is_active() => {
+                self.answer_call(context, asker, Err(CallError::Absent))
+            }
+            // An empty command raises the feature level. Simulated stores start with this level.
+            Call::ApplyPart(payload) if payload.is_empty() => {
+                self.answer_call(context, asker, Ok(Bytes::new()))
+            }
+            // A real node still accepts parts without puts.
+            Call::ApplyPart(_) if !life.room.admits(|| true) => {
+                self.answer_call(context, asker, Err(CallError::Full))
+            }
+            Call::Apply(payload) | Call::ApplyPart(payload) => {
                 let (payload, until) = (payload.clone(), context.now + REPEAT_MAX);
                 let task = Task::Across(AcrossTask::Reply(asker));
                 self.propose(context, Proposed { group, payload, until, task })
@@ -238,7 +214,7 @@ impl Node {
                 let read = Box::new(Read { group, range: range.clone(), asker, refusals: 0 });
                 self.barrier(context, group, Task::Across(AcrossTask::Read(read)))
             }
-            Call::Renew(_) if !running.serving => {
+            Call::Renew(_) if running.is_some_and(|running| !running.serving) => {
                 self.answer_call(context, asker, Err(CallError::Refused))
             }
             Call::Renew(lease) => {

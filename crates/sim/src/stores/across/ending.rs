@@ -19,9 +19,6 @@ use crate::{
 
 /// Maximum time until all deleted stores are restored.
 const RESTORE_MAX: SimTime = 60 * SECOND;
-/// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
-/// when all stores serve requests again: see [`World::all_serve`].
-const LOCKED_MAX: SimTime = 3 * SECOND;
 /// Maximum time until all transactions have ended. The limit includes time for recovery, which can
 /// take several attempts. Recovery begins if a commit is still unfinished after five seconds. The
 /// leader of the *anchor* then sends the outcome to the other stores.
@@ -36,8 +33,11 @@ impl World {
     /// Restores all permanent stores, and waits until all transactions have ended. Then checks the
     /// whole history.
     pub(in crate::stores) fn end_transactions(&mut self) -> Result<(), Violation> {
-        let Some(clients) = &mut self.clients else { return Ok(()) };
-        clients.is_stopped = true;
+        if self.clients.is_none() {
+            return Ok(());
+        }
+        self.lose_one_node()?;
+        self.clients.iter_mut().for_each(|clients| clients.is_stopped = true);
         // Crash all nodes, so that all running transactions lose their coordinators.
         self.nodes.iter_mut().for_each(|node| node.crash(&mut self.context));
         let mut replays = Replays::new();
@@ -81,8 +81,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all transactions have ended everywhere. Also measures how long keys stay locked
-    /// while all stores serve requests.
+    /// Waits until all transactions have ended everywhere. While all stores serve requests, keys
+    /// must not stay locked for longer than [one resolve](Self::resolve_max).
     fn await_end(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
         let mut served_since = None;
@@ -93,11 +93,13 @@ impl World {
             }
             self.note_replays(replays);
             served_since = self.all_serve(replays).then(|| served_since.unwrap_or(now));
-            if let (Some(since), Some(part)) = (served_since, self.prepared()) {
+            if let (Some(since), Some((store, txn))) = (served_since, self.prepared_parts().first())
+            {
                 let locked = &mut self.context.counters.longest_lock;
                 *locked = (*locked).max(now - since);
-                if now - since > LOCKED_MAX {
-                    return Err(Violation::new("locks end soon", part));
+                if now - since > self.resolve_max() {
+                    let what = format!("store {store} keeps the locks of {txn}");
+                    return Err(Violation::new("locks end soon", what));
                 }
             }
             self.run_until(now + STEP)?;
@@ -105,7 +107,7 @@ impl World {
         Ok(())
     }
 
-    fn groups(&self) -> impl Iterator<Item = (&GroupId, &Running)> {
+    pub(super) fn groups(&self) -> impl Iterator<Item = (&GroupId, &Running)> {
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
         lives.flat_map(|life| &life.groups).filter(|(_, running)| !running.has_ended)
     }
@@ -135,12 +137,12 @@ impl World {
     }
 
     /// The replica of a store that has applied the most entries.
-    fn newest_replica(&self, store: &Store) -> Option<&Running> {
+    pub(super) fn newest_replica(&self, store: &Store) -> Option<&Running> {
         let replicas = self.groups().filter(|(group, _)| group.0 == store.group);
         replicas.map(|(_, running)| running).max_by_key(|running| running.applier.applied())
     }
 
-    fn store_without_leader(&self) -> Option<Arc<Store>> {
+    pub(super) fn store_without_leader(&self) -> Option<Arc<Store>> {
         let is_led = |store: &Arc<Store>| {
             self.groups().any(|(group, running)| group.0 == store.group && running.serving)
         };
@@ -156,17 +158,6 @@ impl World {
             Some(format!("\n  on node {}: {status:?}", node.id()))
         });
         replicas.fold(format!("\n  the catalog has {store:?}"), |text, line| text + &line)
-    }
-
-    /// Describes a prepared transaction part of some store. `None` if no store has such a part.
-    ///
-    /// Looks at the replica that has applied the most entries. The leader may still replay its log
-    /// after a crash, and then has parts that ended long ago.
-    fn prepared(&self) -> Option<String> {
-        self.context.facts.catalog.stores().iter().find_map(|store| {
-            let part = self.newest_replica(store)?.store()?.prepared().into_iter().next()?;
-            Some(format!("store {} has {part:?}", store.group))
-        })
     }
 
     /// Returns a reason why some request or transaction has not ended. `None` if all have ended.

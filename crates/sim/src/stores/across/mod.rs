@@ -1,24 +1,22 @@
 //! Simulates transactions over several stores, together with requests to single stores.
 //!
-//! Each node coordinates the transactions of its clients. In the stores that it leads, a node also
-//! finishes the transactions of lost coordinators. The stores and the coordinators use the same
-//! state machines as a real node. These modules replace the asynchronous tasks of `node::across`:
+//! Each node coordinates the transactions of its clients, and finishes the transactions of lost
+//! coordinators. It uses the same code for this as a real node: the crate [`conclave_across`].
 //!
-//! - [`calls`] sends each request to a node that has a replica of the requested store. That node
+//! - [`serving`] handles the requests of clients on a node.
+//! - [`coordinating`] runs the tasks of `conclave_across` in simulated time. [`link`] connects
+//!   these tasks to the simulated node.
+//! - [`calls`] carries each request to a node that has a replica of the requested store. That node
 //!   answers the request.
-//! - [`coordinating`] runs one [`Coordinator`](conclave_twopc::Coordinator) for each *anchor*. The
-//!   anchor of a transaction is the store that decides whether the transaction commits.
-//! - [`answers`] handles the answers of the stores.
-//! - [`recovering`] finishes the transactions of lost coordinators.
 //! - [`leases`] ends expired leases.
 //! - [`clients`] sends the requests. [`teams`] chooses the requests and checks the answers. It uses
 //!   the workloads [`bank`], [`lists`] and [`rows`].
 //! - [`quota`] lets stores become full.
 //! - [`temporary`] purges stores that take part in transactions.
 //! - [`watching`] watches all keys.
+//! - [`outage`] checks that locks end soon after the crash of one node.
 //! - [`ending`] checks that all transactions end.
 
-mod answers;
 mod bank;
 mod calls;
 mod clients;
@@ -26,10 +24,12 @@ mod coordinating;
 mod ending;
 mod etcd;
 mod leases;
+mod link;
 mod lists;
+mod outage;
 mod quota;
-mod recovering;
 mod rows;
+mod serving;
 mod teams;
 mod temporary;
 mod watching;
@@ -38,15 +38,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, TxnResponse};
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::GroupId;
 use conclave_kv::RequestId;
-use conclave_twopc::TxnId;
 
 pub(super) use self::{
     calls::{AcrossTask, CallError},
     clients::{ClientEvent, Clients},
-    coordinating::Across,
     leases::{Keeping, LeaseNews},
+    serving::Across,
     temporary::is_temporary,
     watching::Watches,
 };
@@ -98,19 +97,11 @@ pub(super) enum AcrossEvent {
     Ask(Arc<Ask>),
     /// The client no longer waits for this request.
     Cancel(u64),
-    /// The node begins the next attempt of a transaction.
-    Attempt(u64),
     /// A node's call to a store arrives.
     Call(GroupId, Arc<calls::Call>, Asker),
-    /// If this call still has no answer, the node sends it to all other replicas of the store.
-    AskOthers(GroupId, Arc<calls::Call>, Asker),
-    /// A store has answered a call of this node.
+    /// A call of this node ends.
     Answered(u64, Result<Bytes, CallError>),
-    /// A replica of a store asks whether this node's coordinator still runs the given transaction.
-    IsRunning(NodeId, TxnId, Asker),
-    /// The connection for a call breaks, or the call takes too long.
-    Broken(u64),
-    /// The deadline of a coordinator is reached.
+    /// The node runs its tasks, because their timers may have expired.
     Tick,
     /// The node looks for expired leases.
     KeepLeases,

@@ -23,7 +23,8 @@
 //! Unnecessary commands would fill the logs, and so delay the recovery. Two checks prevent this:
 //!
 //! - A replica catches up before it sends a command. A replica that replays its log sees
-//!   transactions that ended long ago.
+//!   transactions that ended long ago. If the replica cannot catch up in time, it continues.
+//!   Otherwise, keys would stay locked for as long as all replicas are far behind.
 //! - A replica asks for the outcomes of a batch only after the anchor has applied a probe. A new
 //!   leader can collect commands for seconds before it applies the first one. Without the probe,
 //!   each attempt during this time would add one command for each part.
@@ -35,27 +36,28 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
-    sync::Arc,
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
 use conclave_commit::twopc::{
-    DecisionLog as _, Listener, Participant as _, ParticipantError, TxnId, Unfinished,
+    BoxFuture, DecisionLog as _, Listener, Participant as _, ParticipantError, TxnId, Unfinished,
 };
+#[cfg(feature = "mutants")]
+use conclave_consensus::Mutant;
 use futures::{
     StreamExt as _,
     future::join_all,
     stream::{self, FuturesUnordered},
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::{
-    Across, Running,
-    rules::{Ages, COMMIT_OVERDUE, Pace},
+use crate::{
+    Across, Reason, Replica, Running,
+    rules::{Ages, COMMIT_OVERDUE},
 };
-use crate::backend::{BoxFuture, Replica, Replicas};
 
 /// Maximum number of transactions that one batch finishes at the same time.
 const AT_ONCE: usize = 32;
@@ -67,32 +69,33 @@ type Work = (u64, TxnId);
 ///
 /// - parts of transactions that have no outcome yet,
 /// - commits that some participants have not applied yet.
-#[derive(Debug)]
-pub(super) struct Recovery {
-    pace: Pace,
+#[derive(Debug, Default)]
+pub(crate) struct Recovery {
     parts: Mutex<Ages<Work>>,
     commits: Mutex<Ages<Work>>,
-}
-
-impl Recovery {
-    pub(super) fn new(election_timeout: Duration) -> Self {
-        let (parts, commits) = (Mutex::default(), Mutex::default());
-        Self { pace: Pace::of(election_timeout), parts, commits }
-    }
+    /// See [`Counts::resolved`](crate::Counts::resolved).
+    pub(crate) resolved: AtomicU64,
+    /// See [`Counts::delivered`](crate::Counts::delivered).
+    pub(crate) delivered: AtomicU64,
 }
 
 /// A part that a store has prepared.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PreparedPart {
-    pub(crate) txn: TxnId,
-    pub(crate) store: u64,
+pub struct PreparedPart {
+    /// The transaction.
+    pub txn: TxnId,
+    /// The store that has prepared the part.
+    pub store: u64,
     /// The store that decides the outcome.
-    pub(crate) anchor: u64,
-    pub(crate) age: Duration,
-    pub(crate) locks: usize,
-    pub(crate) first_key: Bytes,
+    pub anchor: u64,
+    /// The time since this node first saw the part.
+    pub age: Duration,
+    /// The number of locks that the part holds.
+    pub locks: usize,
+    /// The first locked key.
+    pub first_key: Bytes,
     /// True if this node does not lead the store, and knows no other leader.
-    pub(crate) without_leader: bool,
+    pub without_leader: bool,
 }
 
 /// Overdue transactions of one store that one task handles together. Batches are independent, so a
@@ -120,30 +123,31 @@ impl Batch {
 
 impl Across {
     /// Finishes the transactions of lost coordinators. Runs until the caller drops the future.
-    pub(crate) async fn recover(&self, replicas: &dyn Replicas) {
+    pub async fn recover(&self) {
         let mut tasks: FuturesUnordered<BoxFuture<'_, Vec<Work>>> = FuturesUnordered::new();
         let mut under_way = BTreeSet::new();
         loop {
             // Drop the references to the replicas before waiting. The node cannot destroy a replica
             // while a reference to it exists.
             let (batches, is_idle) = {
-                let busy = replicas.in_transactions();
+                let busy = self.route().node.in_transactions();
                 (self.overdue(&busy, &under_way, Instant::now()), busy.is_empty())
             };
             if is_idle && tasks.is_empty() {
-                replicas.transactions_begin().await;
+                self.route().node.transactions_begin().await;
                 continue;
             }
             for batch in batches {
                 under_way.extend(batch.work());
                 tasks.push(Box::pin(async move {
-                    self.finish(replicas, &batch).await;
+                    self.finish(&batch).await;
                     batch.work()
                 }));
             }
-            let mut pause = pin!(sleep(self.recovery.pace.pause));
+            let mut pause = pin!(sleep(self.route().pace.pause));
             loop {
                 tokio::select! {
+                    biased;
                     Some(done) = tasks.next() => done.iter().for_each(|work| {
                         under_way.remove(work);
                     }),
@@ -155,15 +159,15 @@ impl Across {
 
     /// The prepared parts of transactions in all stores that this node leads, and in all stores
     /// for which this node knows no leader.
-    pub(crate) fn prepared_parts(&self, replicas: &dyn Replicas) -> Vec<PreparedPart> {
+    #[must_use]
+    pub fn prepared_parts(&self) -> Vec<PreparedPart> {
         let (now, ages) = (Instant::now(), self.recovery.parts.lock());
         let mut all = Vec::new();
-        for replica in replicas.in_transactions() {
-            let (store, leads) = (replica.store_id(), replica.leads());
-            if !leads && replica.has_leader() {
+        for Replica { store, reader, leads, has_leader } in self.route().node.in_transactions() {
+            if !leads && has_leader {
                 continue;
             }
-            all.extend(replica.reader().prepared().into_iter().map(|part| PreparedPart {
+            all.extend(reader.prepared().into_iter().map(|part| PreparedPart {
                 txn: part.txn,
                 store,
                 anchor: part.txn.epoch.log().into(),
@@ -178,21 +182,16 @@ impl Across {
 
     /// Updates the ages of all unfinished transactions. Returns the transactions that this node
     /// must finish, except those in `under_way`.
-    fn overdue(
-        &self,
-        busy: &[Arc<dyn Replica>],
-        under_way: &BTreeSet<Work>,
-        now: Instant,
-    ) -> Vec<Batch> {
-        let Recovery { pace, parts: part_ages, commits: commit_ages } = &self.recovery;
+    fn overdue(&self, busy: &[Replica], under_way: &BTreeSet<Work>, now: Instant) -> Vec<Batch> {
+        let (pace, Recovery { parts: part_ages, commits: commit_ages, .. }) =
+            (self.route().pace, &self.recovery);
         let (mut parts, mut commits) = (Vec::new(), Vec::new());
-        for replica in busy {
-            let (store, leads) = (replica.store_id(), replica.leads());
-            parts.extend(replica.reader().parts().into_iter().map(|(txn, coordinator)| {
+        for &Replica { store, ref reader, leads, .. } in busy {
+            parts.extend(reader.parts().into_iter().map(|(txn, coordinator)| {
                 let anchor = txn.epoch.log();
                 ((store, txn), Kind::Parts { coordinator: coordinator.0, anchor, leads })
             }));
-            let unfinished = replica.reader().commits(TxnId::default(), usize::MAX).into_iter();
+            let unfinished = reader.commits(TxnId::default(), usize::MAX).into_iter();
             commits.extend(unfinished.map(|commit| ((store, commit.txn), leads)));
         }
         let (mut part_ages, mut commit_ages) = (part_ages.lock(), commit_ages.lock());
@@ -214,33 +213,31 @@ impl Across {
         batches.into_iter().map(|((store, kind), txns)| Batch { store, kind, txns }).collect()
     }
 
-    async fn finish(&self, replicas: &dyn Replicas, batch: &Batch) {
+    async fn finish(&self, batch: &Batch) {
+        #[cfg(feature = "mutants")]
+        if Mutant::LostPartNeverAsks.is_on() {
+            return;
+        }
         match batch.kind {
             Kind::Parts { coordinator, anchor, leads } => {
                 let running = self.running_at(coordinator, batch.txns.clone()).await;
                 let lost = self.without_running(batch, &running, leads);
                 if !lost.is_empty() {
-                    self.finish_parts(replicas, batch.store, anchor, &lost, leads).await;
+                    self.finish_parts(batch.store, anchor, &lost, leads).await;
                 }
             }
-            Kind::Commits => self.finish_commits(replicas, batch).await,
+            Kind::Commits => self.finish_commits(batch).await,
         }
     }
 
     /// Gets the outcomes of the `lost` transactions from their anchor, and applies them in `store`.
-    async fn finish_parts(
-        &self,
-        replicas: &dyn Replicas,
-        store: u64,
-        anchor: u32,
-        lost: &BTreeSet<TxnId>,
-        leads: bool,
-    ) {
+    async fn finish_parts(&self, store: u64, anchor: u32, lost: &BTreeSet<TxnId>, leads: bool) {
+        let node = &self.route().node;
         let remaining = || {
-            let parts = replicas.replica(store).map(|replica| replica.reader().parts());
+            let parts = node.reader(store).map(|reader| reader.parts());
             parts.into_iter().flatten().map(|(txn, _)| txn).filter(|txn| lost.contains(txn))
         };
-        catch_up(replicas, store).await;
+        node.catch_up(store).await;
         let Some(first) = remaining().next() else { return };
         if self.anchors.store(anchor.into()).probe(first.epoch).await {
             stream::iter(remaining())
@@ -250,13 +247,11 @@ impl Across {
     }
 
     /// Sends the commits of a batch to their other stores.
-    async fn finish_commits(&self, replicas: &dyn Replicas, batch: &Batch) {
-        let store = batch.store;
-        catch_up(replicas, store).await;
+    async fn finish_commits(&self, batch: &Batch) {
+        let (node, store) = (&self.route().node, batch.store);
+        node.catch_up(store).await;
         let overdue: BTreeSet<TxnId> = batch.txns.iter().copied().collect();
-        let commits = replicas
-            .replica(store)
-            .map(|replica| replica.reader().commits(TxnId::default(), usize::MAX));
+        let commits = node.reader(store).map(|reader| reader.commits(TxnId::default(), usize::MAX));
         stream::iter(commits.into_iter().flatten().filter(|commit| overdue.contains(&commit.txn)))
             .for_each_concurrent(AT_ONCE, |commit| attempt(self.deliver(store, commit)))
             .await;
@@ -268,21 +263,16 @@ impl Across {
     /// Asks a coordinator which of the transactions in `txns` it still runs. If the coordinator
     /// does not answer, the result is empty.
     async fn running_at(&self, coordinator: u64, txns: Vec<TxnId>) -> Running {
-        if coordinator == self.anchors.node.0 {
+        if coordinator == self.route().config.member.0 {
             return self.running(txns);
         }
-        let asked = self.anchors.route.running_at(coordinator, txns);
-        match timeout(self.recovery.pace.answer_max, asked).await {
-            Ok(Ok(running)) => running,
-            _ => Running::default(),
-        }
+        self.route().running_at(coordinator, txns).await.unwrap_or_default()
     }
 
     /// Returns the transactions of a batch that their coordinator is no longer handling. This node
     /// must ask the anchor for their outcomes.
     fn without_running(&self, batch: &Batch, running: &Running, leads: bool) -> BTreeSet<TxnId> {
-        let Recovery { pace, parts: ages, .. } = &self.recovery;
-        let (now, ages) = (Instant::now(), ages.lock());
+        let (pace, now, ages) = (self.route().pace, Instant::now(), self.recovery.parts.lock());
         let is_running = |txn: &TxnId| {
             let waits = !leads || ages.of(&(batch.store, *txn), now) < pace.delivery_max;
             running.undecided.contains(txn) || (waits && running.decided.contains(txn))
@@ -292,7 +282,12 @@ impl Across {
 
     /// Asks the anchor for the outcome of a transaction, and sends the outcome to `store`. The
     /// anchor is the store whose log records the decision.
-    async fn resolve(&self, store: u64, txn: TxnId, leads: bool) -> Result<(), AnyError> {
+    async fn resolve(&self, store: u64, txn: TxnId, leads: bool) -> Result<(), Reason> {
+        #[cfg(feature = "mutants")]
+        if Mutant::PartAbortsAlone.is_on() {
+            let abort = conclave_commit::twopc::Outcome::Abort;
+            return Ok(self.anchors.store(store).finish(txn, abort, Bytes::new()).await?);
+        }
         let decision = self.anchors.store(txn.epoch.log().into()).resolve(txn).await?;
         // A follower that lags can see a part that has committed long ago. The anchor has forgotten
         // this commit, and answers with an abort. The store ignores this abort, so do not log it.
@@ -305,12 +300,12 @@ impl Across {
             );
         }
         self.anchors.store(store).finish(txn, decision.outcome, Bytes::new()).await?;
-        self.metrics.resolved.increment();
+        self.recovery.resolved.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     /// Sends the outcome of a commit to the other stores of the transaction.
-    async fn deliver(&self, anchor: u64, commit: Unfinished) -> Result<(), AnyError> {
+    async fn deliver(&self, anchor: u64, commit: Unfinished) -> Result<(), Reason> {
         let Unfinished { txn, outcome, listeners } = commit;
         let deliver = |listener: Listener| {
             let (store, outcome) = (self.anchors.store(listener.id.0), outcome.clone());
@@ -335,6 +330,7 @@ impl Across {
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
+        self.recovery.delivered.fetch_add(1, Ordering::Relaxed);
         // Each epoch has a floor: transactions with a sequence number below the floor can no longer
         // commit. Only the coordinator may raise the floor. So pass sequence 0, which leaves the
         // floor unchanged.
@@ -343,20 +339,10 @@ impl Across {
     }
 }
 
-/// Lets this node's replica of a store catch up. The recovery continues even if this fails.
-/// Otherwise, keys would stay locked for as long as all replicas are far behind.
-async fn catch_up(replicas: &dyn Replicas, store: u64) {
-    if let Some(replica) = replicas.replica(store) {
-        replica.catch_up().await;
-    }
-}
-
 /// Tries to finish a transaction. Each call to a store has the same time limit as a request. If the
 /// attempt fails, `recover` tries again later.
-async fn attempt(finishing: impl Future<Output = Result<(), AnyError>>) {
+async fn attempt(finishing: impl Future<Output = Result<(), Reason>>) {
     if let Err(error) = finishing.await {
         tracing::debug!(%error, "a transaction across stores is still unfinished");
     }
 }
-
-type AnyError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,51 +1,56 @@
 //! The rules for transactions across stores. This module uses neither a clock nor the network.
 
-use std::{collections::HashMap, hash::Hash, time::Duration};
+use std::{hash::Hash, time::Duration};
 
 use conclave_commit::twopc::Patience;
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 /// Maximum number of stores in a transaction.
-pub(crate) const PARTS_MAX: usize = 32;
+pub const PARTS_MAX: usize = 32;
 
 /// Age at which an unfinished commit is overdue. The anchor's leader then sends the outcome to the
 /// other stores. Usually these stores ask for the outcome much earlier. So they release their locks
 /// before the commit is overdue.
-pub(super) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
+pub(crate) const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
-/// Timeouts for the recovery after a coordinator is lost. They determine how soon the stores
-/// release the locks of this coordinator's transactions. They are derived from the election
+/// Timeouts for the recovery after a member is lost. They determine how soon the stores release
+/// the locks of the affected transactions. They are derived from the election
 /// timeout, because the operator has already adapted that timeout to the slowest member and
 /// network.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     /// Pause before the node looks again for unfinished transactions.
-    pub(super) pause: Duration,
+    pub(crate) pause: Duration,
     /// Age at which a prepared transaction is overdue. The store's leader then checks whether the
     /// coordinator is lost.
-    pub(super) part_overdue: Duration,
+    pub(crate) part_overdue: Duration,
     /// Age at which a follower takes the same steps as the leader. A leader that has restarted can
     /// be far behind its followers, because it must first replay its log. Such a leader does not
     /// see the part yet. A leader that is up to date usually acts first.
-    pub(super) follower_overdue: Duration,
-    /// A coordinator that does not answer within this time counts as lost.
-    pub(super) answer_max: Duration,
+    pub(crate) follower_overdue: Duration,
+    /// A member that does not answer a question within this time counts as lost.
+    pub(crate) answer_max: Duration,
+    /// Maximum time to wait for one member's answer to a step of a transaction. After this time,
+    /// the step goes to the next member, because the leader of the store may have changed.
+    pub(crate) step_max: Duration,
     /// Maximum time for a coordinator to deliver an outcome that it has already decided. This
     /// period is long enough for an election. It starts when the part is prepared. After this
     /// period, the store's leader asks the anchor for the outcome.
     ///
     /// The leader does not ask earlier, because the client gets the store's response only if the
     /// coordinator delivers the outcome. A follower always leaves the delivery to the coordinator.
-    pub(super) delivery_max: Duration,
+    pub(crate) delivery_max: Duration,
 }
 
 impl Pace {
-    pub(super) fn of(election_timeout: Duration) -> Self {
+    pub(crate) fn of(election_timeout: Duration) -> Self {
         Self {
             pause: election_timeout / 4,
             part_overdue: election_timeout / 2,
             follower_overdue: election_timeout * 3 / 2,
             answer_max: election_timeout / 2,
+            step_max: 2 * election_timeout,
             delivery_max: 4 * election_timeout,
         }
     }
@@ -58,7 +63,7 @@ const PROMPT_ATTEMPTS: u32 = 3;
 /// Returns the anchor, which is the store that decides the outcome. To prevent deadlocks, all
 /// transactions wait for locks in the order of the store ids. The anchor must be the last store in
 /// this order. So the anchor is the store with the highest id.
-pub(super) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
+pub(crate) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
     stores.into_iter().max()
 }
 
@@ -67,35 +72,35 @@ pub(super) fn anchor_of(stores: impl IntoIterator<Item = u64>) -> Option<u64> {
 /// - The first `PROMPT_ATTEMPTS` attempts fail if another transaction holds a lock.
 /// - Later attempts ask one store after the other, and wait in the queue for each lock. This is
 ///   slower, but the attempt eventually gets its locks.
-pub(super) fn patience(attempt: u32) -> Patience {
+pub(crate) fn patience(attempt: u32) -> Patience {
     if attempt < PROMPT_ATTEMPTS { Patience::None } else { Patience::InTurn }
 }
 
 /// Whether to retry a transaction that was refused because the user's permissions changed. The
 /// retry identifies the user again.
-pub(super) fn identifies_again(attempt: u32) -> bool {
+pub(crate) fn identifies_again(attempt: u32) -> bool {
     attempt < PROMPT_ATTEMPTS
 }
 
 /// The pause before the next attempt of a transaction.
-pub(super) fn pause(attempt: u32) -> Duration {
+pub(crate) fn pause(attempt: u32) -> Duration {
     Duration::from_millis(1 << attempt.min(5))
 }
 
 /// Stores the time at which this node first saw each unfinished piece of work.
 #[derive(Debug)]
-pub(super) struct Ages<K>(HashMap<K, Instant>);
+pub(crate) struct Ages<K>(FxHashMap<K, Instant>);
 
 impl<K> Default for Ages<K> {
     fn default() -> Self {
-        Self(HashMap::new())
+        Self(FxHashMap::default())
     }
 }
 
 impl<K: Eq + Hash> Ages<K> {
     /// Replaces the tracked items with `work`. The age of a new item is counted from `now`. Known
     /// items keep their age. Items that are not in `work` are removed.
-    pub(super) fn update(&mut self, work: impl IntoIterator<Item = K>, now: Instant) {
+    pub(crate) fn update(&mut self, work: impl IntoIterator<Item = K>, now: Instant) {
         let mut known = std::mem::take(&mut self.0);
         let since = |work: K| {
             let since = known.remove(&work).unwrap_or(now);
@@ -105,7 +110,7 @@ impl<K: Eq + Hash> Ages<K> {
     }
 
     /// Resets the age of each item in `work` to 0.
-    pub(super) fn renew(&mut self, work: &[K], now: Instant) {
+    pub(crate) fn renew(&mut self, work: &[K], now: Instant) {
         for work in work {
             if let Some(since) = self.0.get_mut(work) {
                 *since = now;
@@ -114,7 +119,7 @@ impl<K: Eq + Hash> Ages<K> {
     }
 
     /// Returns the age of a piece of work, or zero if the work is unknown.
-    pub(super) fn of(&self, work: &K, now: Instant) -> Duration {
+    pub(crate) fn of(&self, work: &K, now: Instant) -> Duration {
         self.0.get(work).map_or(Duration::ZERO, |since| now.duration_since(*since))
     }
 }

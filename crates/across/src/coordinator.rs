@@ -1,203 +1,183 @@
-//! Coordinates transactions across stores for the clients of this node.
-//!
-//! The transactions use two-phase commit. The state machine of each store contains the prepared
-//! parts, the locks and the decisions (`conclave_kv::across`). The crate `conclave_commit` runs the
-//! steps of the protocol. This module connects the stores to `conclave_commit`:
-//! - [`participant`](mod@participant) turns the calls of the protocol into commands for the logs of
-//!   the stores. A [`Route`] sends each command to a member with a replica of the store.
-//! - The store with the highest id is the *anchor* of a transaction: its log decides the outcome.
-//!   [`anchors`] has one transaction manager for each anchor that is in use.
-//! - [`recovery`] finishes the transactions of lost coordinators.
-//! - [`rules`] has the rules that need neither a clock nor a network.
+//! Runs the transactions of this node's clients.
 
-mod anchors;
-mod answers;
-mod metrics;
-mod participant;
-mod recovery;
-mod rules;
-
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use bytes::Bytes;
 use conclave_api::{
-    conclave::v1::ListTransactionsResponse,
     errors::EtcdError,
     etcdserverpb::{TxnRequest, TxnResponse},
 };
-use conclave_catalog::STORES_MAX;
 use conclave_commit::{
     CommitError, Committed, Ongoing,
     twopc::{BeginError, Cause, LogRefusal, Refusal, Transaction, TxnId},
 };
-use conclave_consensus::NodeId;
+#[cfg(feature = "mutants")]
+use conclave_consensus::Mutant;
 use conclave_kv::{KvError, Reply, across, command};
 use parking_lot::Mutex;
 use prost::Message as _;
+use rustc_hash::FxHashSet;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Status;
 
-use self::{
+use crate::{
+    CallError, Config, Node, Running, Sender,
     anchors::{Anchors, participant},
     answers::Expected,
     participant::PartRecord,
     recovery::Recovery,
+    route::Route,
+    rules,
 };
-pub(crate) use self::{metrics::Metrics, rules::PARTS_MAX};
-use crate::{auth::Credentials, backend::BoxFuture, config::Config};
 
-/// Sends commands to the logs of stores. The replicas of these stores can be on other members.
-pub(crate) trait Route: Send + Sync {
-    /// Applies a command to a store, and returns the reply of the state machine. For a user's
-    /// command, the store checks the user's permissions. With [`Credentials::Member`], the command
-    /// reaches the store even if the store is deleted.
-    ///
-    /// # Errors
-    /// `NotFound` means that the command had no effect. The cause depends on the command's sender:
-    ///
-    /// - For a user's command, the store is deleted. Its data may still exist.
-    /// - For a member's command, the store is deleted and its data is removed.
-    fn apply<'a>(
-        &'a self,
-        store: u64,
-        user: &'a Credentials,
-        command: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Status>>;
-
-    /// Like [`apply`](Self::apply), but for an idempotent step of two-phase commit. If a member
-    /// does not answer, this method sends the step to the next member. An empty command only
-    /// prepares the store for its first transaction.
-    ///
-    /// Do not use this method for a command that both decides a transaction and applies the
-    /// anchor's own part. This method can send copies of the command to several members. So a
-    /// refusal is not final: even if the last member refuses its copy, an earlier copy can still
-    /// take effect.
-    ///
-    /// # Errors
-    /// See [`apply`](Self::apply).
-    fn apply_step<'a>(
-        &'a self,
-        store: u64,
-        user: &'a Credentials,
-        command: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Status>>;
-
-    /// Applies an idempotent command on behalf of this member. Repeating the command must give the
-    /// same answer. If no answer arrives soon, this method asks all members with a replica in
-    /// parallel. So an unresponsive member causes only a short delay.
-    ///
-    /// # Errors
-    /// See [`apply`](Self::apply).
-    fn ask(&self, store: u64, command: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
-
-    /// Asks `member` for its [prepared parts](Across::prepared_parts).
-    ///
-    /// # Errors
-    /// Fails if the member does not answer.
-    fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>>;
-
-    /// Asks another member which of the transactions in `txns` it still coordinates.
-    ///
-    /// # Errors
-    /// Fails if the member does not answer.
-    fn running_at(&self, member: u64, txns: Vec<TxnId>) -> BoxFuture<'_, Result<Running, Status>>;
-}
-
-/// Transactions that a node still coordinates.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Running {
-    /// Transactions for which the coordinator knows no outcome yet.
-    pub(crate) undecided: Vec<TxnId>,
-    /// Decided transactions. The coordinator is sending their outcomes to the stores.
-    pub(crate) decided: Vec<TxnId>,
-}
+/// Maximum number of stores for which a node remembers that they allow transactions.
+const READY_MAX: usize = 100_000;
 
 /// What one store does in a client's transaction.
 #[derive(Clone, Debug)]
-pub(crate) struct Part {
+pub struct Part {
     /// The id of the store.
-    pub(crate) store: u64,
-    pub(crate) user: Credentials,
-    pub(crate) txn: TxnRequest,
+    pub store: u64,
+    /// The store checks the permissions of this sender.
+    pub sender: Sender,
+    /// The compares and the operations. All compares of all parts choose one branch together.
+    pub txn: TxnRequest,
 }
 
 /// Why a transaction has no result.
-#[derive(Debug)]
-pub(crate) enum Failure {
-    /// The member that serves this store has refused the request. Nothing has changed.
-    Refused { store: u64, why: Status },
-    /// This store cannot carry out its part. Nothing has changed.
-    Invalid { store: u64, why: KvError },
-    /// Nothing has changed, and a retry can succeed. `store` is `None` if the reason does not
-    /// concern a single store.
-    Again { store: Option<u64>, why: &'static str },
-    /// The transaction was applied, but this store's answer is lost.
-    AnswerLost { store: u64 },
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// A call to a store has failed. Nothing has changed, unless the transaction has only one part
+    /// and the error [is open](CallError::is_open).
+    #[error("store {store}: {why}")]
+    Call {
+        /// The id of the store.
+        store: u64,
+        /// The error of the call.
+        why: CallError,
+    },
+    /// A store cannot carry out its part. Nothing has changed.
+    #[error("store {store}: {why}")]
+    Invalid {
+        /// The id of the store.
+        store: u64,
+        /// The error of the store's state machine.
+        why: KvError,
+    },
+    /// Nothing has changed, and a retry can succeed.
+    #[error("{why}; nothing has changed")]
+    Again {
+        /// The id of the store. `None` if the reason does not concern a single store.
+        store: Option<u64>,
+        /// The reason.
+        why: &'static str,
+    },
+    /// The transaction was applied, but a store's answer is lost.
+    #[error("the transaction was applied, but the answer of store {store} is lost")]
+    AnswerLost {
+        /// The id of the store.
+        store: u64,
+    },
     /// This node does not know whether the stores have applied the transaction.
+    #[error("it is not known whether the transaction was applied")]
     Unknown,
 }
 
-/// Runs transactions across stores.
-pub(crate) struct Across {
-    anchors: Arc<Anchors>,
-    request_timeout: Duration,
+/// What a node has done since its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Number of times that a transaction was retried. The usual reason is that another transaction
+    /// held the locks.
+    pub repeated: u64,
+    /// Number of outcomes that this node has fetched from an anchor and delivered, in place of a
+    /// coordinator. Another replica may have delivered the same outcome before.
+    pub resolved: u64,
+    /// Number of overdue commits that this node has sent to their stores, as the anchor's leader.
+    pub delivered: u64,
+}
+
+/// Runs transactions across stores on one node. All methods need a tokio runtime with time enabled.
+pub struct Across {
+    pub(crate) anchors: Arc<Anchors>,
     /// The ids of the stores whose feature level allows transactions.
-    ready: Mutex<HashSet<u64>>,
-    recovery: Recovery,
-    pub(crate) metrics: Metrics,
+    ready: Mutex<FxHashSet<u64>>,
+    repeated: AtomicU64,
+    pub(crate) recovery: Recovery,
+}
+
+impl fmt::Debug for Across {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Across").field("config", &self.route().config).finish_non_exhaustive()
+    }
 }
 
 impl Across {
-    /// `member` is the id of this node.
-    pub(crate) fn new(route: Arc<dyn Route>, member: u64, config: &Config) -> Self {
-        let request_timeout = config.request_timeout();
+    /// Starts no task. The caller must run [`recover`](Self::recover).
+    #[must_use]
+    pub fn new(node: Arc<dyn Node>, config: Config) -> Self {
         Self {
-            anchors: Anchors::new(route, NodeId(member), request_timeout),
-            request_timeout,
+            anchors: Anchors::new(Route::new(node, config)),
             ready: Mutex::default(),
-            recovery: Recovery::new(config.election_timeout),
-            metrics: Metrics::default(),
+            repeated: AtomicU64::new(0),
+            recovery: Recovery::default(),
         }
     }
 
-    /// Asks `member` for its [prepared parts](Self::prepared_parts).
-    pub(crate) async fn parts_at(&self, member: u64) -> Result<ListTransactionsResponse, Status> {
-        self.anchors.route.parts_at(member).await
+    pub(crate) fn route(&self) -> &Route {
+        &self.anchors.route
+    }
+
+    /// Returns what this node has done since its start.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        Counts {
+            repeated: self.repeated.load(Ordering::Relaxed),
+            resolved: self.recovery.resolved.load(Ordering::Relaxed),
+            delivered: self.recovery.delivered.load(Ordering::Relaxed),
+        }
     }
 
     /// Returns the transactions in `txns` that this node still coordinates.
-    pub(crate) fn running(&self, txns: Vec<TxnId>) -> Running {
+    #[must_use]
+    pub fn running(&self, txns: Vec<TxnId>) -> Running {
         self.anchors.running(txns)
     }
 
     /// Stops coordinating all running transactions. The replicas of the stores then finish them.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.anchors.stop();
     }
 
     /// Runs a transaction, and returns the answers of the stores in the order of `parts`. The
     /// caller must pass at least one part, and at most one part per store.
     ///
-    /// If the caller drops the future before the outcome is decided, nothing changes.
-    pub(crate) async fn run(&self, parts: Vec<Part>) -> Result<Vec<TxnResponse>, Failure> {
+    /// Dropping the future aborts the transaction, unless a store has already got the request to
+    /// decide it. In both cases, all stores get the same outcome.
+    ///
+    /// # Errors
+    /// See [`Failure`].
+    pub async fn run(&self, parts: Vec<Part>) -> Result<Vec<TxnResponse>, Failure> {
         if let [part] = &*parts {
             return self.run_alone(part).await.map(|response| vec![response]);
         }
         let began = Instant::now();
         self.prepare_stores(&parts).await?;
-        let outcome = self.run_together(&parts, began).await;
-        self.metrics.ended(&outcome, began.elapsed());
-        outcome
+        self.run_together(&parts, began).await
     }
 
     /// Runs a transaction with a single part, as an ordinary transaction of the part's store.
     async fn run_alone(&self, part: &Part) -> Result<TxnResponse, Failure> {
-        let Part { store, user, txn } = part;
+        let Part { store, sender, txn } = part;
         let command = command::txn(command::Revision::Next, txn);
         let mut attempt = 0;
         loop {
-            let reply = self.anchors.route.apply(*store, user, command.clone()).await;
-            let reply = reply.map_err(|why| Failure::Refused { store: *store, why })?;
+            let reply = self.route().apply(*store, sender, command.clone()).await;
+            let reply = reply.map_err(|why| Failure::Call { store: *store, why })?;
             match Reply::decode(reply) {
                 Ok(Reply::Txn(response)) => return Ok(response),
                 Err(why) if has_new_permissions(&why) && rules::identifies_again(attempt) => {
@@ -213,16 +193,15 @@ impl Across {
 
     /// Raises the feature level of each store that has not taken part in a transaction yet.
     async fn prepare_stores(&self, parts: &[Part]) -> Result<(), Failure> {
-        for Part { store, user, .. } in parts {
+        for Part { store, sender, .. } in parts {
             if self.ready.lock().contains(store) {
                 continue;
             }
-            let prepared = self.anchors.route.apply_step(*store, user, Bytes::new()).await;
-            prepared.map_err(|why| Failure::Refused { store: *store, why })?;
+            let prepared = self.route().apply_step(*store, sender, Bytes::new()).await;
+            prepared.map_err(|why| Failure::Call { store: *store, why })?;
             let mut ready = self.ready.lock();
-            // Clear the set when it is full. The set can only become full if it still contains the
-            // ids of deleted stores.
-            if ready.len() >= STORES_MAX {
+            // The set also contains the ids of deleted stores, so it needs a limit.
+            if ready.len() >= READY_MAX {
                 ready.clear();
             }
             ready.insert(*store);
@@ -235,12 +214,12 @@ impl Across {
         parts: &[Part],
         began: Instant,
     ) -> Result<Vec<TxnResponse>, Failure> {
-        let last_start = began + self.request_timeout / 2;
+        let last_start = began + self.route().config.request_timeout / 2;
         let mut attempt = 0;
         loop {
             match self.attempt(parts, attempt, began).await {
                 Err(Failure::Again { .. }) if Instant::now() < last_start => {
-                    self.metrics.repeated.increment();
+                    self.repeated.fetch_add(1, Ordering::Relaxed);
                     sleep(rules::pause(attempt)).await;
                     attempt += 1;
                 }
@@ -255,14 +234,21 @@ impl Across {
         attempt: u32,
         began: Instant,
     ) -> Result<Vec<TxnResponse>, Failure> {
-        let end = began + self.request_timeout;
+        let end = began + self.route().config.request_timeout;
         let Some(anchor) = rules::anchor_of(parts.iter().map(|part| part.store)) else {
             return Ok(Vec::new());
         };
+        #[cfg(feature = "mutants")]
+        let anchor = match &parts[0] {
+            first if Mutant::AnchorOfAnyOrder.is_on() && first.txn.encoded_len() & 1 == 0 => {
+                first.store
+            }
+            _ => anchor,
+        };
         let mut transaction =
             Transaction { patience: rules::patience(attempt), ..Transaction::default() };
-        for Part { store, user, txn } in parts {
-            let record = PartRecord::encode_part(user, txn);
+        for Part { store, sender, txn } in parts {
+            let record = PartRecord::encode_part(sender, txn);
             if *store == anchor {
                 transaction.own = Some(record);
             } else {
@@ -299,7 +285,9 @@ impl Across {
     /// `end`. This leaves time to record the abort, and to tell the client that nothing has
     /// changed.
     async fn decide(&self, ongoing: &mut Ongoing, end: Instant) -> Result<Committed, CommitError> {
-        if let Ok(outcome) = timeout_at(end - self.request_timeout / 4, ongoing.outcome()).await {
+        if let Ok(outcome) =
+            timeout_at(end - self.route().config.request_timeout / 4, ongoing.outcome()).await
+        {
             return outcome;
         }
         ongoing.cancel();
@@ -323,7 +311,7 @@ fn judge(
     error: CommitError,
     voters: &[u64],
     attempt: u32,
-    mut reason: impl FnMut(u64) -> Option<Status>,
+    mut reason: impl FnMut(u64) -> Option<CallError>,
 ) -> Failure {
     let again = |store, why| Failure::Again { store, why };
     let invalid = |store, why: KvError| match why {
@@ -340,7 +328,7 @@ fn judge(
         Refusal::Full => again(Some(store), "it has too many transactions"),
         Refusal::Late | Refusal::EpochLate => again(Some(store), "it has refused a late request"),
         Refusal::Rejected(why) => match reason(store) {
-            Some(why) => Failure::Refused { store, why },
+            Some(why) => Failure::Call { store, why },
             None => invalid(store, across::rejection(&why)),
         },
     };

@@ -2,7 +2,7 @@
 //! outcome. This node has one manager for each anchor that its transactions use.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -15,15 +15,13 @@ use conclave_commit::{
     CommitError, Ongoing, Options, TransactionManager,
     twopc::{CoordinatorConfig, ParticipantId, Transaction, TxnId},
 };
-use conclave_consensus::NodeId;
 use conclave_kv::across::Branch;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use tokio::time::sleep;
 
-use super::{Route, Running, answers::Answers, participant::Store, rules::PARTS_MAX};
+use crate::{Config, PARTS_MAX, Running, answers::Answers, participant::Store, route::Route};
 
-/// A transaction manager ends if no transaction uses it for this long.
-const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Before an idle transaction manager ends, it waits at most this long for the stores to apply all
 /// outcomes. After this time, the anchor's leader finishes the remaining transactions.
 const ENDING_MAX: Duration = Duration::from_secs(5);
@@ -33,17 +31,14 @@ const IN_FLIGHT_MAX: usize = 10_000;
 
 /// The transaction managers of this node, one for each anchor. An anchor is a store that decides
 /// the outcome of transactions.
-pub(super) struct Anchors {
-    pub(super) route: Arc<dyn Route>,
-    pub(super) answers: Arc<Answers>,
-    /// The id of this node.
-    pub(super) node: NodeId,
-    request_timeout: Duration,
-    running: Mutex<HashMap<u64, Arc<Anchor>>>,
+pub(crate) struct Anchors {
+    pub(crate) route: Arc<Route>,
+    pub(crate) answers: Arc<Answers>,
+    running: Mutex<FxHashMap<u64, Arc<Anchor>>>,
 }
 
 /// A store that decides the outcome of transactions, and the manager that runs these transactions.
-pub(super) struct Anchor {
+pub(crate) struct Anchor {
     manager: TransactionManager,
     /// The ids of the stores that the manager already knows as participants.
     participants: Mutex<BTreeSet<u64>>,
@@ -51,14 +46,15 @@ pub(super) struct Anchor {
 }
 
 impl Anchors {
-    pub(super) fn new(route: Arc<dyn Route>, node: NodeId, request_timeout: Duration) -> Arc<Self> {
+    pub(crate) fn new(route: Route) -> Arc<Self> {
         let (answers, running) = (Arc::default(), Mutex::default());
-        Arc::new(Self { route, answers, node, request_timeout, running })
+        Arc::new(Self { route: Arc::new(route), answers, running })
     }
 
     fn options(&self) -> Options {
+        let Config { member, request_timeout, .. } = self.route.config;
         let coordinator = CoordinatorConfig {
-            vote_timeout: self.request_timeout / 2,
+            vote_timeout: request_timeout / 2,
             in_flight_max: IN_FLIGHT_MAX,
             participants_max: PARTS_MAX,
             ..CoordinatorConfig::default()
@@ -66,24 +62,20 @@ impl Anchors {
         Options {
             coordinator,
             // The manager must not repeat a call while the first call still waits for locks.
-            call_timeout: 2 * self.request_timeout,
-            epoch_timeout: self.request_timeout / 2,
+            call_timeout: 2 * request_timeout,
+            epoch_timeout: request_timeout / 2,
             recovers: false,
             // The node's id is the name under which the anchors record the node's decisions.
-            ..Options::of(Bytes::copy_from_slice(&self.node.0.to_be_bytes()))
+            ..Options::of(Bytes::copy_from_slice(&member.0.to_be_bytes()))
         }
     }
 
-    pub(super) fn store(&self, id: u64) -> Store {
-        let (route, answers) = (Arc::clone(&self.route), Arc::clone(&self.answers));
-        // `decide_max` gives the store enough time to elect a leader. A request for a decision can
-        // also wait for locks. If this wait exceeds `decide_max`, the manager repeats the request.
-        let decide_max = self.request_timeout / 3;
-        Store { id, coordinator: self.node, decide_max, route, answers }
+    pub(crate) fn store(&self, id: u64) -> Store {
+        Store { id, route: Arc::clone(&self.route), answers: Arc::clone(&self.answers) }
     }
 
     /// Returns the transactions in `txns` that this node still coordinates.
-    pub(super) fn running(&self, txns: Vec<TxnId>) -> Running {
+    pub(crate) fn running(&self, txns: Vec<TxnId>) -> Running {
         let anchors = self.running.lock();
         let mut found = Running::default();
         for txn in txns {
@@ -98,10 +90,10 @@ impl Anchors {
 
     /// Returns the transaction manager for an anchor, which is the store that decides the outcome.
     /// Starts the manager if necessary.
-    pub(super) fn find_or_start(self: &Arc<Self>, id: u64) -> Arc<Anchor> {
+    pub(crate) fn find_or_start(self: &Arc<Self>, id: u64) -> Arc<Anchor> {
         let mut running = self.running.lock();
         let anchor = running.entry(id).or_insert_with(|| {
-            tokio::spawn(end_when_idle(Arc::downgrade(self), id));
+            tokio::spawn(end_when_idle(Arc::downgrade(self), id, self.route.config.idle_max));
             let log = Arc::new(self.store(id));
             let manager = TransactionManager::start_with(log, self.options(), Arc::new(Branch));
             Arc::new(Anchor {
@@ -114,7 +106,7 @@ impl Anchors {
         Arc::clone(anchor)
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let running = std::mem::take(&mut *self.running.lock());
         drop(running);
     }
@@ -133,9 +125,9 @@ impl Anchors {
     }
 }
 
-async fn end_when_idle(anchors: Weak<Anchors>, id: u64) {
+async fn end_when_idle(anchors: Weak<Anchors>, id: u64, idle_max: Duration) {
     loop {
-        sleep(IDLE_MAX).await;
+        sleep(idle_max).await;
         let Some(anchors) = anchors.upgrade() else { return };
         if let Some(manager) = anchors.remove_idle(id) {
             manager.shutdown(ENDING_MAX).await;
@@ -146,7 +138,7 @@ async fn end_when_idle(anchors: Weak<Anchors>, id: u64) {
 
 impl Anchor {
     /// Begins a transaction, and registers its stores if the manager does not know them yet.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         &self,
         anchors: &Anchors,
         transaction: Transaction,
@@ -164,6 +156,6 @@ impl Anchor {
 }
 
 /// The id under which a store takes part in transactions.
-pub(super) fn participant(store: u64) -> ParticipantId {
+pub(crate) fn participant(store: u64) -> ParticipantId {
     ParticipantId(store)
 }

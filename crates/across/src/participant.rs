@@ -1,7 +1,7 @@
 //! Connects a store to the transaction manager, either as a participant or as the anchor. The
 //! anchor is the store whose log decides the outcome.
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{future::ready, sync::Arc};
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::TxnRequest;
@@ -9,22 +9,17 @@ use conclave_commit::twopc::{
     BoxFuture, Decision, DecisionLog, Epoch, LogError, LogRefusal, OnePhase, Outcome, Participant,
     ParticipantError, Patience, Proposal, Refusal, TxnId, Unfinished, Verdict, Vote,
 };
-use conclave_consensus::NodeId;
 use conclave_kv::{KvError, across};
-use http::HeaderValue;
 use prost::{Message as _, encoding::message};
-use tokio::time::timeout;
-use tonic::{Code, Status};
 
-use super::{Route, answers::Answers};
-use crate::auth::Credentials;
+use crate::{CallError, Reason, Sender, answers::Answers, route::Route};
 
 /// A client's part of a transaction, in the form that the transaction manager stores. The record
 /// contains everything that the store needs, because the manager may repeat a call after the client
 /// has disconnected.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
-pub(super) struct PartRecord {
+pub(crate) struct PartRecord {
     /// The encoded [`TxnRequest`]. The commands for the store contain these bytes unchanged.
     #[prost(bytes = "bytes", tag = "1")]
     txn: Bytes,
@@ -32,92 +27,63 @@ pub(super) struct PartRecord {
     token: Option<Bytes>,
     #[prost(string, optional, tag = "3")]
     certificate: Option<String>,
+    #[prost(bool, tag = "4")]
+    of_member: bool,
 }
 
 impl PartRecord {
-    pub(super) fn encode_part(user: &Credentials, txn: &TxnRequest) -> Bytes {
-        let (token, certificate) = match user {
-            Credentials::Token(token) => (Some(Bytes::copy_from_slice(token.as_bytes())), None),
-            Credentials::Certificate(name) => (None, Some(name.to_string())),
-            // An anonymous client has no credentials. `Login` and `Member` never occur in a
-            // client's request for a transaction.
-            Credentials::Anonymous | Credentials::Login(_) | Credentials::Member => (None, None),
+    pub(crate) fn encode_part(sender: &Sender, txn: &TxnRequest) -> Bytes {
+        let (token, certificate) = match sender {
+            Sender::Token(token) => (Some(token.clone()), None),
+            Sender::Certificate(name) => (None, Some(name.to_string())),
+            Sender::Anonymous | Sender::Member => (None, None),
         };
         // Encode `txn` directly into its field, so that its values are copied only once.
-        let rest = Self { txn: Bytes::new(), token, certificate };
+        let rest =
+            Self { txn: Bytes::new(), token, certificate, of_member: *sender == Sender::Member };
         let mut out = Vec::with_capacity(message::encoded_len(1, txn) + rest.encoded_len());
         message::encode(1, txn, &mut out);
         rest.encode_raw(&mut out);
         out.into()
     }
 
-    fn user(&self) -> Credentials {
+    fn sender(&self) -> Sender {
         match (&self.token, &self.certificate) {
-            // The token comes from a header, so this conversion never fails.
-            (Some(token), _) => HeaderValue::from_maybe_shared(token.clone())
-                .map_or(Credentials::Anonymous, Credentials::of_token),
-            (None, Some(name)) => Credentials::Certificate(name.as_str().into()),
-            (None, None) => Credentials::Anonymous,
+            (Some(token), _) => Sender::Token(token.clone()),
+            (None, Some(name)) => Sender::Certificate(name.as_str().into()),
+            (None, None) if self.of_member => Sender::Member,
+            (None, None) => Sender::Anonymous,
         }
     }
 }
 
 /// A store of the cluster, with or without a replica on this node.
-pub(super) struct Store {
-    pub(super) id: u64,
-    /// The id of this node.
-    pub(super) coordinator: NodeId,
-    /// Maximum time for one request to the anchor, the store that decides a transaction.
-    pub(super) decide_max: Duration,
-    pub(super) route: Arc<dyn Route>,
-    pub(super) answers: Arc<Answers>,
-}
-
-/// Why a command to a store has failed.
-enum Failure {
-    /// The command had no effect, and cannot have one later.
-    Refused(Status),
-    /// The command may have been applied.
-    Open(Status),
-    /// The store no longer exists, and its data is removed. Only the commands of members get this
-    /// error.
-    Gone,
+pub(crate) struct Store {
+    pub(crate) id: u64,
+    pub(crate) route: Arc<Route>,
+    pub(crate) answers: Arc<Answers>,
 }
 
 impl Store {
-    /// Applies a step of a transaction at this store, on behalf of a user or of the cluster
-    /// (`Credentials::Member`).
-    async fn apply(&self, user: &Credentials, step: Bytes) -> Result<across::Answer, Failure> {
-        read(self.route.apply_step(self.id, user, step).await, user)
+    /// Applies a step of a transaction at this store.
+    async fn apply(&self, sender: &Sender, step: Bytes) -> Result<across::Answer, CallError> {
+        read(self.route.apply_step(self.id, sender, step).await?)
     }
 
-    async fn apply_as_member(&self, step: Bytes) -> Result<across::Answer, Failure> {
-        self.apply(&Credentials::Member, step).await
-    }
-
-    /// Asks this store to decide a transaction and to apply its own part in one step. If the store
-    /// does not answer within `decide_max`, the transaction manager asks again. The first request
-    /// can still take effect later, and the manager handles this case.
-    async fn decide_with_part(
-        &self,
-        user: &Credentials,
-        command: Bytes,
-    ) -> Result<across::Answer, Failure> {
-        let decided = timeout(self.decide_max, self.route.apply(self.id, user, command)).await;
-        read(decided.unwrap_or_else(|_| Err(Status::unavailable("no decision in time"))), user)
+    async fn apply_as_member(&self, step: Bytes) -> Result<across::Answer, CallError> {
+        self.apply(&Sender::Member, step).await
     }
 
     /// Whether this store applies commands now, or is removed. Sends a command without an effect.
-    pub(super) async fn probe(&self, epoch: Epoch) -> bool {
+    pub(crate) async fn probe(&self, epoch: Epoch) -> bool {
         let nothing = across::forget(&[], TxnId { epoch, sequence: 0 });
-        let reply = self.route.ask(self.id, nothing).await;
-        matches!(read(reply, &Credentials::Member), Ok(_) | Err(Failure::Gone))
+        let answer = self.route.ask(self.id, nothing).await.and_then(read);
+        matches!(answer, Ok(_) | Err(CallError::Removed))
     }
 
-    /// Tells the waiting request that the part was refused, and why. `status` comes from the member
-    /// that serves the store.
-    fn refuse(&self, txn: TxnId, status: Status) -> Refusal {
-        self.answers.report(txn, self.id, Err(status));
+    /// Tells the waiting request why the part has not reached this store.
+    fn refuse(&self, txn: TxnId, why: CallError) -> Refusal {
+        self.answers.report(txn, self.id, Err(why));
         Refusal::Rejected(Bytes::new())
     }
 
@@ -132,11 +98,9 @@ impl Store {
             }
             Ok(across::Answer::NotPrepared) => Err(ParticipantError::NotPrepared),
             // A store whose data is removed has no locks and nothing to change.
-            Err(Failure::Gone) => Ok(()),
+            Err(CallError::Removed) => Ok(()),
             Ok(answer) => Err(ParticipantError::Unavailable(unexpected(&answer))),
-            Err(Failure::Refused(status) | Failure::Open(status)) => {
-                Err(ParticipantError::Unavailable(status.into()))
-            }
+            Err(why) => Err(ParticipantError::Unavailable(why.into())),
         }
     }
 
@@ -154,64 +118,43 @@ impl Store {
         let answer = match &part {
             Some(part) => {
                 let command = across::decide_encoded(&proposal, part.txn.clone());
-                self.decide_with_part(&part.user(), command).await
+                self.route.decide(self.id, &part.sender(), command).await.and_then(read)
             }
             None => self.apply_as_member(across::decide(&proposal, None)).await,
         };
         match answer {
             Ok(across::Answer::Decided(decision)) => Ok(decision),
-            Err(Failure::Refused(status)) => {
-                Err(LogRefusal::OwnPart(self.refuse(txn, status)).into())
-            }
+            Err(CallError::Removed) if part.is_none() => Err(log_error(answer)),
+            Err(why) if !why.is_open() => Err(LogRefusal::OwnPart(self.refuse(txn, why)).into()),
             answer => Err(log_error(answer)),
         }
     }
 }
 
 /// Reads the reply of a store.
-fn read(reply: Result<Bytes, Status>, user: &Credentials) -> Result<across::Answer, Failure> {
-    let reply = reply.map_err(|status| Failure::of(status, user))?;
+fn read(reply: Bytes) -> Result<across::Answer, CallError> {
     across::Answer::decode(&reply).map_err(|error| match error {
-        KvError::Etcd(error) => Failure::Refused(error.into()),
-        error => Failure::Open(Status::internal(error.to_string())),
+        KvError::Etcd(error) => CallError::Refused(error.into()),
+        error => CallError::Open(error.into()),
     })
 }
 
-impl Failure {
-    fn of(status: Status, user: &Credentials) -> Self {
-        match status.code() {
-            // For a member's command, `NotFound` always means that the data of the store is removed
-            // (see `Route::apply`). A user's command can get `NotFound` while the data still
-            // exists. In that case, the store's log can still record an abort.
-            Code::NotFound if matches!(user, Credentials::Member) => Self::Gone,
-            Code::Unavailable
-            | Code::DeadlineExceeded
-            | Code::Cancelled
-            | Code::Unknown
-            | Code::Internal => Self::Open(status),
-            _ => Self::Refused(status),
-        }
-    }
-}
-
-type AnyError = Box<dyn std::error::Error + Send + Sync>;
-
-fn unexpected(answer: &across::Answer) -> AnyError {
+fn unexpected(answer: &across::Answer) -> Reason {
     format!("an unexpected answer: {answer:?}").into()
 }
 
-fn open(error: impl Into<AnyError>) -> LogError {
+fn open(error: impl Into<Reason>) -> LogError {
     LogError::Unavailable(error.into())
 }
 
 /// Converts a failure or an unexpected answer of the anchor into an error.
-fn log_error(answer: Result<across::Answer, Failure>) -> LogError {
+fn log_error(answer: Result<across::Answer, CallError>) -> LogError {
     match answer {
         Ok(across::Answer::LogRefused(why)) => why.into(),
         Ok(answer) => open(unexpected(&answer)),
         // The anchor's data is removed, so the anchor can no longer commit transactions.
-        Err(Failure::Gone) => LogRefusal::EpochEnded.into(),
-        Err(Failure::Refused(status) | Failure::Open(status)) => open(status),
+        Err(CallError::Removed) => LogRefusal::EpochEnded.into(),
+        Err(why) => open(why),
     }
 }
 
@@ -225,17 +168,14 @@ impl Participant for Store {
         Box::pin(async move {
             let part = PartRecord::decode(part)
                 .map_err(|error| ParticipantError::Unavailable(error.into()))?;
-            let command =
-                across::prepare_encoded(self.coordinator, txn, part.txn.clone(), patience);
-            match self.apply(&part.user(), command).await {
+            let coordinator = self.route.config.member;
+            let command = across::prepare_encoded(coordinator, txn, part.txn.clone(), patience);
+            match self.apply(&part.sender(), command).await {
                 Ok(across::Answer::Prepared(vote)) => Ok(vote),
                 Ok(across::Answer::Refused(why)) => Err(why.into()),
                 Ok(answer) => Err(ParticipantError::Unavailable(unexpected(&answer))),
-                Err(Failure::Refused(status)) => Err(self.refuse(txn, status).into()),
-                Err(Failure::Open(status)) => Err(ParticipantError::Unavailable(status.into())),
-                // Unreachable: only commands of members get `Gone`, and a part of a transaction is
-                // always a user's command.
-                Err(Failure::Gone) => Err(Refusal::Late.into()),
+                Err(why) if why.is_open() => Err(ParticipantError::Unavailable(why.into())),
+                Err(why) => Err(self.refuse(txn, why).into()),
             }
         })
     }
@@ -278,13 +218,12 @@ impl DecisionLog for Store {
 
     fn resolve(&self, txn: TxnId) -> BoxFuture<'_, Result<Decision, LogError>> {
         Box::pin(async move {
-            let reply = self.route.ask(self.id, across::resolve(txn)).await;
-            match read(reply, &Credentials::Member) {
+            match self.route.ask(self.id, across::resolve(txn)).await.and_then(read) {
                 Ok(across::Answer::Decided(decision)) => Ok(decision),
                 // The store's data is removed. That happens only after all commits of the store are
                 // finished. This transaction is still unfinished, so it was not committed. The
                 // exception is a store that has lost its quorum forever, with all its decisions.
-                Err(Failure::Gone) => Ok(Decision { outcome: Outcome::Abort, own: None }),
+                Err(CallError::Removed) => Ok(Decision { outcome: Outcome::Abort, own: None }),
                 answer => Err(log_error(answer)),
             }
         })
@@ -302,7 +241,7 @@ impl DecisionLog for Store {
     fn end(&self, epoch: Epoch) -> BoxFuture<'_, Result<(), LogError>> {
         Box::pin(async move {
             match self.apply_as_member(across::end_epoch(epoch)).await {
-                Ok(across::Answer::Done) | Err(Failure::Gone) => Ok(()),
+                Ok(across::Answer::Done) | Err(CallError::Removed) => Ok(()),
                 answer => Err(log_error(answer)),
             }
         })
@@ -310,7 +249,7 @@ impl DecisionLog for Store {
 
     /// Always returns an empty list: a transaction manager does not take over the commits of a lost
     /// coordinator. The leader of the deciding store finishes them instead (see
-    /// [`recovery`](super::recovery)).
+    /// [`recovery`](crate::recovery)).
     fn unfinished(
         &self,
         _: Epoch,
@@ -323,6 +262,6 @@ impl DecisionLog for Store {
 
 /// Converts the store id of an anchor to a log number. Each `TxnId` contains the log number of its
 /// anchor. Store ids fit into 32 bits, because the catalog assigns them consecutively.
-pub(super) fn log_of(store: u64) -> u32 {
+fn log_of(store: u64) -> u32 {
     u32::try_from(store).unwrap_or(u32::MAX)
 }

@@ -7,26 +7,27 @@ use conclave_api::etcdserverpb::TxnResponse;
 use conclave_commit::twopc::TxnId;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tonic::Status;
+
+use crate::CallError;
 
 /// The response of a store that has applied its part. An error means that the part did not reach
 /// the store, because the member that serves the store has refused the part.
-type Answer = Result<TxnResponse, Status>;
+type Answer = Result<TxnResponse, CallError>;
 
 /// For each transaction whose request still waits: the ids of the stores that have answered, and
 /// their answers.
 #[derive(Debug, Default)]
-pub(super) struct Answers(Mutex<FxHashMap<TxnId, Vec<(u64, Answer)>>>);
+pub(crate) struct Answers(Mutex<FxHashMap<TxnId, Vec<(u64, Answer)>>>);
 
 impl Answers {
     /// Keeps the answers for a transaction until the returned `Expected` is dropped.
-    pub(super) fn expect(&self, txn: TxnId) -> Expected<'_> {
+    pub(crate) fn expect(&self, txn: TxnId) -> Expected<'_> {
         self.0.lock().insert(txn, Vec::new());
         Expected { all: self, txn }
     }
 
     /// Passes a store's answer to the request. Has no effect if the request has ended.
-    pub(super) fn report(&self, txn: TxnId, store: u64, answer: Answer) {
+    pub(crate) fn report(&self, txn: TxnId, store: u64, answer: Answer) {
         if let Some(answers) = self.0.lock().get_mut(&txn) {
             answers.push((store, answer));
         }
@@ -34,19 +35,19 @@ impl Answers {
 }
 
 /// The answers that a request waits for.
-pub(super) struct Expected<'a> {
+pub(crate) struct Expected<'a> {
     all: &'a Answers,
     txn: TxnId,
 }
 
 impl Expected<'_> {
     /// Takes the response of a store.
-    pub(super) fn response(&self, store: u64) -> Option<TxnResponse> {
+    pub(crate) fn response(&self, store: u64) -> Option<TxnResponse> {
         self.take(store, Result::is_ok)?.ok()
     }
 
     /// Takes the error for `store`, if the member that serves this store has refused the part.
-    pub(super) fn refusal(&self, store: u64) -> Option<Status> {
+    pub(crate) fn refusal(&self, store: u64) -> Option<CallError> {
         self.take(store, Result::is_err)?.err()
     }
 
@@ -82,10 +83,10 @@ mod tests {
         answers.report(txn(2), 16, Ok(of(true)));
         // The coordinator can send the same part to a store twice. The store can refuse one attempt
         // and accept the other.
-        answers.report(txn(1), 16, Err(Status::not_found("deleted")));
+        answers.report(txn(1), 16, Err(CallError::Deleted));
         answers.report(txn(1), 16, Ok(of(false)));
         assert_eq!([first.response(16), first.response(17)], [Some(of(false)), None]);
-        assert_eq!(first.refusal(16).unwrap().message(), "deleted");
+        assert!(matches!(first.refusal(16), Some(CallError::Deleted)));
         assert!(second.refusal(16).is_none());
         assert_eq!(second.response(16), Some(of(true)));
     }
