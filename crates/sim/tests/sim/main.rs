@@ -146,12 +146,27 @@ mod mutants {
         }
     }
 
-    /// The bugs in cross-store transactions that are hard to find: only a few seeds detect them.
-    const RARE: [Mutant; 1] = [Mutant::ExpiryWaits];
+    /// A bug in cross-store transactions that only very few seeds detect.
+    const RARE: Mutant = Mutant::ExpiryWaits;
 
-    /// Checks that each mutant is caught by one of `seeds`. The runs have many clients, which gives
-    /// each seed many chances to show a bug.
-    fn caught_across(mutants: impl Iterator<Item = Mutant>, seeds: std::ops::Range<u64>) {
+    /// The seed at which the search for a bug begins. These seeds only save time: if a change
+    /// moves a bug to a later seed, the test still finds the bug.
+    fn first_seed(mutant: Mutant) -> u64 {
+        match mutant {
+            Mutant::ReadPassesLocks
+            | Mutant::WaitingCommandAppliedTwice
+            | Mutant::PutLeavesLeaseFree
+            | Mutant::QuotaCheckedAtFinish => 8001,
+            Mutant::ExpiryPassesLocks => 8006,
+            Mutant::WaitsForSilentMember => 8005,
+            Mutant::PurgeDoesNotWait => 8014,
+            _ => 8000,
+        }
+    }
+
+    /// Checks that each mutant is caught by one of `count` seeds. The runs have many clients, which
+    /// gives each seed many chances to show a bug.
+    fn caught_across(mutants: impl Iterator<Item = Mutant>, count: u64) {
         let violation = |seed, mutant| {
             let run = stores::Run { mutant, teams: 4, ..stores::Run::of(seed) };
             // Ignore violations of the invariant `repair`, because this invariant is about the
@@ -160,7 +175,8 @@ mod mutants {
         };
         let mut used = std::collections::BTreeSet::new();
         for mutant in mutants {
-            let found = seeds.clone().find_map(|seed| Some((seed, violation(seed, Some(mutant))?)));
+            let mut seeds = first_seed(mutant)..first_seed(mutant) + count;
+            let found = seeds.find_map(|seed| Some((seed, violation(seed, Some(mutant))?)));
             let (seed, violation) = found.unwrap_or_else(|| panic!("{mutant:?} survived"));
             println!("{}: caught in seed {seed}: {violation}", mutant.name());
             used.insert(seed);
@@ -173,20 +189,13 @@ mod mutants {
     #[test]
     fn the_main_rules_for_transactions_are_necessary() {
         let all = Mutant::ALL.iter().copied().filter(|mutant| mutant.is_of_transactions());
-        let main = all.filter(|of| !RARE.contains(of) && *of != Mutant::PurgeDoesNotWait);
-        caught_across(main, 8000..8040);
-    }
-
-    #[test]
-    fn a_purge_must_wait_for_transactions() {
-        // The seeds from 8000 to 8007 purge no stores.
-        caught_across([Mutant::PurgeDoesNotWait].into_iter(), 8009..8048);
+        caught_across(all.filter(|mutant| *mutant != RARE), 40);
     }
 
     #[test]
     #[ignore = "takes minutes: `cargo xtask prove transactions-across` runs this test"]
     fn the_other_rules_for_transactions_are_necessary() {
-        caught_across(RARE.into_iter(), 8000..8400);
+        caught_across([RARE].into_iter(), 800);
     }
 
     fn caught(mutant: Mutant, seeds: std::ops::Range<u64>) {

@@ -65,6 +65,8 @@ pub(in crate::stores) struct Clients {
     /// The *teams*, which are sets of clients that use the same keys. Client `n` belongs to
     /// `teams[n % teams.len()]`.
     teams: Vec<Team>,
+    /// The clients send no new request before this time.
+    pub(super) paused_until: SimTime,
     pub(in crate::stores) is_stopped: bool,
 }
 
@@ -85,6 +87,7 @@ impl Clients {
             underway: BTreeMap::new(),
             teams: (0..teams).map(|number| Team::new(number, stores, drift_ppm)).collect(),
             rng,
+            paused_until: 0,
             is_stopped: false,
         }
     }
@@ -95,7 +98,7 @@ impl Clients {
     }
 
     fn think_later(&mut self, context: &mut Context, client: u32) {
-        let at = context.now + self.rng.interval(self.think);
+        let at = context.now.max(self.paused_until) + self.rng.interval(self.think);
         context.queue.push(at, Event::Client(ClientEvent::Think(client)));
     }
 

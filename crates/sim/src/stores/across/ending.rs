@@ -19,6 +19,9 @@ use crate::{
 
 /// Maximum time until all deleted stores are restored.
 const RESTORE_MAX: SimTime = 60 * SECOND;
+/// Maximum time for which keys stay locked after the crash of all coordinators. The time starts
+/// when all stores serve requests again: see [`World::all_serve`].
+const LOCKED_MAX: SimTime = 3 * SECOND;
 /// Maximum time until all transactions have ended. The limit includes time for recovery, which can
 /// take several attempts. Recovery begins if a commit is still unfinished after five seconds. The
 /// leader of the *anchor* then sends the outcome to the other stores.
@@ -36,7 +39,7 @@ impl World {
         if self.clients.is_none() {
             return Ok(());
         }
-        self.lose_one_node()?;
+        self.check_outage()?;
         self.clients.iter_mut().for_each(|clients| clients.is_stopped = true);
         // Crash all nodes, so that all running transactions lose their coordinators.
         self.nodes.iter_mut().for_each(|node| node.crash(&mut self.context));
@@ -82,7 +85,7 @@ impl World {
     }
 
     /// Waits until all transactions have ended everywhere. While all stores serve requests, keys
-    /// must not stay locked for longer than [one resolve](Self::resolve_max).
+    /// must not stay locked for longer than [`LOCKED_MAX`].
     fn await_end(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
         let mut served_since = None;
@@ -97,7 +100,7 @@ impl World {
             {
                 let locked = &mut self.context.counters.longest_lock;
                 *locked = (*locked).max(now - since);
-                if now - since > self.resolve_max() {
+                if now - since > LOCKED_MAX {
                     let what = format!("store {store} keeps the locks of {txn}");
                     return Err(Violation::new("locks end soon", what));
                 }

@@ -2,6 +2,9 @@
 //!
 //! The node does not close its connections and does not return. The clients continue, and no other
 //! fault happens. The node is the coordinator of some transactions, and usually leads some stores.
+//!
+//! During this check, the disks have an ordinary speed. Some runs have disks that are far too slow
+//! for their clients. There, transactions wait in long queues for each other even without a crash.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +26,31 @@ impl World {
     /// Maximum time to resolve a transaction after a crash, if each store has a leader. The other
     /// nodes need up to two election timeouts to notice the crash. The remaining second is for one
     /// repeated request, and for the log entries of the decision and of the outcome.
-    pub(super) fn resolve_max(&self) -> SimTime {
+    fn resolve_max(&self) -> SimTime {
         2 * self.context.options.timing.election.as_nanos() as SimTime + SECOND
+    }
+
+    /// Runs the check with disks of ordinary speed.
+    pub(super) fn check_outage(&mut self) -> Result<(), Violation> {
+        let node = &mut self.context.options.node;
+        let (sync, read, apply) = (node.sync, node.read, node.apply);
+        (node.sync, node.read, node.apply) =
+            (sync.min(2 * MS), read.min(MS / 10), apply.min(MS / 10));
+        // Let the old queues drain, and the followers catch up. Then let the load begin again.
+        let resumes = self.context.now + SECOND;
+        self.clients.iter_mut().for_each(|clients| clients.paused_until = resumes);
+        self.run_until(resumes + 200 * MS)?;
+        self.lose_one_node()?;
+        let node = &mut self.context.options.node;
+        (node.sync, node.read, node.apply) = (sync, read, apply);
+        // The slower disks get new transactions for the next check.
+        self.run_until(self.context.now + 500 * MS)
     }
 
     /// Cuts the power of a random node. All parts that are prepared at this moment must end within
     /// one election and [one resolve](Self::resolve_max). Does nothing if a store has no leader,
     /// or would lose its quorum.
-    pub(super) fn lose_one_node(&mut self) -> Result<(), Violation> {
+    fn lose_one_node(&mut self) -> Result<(), Violation> {
         let mut locked = self.prepared_parts();
         let is_healthy = self.can_lose_disk()
             && self.nodes.iter().all(|node| node.life.is_some())
@@ -63,12 +83,6 @@ impl World {
             self.run_until(self.context.now + STEP)?;
             locked = &locked & &self.prepared_parts();
         }
-        eprintln!(
-            "OUT {} {} {}",
-            self.context.options.timing.election.as_millis(),
-            election / MS,
-            (self.context.now - began) / MS
-        );
         self.nodes[at].is_lost = false;
         self.nodes[at].boot(&mut self.context)
     }
