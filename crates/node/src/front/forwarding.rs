@@ -28,6 +28,8 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -79,6 +81,9 @@ pub(super) struct Forwarding {
     stores: Arc<dyn Stores>,
     http: Builder<TokioExecutor>,
     connections: Mutex<HashMap<u64, Connection>>,
+    /// The tasks that open connections. They continue if their calls give up. Otherwise, calls with
+    /// a short time limit could never reach a member whose first address does not answer.
+    opening: Mutex<JoinSet<()>>,
     failed: Arc<Failed>,
 }
 
@@ -109,7 +114,8 @@ impl Forwarding {
             .timer(TokioTimer::new())
             .keep_alive_interval(config.election_timeout)
             .keep_alive_timeout(config.request_timeout() / 2);
-        Self { stores, http, connections: Mutex::default(), failed: Arc::default() }
+        let (connections, opening) = (Mutex::default(), Mutex::default());
+        Self { stores, http, connections, opening, failed: Arc::default() }
     }
 
     /// Forwards a call to the first reachable member in `members`. Returns `None` if no member is
@@ -161,39 +167,53 @@ impl Forwarding {
 
     /// Returns the open connection to a member, or opens one.
     async fn connect(&self, member: u64, connection: &Connection) -> Option<SendRequest<CallBody>> {
-        let mut state = connection.lock().await;
+        let state = Arc::clone(connection).lock_owned().await;
         if let Some(sender) = state.open.as_ref().filter(|sender| !sender.is_closed()) {
             return Some(sender.clone());
         }
         if state.rests_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
-        *state = State::default();
-        let began = Instant::now();
-        let connecting = async {
-            let stream = self.stores.tunnel(member).await?;
-            let opened = self.http.handshake(TokioIo::new(stream)).await;
-            opened.map_err(std::io::Error::other)
-        };
-        match connecting.await {
-            Ok((sender, connection)) => {
-                // This task ends when the other member closes the connection, or when all senders
-                // are dropped and the last call has ended.
-                tokio::spawn(connection);
-                state.open = Some(sender.clone());
-                Some(sender)
-            }
-            Err(error) => {
-                tracing::debug!(
-                    member = format_args!("{member:x}"),
-                    %error,
-                    "cannot forward calls"
-                );
-                state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
-                None
-            }
+        let (opened, sender) = oneshot::channel();
+        let (stores, http) = (Arc::clone(&self.stores), self.http.clone());
+        {
+            let mut opening = self.opening.lock();
+            while opening.try_join_next().is_some() {}
+            opening.spawn(async move {
+                // Sending fails if the call has given up. The next call then uses the connection.
+                let _ = opened.send(open(&*stores, &http, member, state).await);
+            });
+        }
+        sender.await.ok()?
+    }
+}
+
+/// Opens a connection to a member, and records the result in `state`.
+async fn open(
+    stores: &dyn Stores,
+    http: &Builder<TokioExecutor>,
+    member: u64,
+    mut state: OwnedMutexGuard<State>,
+) -> Option<SendRequest<CallBody>> {
+    *state = State::default();
+    let began = Instant::now();
+    let connecting = async {
+        let stream = stores.tunnel(member).await?;
+        http.handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)
+    };
+    match connecting.await {
+        Ok((sender, connection)) => {
+            // This task ends when the other member closes the connection, or when all senders are
+            // dropped and the last call has ended.
+            tokio::spawn(connection);
+            state.open = Some(sender);
+        }
+        Err(error) => {
+            tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
+            state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
         }
     }
+    state.open.clone()
 }
 
 /// The pause after a failed attempt to connect. `attempt` is the duration of the attempt.
@@ -280,7 +300,79 @@ impl hyper::body::Body for Answer {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
+    use conclave_catalog::Store;
+    use conclave_transport::Stream;
+    use tokio::io::{DuplexStream, duplex};
+    use tokio::time::{sleep, timeout};
+
     use super::*;
+    use crate::backend::{Backend, BoxFuture, NewStore, StoreChange, StoreError};
+
+    /// Needs two seconds to open a tunnel. Keeps the far ends of the tunnels.
+    #[derive(Debug, Default)]
+    struct SlowTunnels(Mutex<Vec<DuplexStream>>);
+
+    type Changed<'a> = BoxFuture<'a, Result<Store, StoreError>>;
+
+    impl Stores for SlowTunnels {
+        fn tunnel(&self, _: u64) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
+            Box::pin(async {
+                sleep(Duration::from_secs(2)).await;
+                let (near, far) = duplex(1 << 16);
+                self.0.lock().push(far);
+                Ok(Box::new(near) as _)
+            })
+        }
+
+        fn running(&self, _: &str) -> Option<Arc<dyn Backend>> {
+            None
+        }
+
+        fn open(&self, _: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
+            Box::pin(pending())
+        }
+
+        fn domain(&self) -> Option<Arc<str>> {
+            None
+        }
+
+        fn list(&self) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+            Box::pin(pending())
+        }
+
+        fn create(&self, _: NewStore) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn set(&self, _: &str, _: StoreChange) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn delete(&self, _: &str) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn undelete(&self, _: &str, _: Option<&str>) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn set_domain(&self, _: &str) -> BoxFuture<'_, Result<(), StoreError>> {
+            Box::pin(pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_opens_although_the_first_call_has_given_up() {
+        let tunnels = Arc::<SlowTunnels>::default();
+        let forwarding = Forwarding::new(Arc::clone(&tunnels) as _, &Config::default());
+        let connection = Connection::default();
+        let connect = || timeout(Duration::from_millis(1_500), forwarding.connect(7, &connection));
+        assert!(connect().await.is_err());
+        assert!(matches!(connect().await, Ok(Some(_))));
+        assert_eq!(tunnels.0.lock().len(), 1);
+    }
 
     fn forwarded(uri: &str, headers: &[(&'static str, &'static str)]) -> Request<CallBody> {
         let mut request = Request::new(CallBody::Gateway(Body::empty()));
