@@ -264,6 +264,12 @@ mutants! {
     /// A coordinator does not notice that a member has lost its power. It sends each step of a
     /// transaction to this member first.
     WaitsForSilentMember = "waits-for-silent-member",
+    /// A command does not wait for earlier commands that wait for the same locks.
+    CommandOvertakes = "command-overtakes",
+    /// A store prepares a part although the client has no permission for it.
+    PartWithoutPermission = "part-without-permission",
+    /// The hash of the history depends on the prepared parts.
+    LocksInHistoryHash = "locks-in-history-hash",
 
     // Bugs of the service.
 
@@ -333,7 +339,17 @@ impl Mutant {
         )
     }
 
-    /// Whether the bug is in the code for transactions over several stores.
+    /// Whether a test of `conclave-kv` detects the bug. The simulator cannot detect these bugs,
+    /// because they change no answer that its clients check.
+    #[must_use]
+    pub fn has_own_test(self) -> bool {
+        matches!(
+            self,
+            Self::CommandOvertakes | Self::PartWithoutPermission | Self::LocksInHistoryHash
+        )
+    }
+
+    /// Whether the simulator of transactions over several stores detects the bug.
     #[must_use]
     pub fn is_of_transactions(self) -> bool {
         matches!(

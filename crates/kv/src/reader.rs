@@ -245,6 +245,11 @@ impl Reader {
     /// `Compacted`, `FutureRev`, and errors of the state engine.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, KvError> {
         let hashed = hash::history(&self.shared, revision)?;
+        #[cfg(feature = "mutants")]
+        let hashed = match conclave_consensus::Mutant::LocksInHistoryHash.is_on() {
+            true => hash::Hashed { hash: hashed.hash ^ self.prepared().len() as u32, ..hashed },
+            false => hashed,
+        };
         Ok(HashKvResponse {
             header: header(hashed.newest_revision),
             hash: hashed.hash,

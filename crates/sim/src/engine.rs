@@ -50,7 +50,10 @@ impl Engine {
             Self::Paxos => !mutant.is_of_raft(),
         };
         let all = conclave_consensus::Mutant::ALL.iter().copied();
-        all.filter(has).filter(|mutant| !mutant.is_of_stores() && !mutant.is_of_transactions())
+        let is_elsewhere = |of: &conclave_consensus::Mutant| {
+            of.is_of_stores() || of.is_of_transactions() || of.has_own_test()
+        };
+        all.filter(has).filter(move |mutant| !is_elsewhere(mutant))
     }
 
     /// Whether two logs with the same entry at a slot also have the same entries at all earlier

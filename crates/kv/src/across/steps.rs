@@ -352,7 +352,13 @@ fn admit(state: &State, part: &Bytes, caller: Option<&Caller>) -> Result<TxnRequ
         let part = TxnRequest::decode(part.clone()).map_err(|_| KvError::Malformed)?;
         validate_part(&part, &Limits::NONE)?;
         let operation = AnyOperation::Basic(Operation::Txn(part));
-        state.check(caller, &operation)?;
+        let checked = state.check(caller, &operation);
+        #[cfg(feature = "mutants")]
+        let checked = match checked {
+            Err(_) if Mutant::PartWithoutPermission.is_on() && caller.is_some() => Ok(()),
+            checked => checked,
+        };
+        checked?;
         match operation {
             AnyOperation::Basic(Operation::Txn(part)) => Ok(part),
             _ => Err(KvError::Malformed),

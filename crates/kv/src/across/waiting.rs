@@ -9,6 +9,8 @@ use conclave_api::{
     },
     errors::EtcdError,
 };
+#[cfg(feature = "mutants")]
+use conclave_consensus::Mutant;
 use conclave_consensus::{Entry, ProposalId};
 use conclave_twopc::{Patience, TxnId};
 
@@ -53,7 +55,10 @@ impl Execution<'_> {
         let across = state.across.as_ref();
         let is_free = across.is_none_or(|across| across.are_free(&locks));
         #[cfg(feature = "mutants")]
-        let is_free = is_free || conclave_consensus::Mutant::CommandPassesLocks.is_on();
+        let is_free = is_free
+            || Mutant::CommandPassesLocks.is_on()
+            || (Mutant::CommandOvertakes.is_on()
+                && across.is_some_and(|across| !locks.iter().any(|lock| across.is_held(lock))));
         if is_free || !self.would_run(state, &command) {
             return self.run(state, entry.slot, command, answers);
         }
@@ -131,7 +136,7 @@ impl Execution<'_> {
         let answers = owner.clients.iter().any(|client| self.is_awaited(*client));
         let command = Decoded { operation: AnyOperation::Basic(operation), ..command };
         #[cfg(feature = "mutants")]
-        let command = match conclave_consensus::Mutant::WaitingCommandAppliedTwice.is_on() {
+        let command = match Mutant::WaitingCommandAppliedTwice.is_on() {
             true => Decoded { id: None, ..command },
             false => command,
         };
@@ -170,9 +175,7 @@ fn keep_free_leases(state: &mut State, expire: &mut ExpireLeases) {
     let State { leases, across, .. } = state;
     let Some(across) = across else { return };
     #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::ExpiryWaits.is_on()
-        || conclave_consensus::Mutant::ExpiryPassesLocks.is_on()
-    {
+    if Mutant::ExpiryWaits.is_on() || Mutant::ExpiryPassesLocks.is_on() {
         return;
     }
     expire.leases.retain(|lease| {

@@ -56,7 +56,7 @@ fn only_the_put_of_the_locked_key_waits_however_long_the_key_is() {
 }
 
 #[test]
-fn commands_that_wait_run_in_the_order_of_their_arrival() {
+pub(super) fn commands_that_wait_run_in_the_order_of_their_arrival() {
     let mut store = Store::new();
     store.prepared(txn(1), &writes("a", "0"));
     let first = store.put("a", "1");
@@ -238,7 +238,7 @@ fn seal_quota_and_permissions_are_checked_again_after_the_wait() {
 /// A command must not wait for locks if its user lacks permission. Otherwise, this user could block
 /// the keys of other users.
 #[test]
-fn a_command_without_permission_does_not_wait() {
+pub(super) fn a_command_without_permission_does_not_wait() {
     let mut store = Store::new();
     let change = |change| command::change_auth(change);
     let add = |name: &str| Change::AddUser(AddUser { name: name.into(), ..AddUser::default() });

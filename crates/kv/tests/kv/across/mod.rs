@@ -6,6 +6,8 @@ mod deciding;
 mod history;
 mod leases;
 mod locking;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod preparing;
 mod random;
 mod reading;

@@ -68,7 +68,7 @@ fn all_replicas_agree_after_restarts_and_snapshots() {
 }
 
 #[test]
-fn the_checksum_of_the_state_includes_transactions_but_that_of_the_history_does_not() {
+pub(super) fn only_the_checksum_of_the_whole_state_includes_transactions() {
     let value = |store: &mut Store| {
         store.replica.command(command::mark()).unwrap();
         let reader = &store.replica.reader;
