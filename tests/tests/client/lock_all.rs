@@ -106,6 +106,18 @@ async fn a_waiting_call_keeps_its_places_in_all_queues() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_locks_of_a_store_have_the_same_token() -> Result<()> {
+    let servers = Servers::one()?;
+    let stores = stores_of(&servers).await?;
+    let all = |store| [mutex(store, "m/a"), mutex(store, "m/b")];
+    let guard = lock_all(&stores.iter().flat_map(all).collect::<Vec<_>>()).await?;
+    let tokens = guard.tokens();
+    ensure!(tokens.len() == 2 * stores.len(), "{tokens:?}");
+    ensure!(tokens.chunks(2).all(|of_store| of_store[0] == of_store[1]), "{tokens:?}");
+    Ok(guard.unlock().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_gives_up_leaves_no_key_in_any_store() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;

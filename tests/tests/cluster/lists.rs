@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use conclave_client::{Client, Found, Get, Keys, MultiTxn, MultiTxnError, Put, Txn};
+use conclave_client::{Client, Error, Found, Get, Keys, MultiTxn, MultiTxnError, Put, Txn};
 use conclave_sim::{
     commit::anomalies::{Appends, Ending},
     rng::Rng,
@@ -25,14 +25,15 @@ const REQUESTS_A_LIST: i64 = 50;
 /// The running clients.
 pub(super) struct Lists {
     shared: Arc<Shared>,
-    /// Each task returns the number of its committed transactions over both stores.
-    clients: Vec<JoinHandle<Result<usize>>>,
+    clients: Vec<JoinHandle<Result<()>>>,
 }
 
 #[derive(Default)]
 struct Shared {
     history: Mutex<Appends>,
     requests: AtomicI64,
+    /// The numbers of successful transactions over both stores, of puts, and of reads.
+    successes: Mutex<[usize; 3]>,
     stop: AtomicBool,
 }
 
@@ -47,16 +48,18 @@ impl Lists {
     /// Stops the clients, and checks that their history is strictly serializable.
     pub(super) async fn check(self) -> Result<()> {
         self.shared.stop.store(true, Relaxed);
-        let committed: usize = try_join_all(self.clients).await?.into_iter().sum::<Result<_>>()?;
-        ensure!(committed > 0, "no transaction has extended the lists");
-        let requests = self.shared.requests.load(Relaxed);
-        println!("{requests} requests to lists, with {committed} commits in both stores");
+        try_join_all(self.clients).await?.into_iter().collect::<Result<()>>()?;
+        let [both, puts, reads] = *self.shared.successes.lock();
+        let counts =
+            format!("{both} transactions, {puts} puts and {reads} reads of lists succeeded");
+        ensure!(both > 0 && puts > 0 && reads > 0, "only {counts}");
+        println!("{counts}");
         self.shared.history.lock().check().map_err(|violation| anyhow!("{violation}"))
     }
 }
 
-async fn work(stores: [Client; 2], seed: u64, shared: Arc<Shared>) -> Result<usize> {
-    let (mut random, mut committed) = (Rng::new(seed), 0);
+async fn work(stores: [Client; 2], seed: u64, shared: Arc<Shared>) -> Result<()> {
+    let mut random = Rng::new(seed);
     while !shared.stop.load(Relaxed) {
         // Each request is its own process in the history, because a request with an unknown outcome
         // never ends. The number of the request is also the item that it appends.
@@ -68,29 +71,39 @@ async fn work(stores: [Client; 2], seed: u64, shared: Arc<Shared>) -> Result<usi
         };
         let at = random.below(2) as usize;
         let (store, list) = (&stores[at], lists[at]);
-        let (began, ending) = match random.below(5) {
-            0 => {
-                let began = begin(&lists, &lists);
-                let ending = extend_both(&stores, lists, item).await?;
-                committed += usize::from(matches!(ending, Ending::Read(_)));
-                (began, ending)
-            }
+        let kind = random.index(5).min(2);
+        let (began, ending) = match kind {
+            0 => (begin(&lists, &lists), extend_both(&stores, lists, item).await?),
             1 => {
                 let began = begin(&[], &[list]);
-                let put = store.put(key(list, item), item.to_string()).await;
-                (began, put.map_or(Ending::Unknown, |_| Ending::Read(Vec::new())))
+                match store.put(key(list, item), item.to_string()).await {
+                    Ok(_) => (began, Ending::Read(Vec::new())),
+                    Err(error) => (began, ending_of(error)?),
+                }
             }
             _ => {
                 let began = begin(&[list], &[]);
                 match store.read(read(list)).await {
                     Ok(found) => (began, Ending::Read(vec![items(&found)?])),
-                    Err(_) => (began, Ending::Nothing),
+                    Err(error) => (began, ending_of(error)?),
                 }
             }
         };
+        shared.successes.lock()[kind] += usize::from(matches!(ending, Ending::Read(_)));
         shared.history.lock().ends(began, ending);
     }
-    Ok(committed)
+    Ok(())
+}
+
+/// What the client knows after an error. Fails if killed nodes do not explain the error.
+fn ending_of(error: Error) -> Result<Ending> {
+    match error {
+        Error::Unavailable { .. }
+        | Error::NoAnswer { .. }
+        | Error::Answered { code: tonic::Code::Aborted, .. } => Ok(Ending::Nothing),
+        Error::OutcomeUnknown { .. } | Error::AnswerLost(_) => Ok(Ending::Unknown),
+        error => Err(error.into()),
+    }
 }
 
 /// Reads one list in each store and appends an item to both lists, in one transaction.
@@ -106,7 +119,8 @@ async fn extend_both(stores: &[Client; 2], lists: [u32; 2], item: i64) -> Result
             Ending::Read(lists.collect::<Result<_>>()?)
         }
         Err(MultiTxnError::Refused { .. }) => Ending::Nothing,
-        Err(_) => Ending::Unknown,
+        Err(MultiTxnError::Request(why)) => ending_of(why)?,
+        Err(error) => return Err(error.into()),
     })
 }
 
