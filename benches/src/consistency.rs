@@ -2,7 +2,7 @@
 //! latency, and how many messages the followers send to the leader because of the reads.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{StatusRequest, StatusResponse};
@@ -28,16 +28,20 @@ const BOUNDED: &str = "bounded=100ms";
 const STALE: &str = "stale";
 
 /// Measures reads of single keys at each consistency level. The levels run in turn on the same
-/// nodes.
+/// nodes. `round_trip` is an additional delay between the nodes.
 ///
 /// # Errors
 /// A server fails, or none of the `subjects` supports consistency levels.
-pub async fn run(subjects: &[Subject], course: &Course) -> Result<Vec<Point>> {
+pub async fn run(
+    subjects: &[Subject],
+    course: &Course,
+    round_trip: Option<Duration>,
+) -> Result<Vec<Point>> {
     // Leave out nodes with TLS, because this benchmark reads the metrics over plain HTTP.
     let has_levels = |subject: &&Subject| subject.name.starts_with("conclave") && !subject.tls;
     let mut clusters = Vec::new();
     for subject in subjects.iter().filter(has_levels) {
-        let running = subject.start()?;
+        let running = subject.start_apart(round_trip)?;
         running.fill(course.keys, &Arc::default()).await?;
         let followers = Followers::find(&running).await?;
         let idle = followers.count_messages(&running, sleep(course.duration)).await?.1;

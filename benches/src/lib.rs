@@ -25,6 +25,7 @@ pub mod connection;
 pub mod consistency;
 pub mod console;
 pub mod demo;
+mod distance;
 pub mod expiry;
 pub mod growth;
 pub mod load;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValue;
 use clap::{Parser, ValueEnum};
 use conclave_benches::growth::{self, Growth};
@@ -76,6 +76,9 @@ struct Cli {
     /// Run no workloads. Instead, compare the consistency levels of reads at followers.
     #[arg(long)]
     consistency: bool,
+    /// With `--consistency`: add this many milliseconds to each round trip between two nodes.
+    #[arg(long, value_name = "MILLISECONDS", requires = "consistency")]
+    round_trip: Option<f64>,
     /// Run no workloads. Instead, compare transactions over two stores with transactions in one
     /// store, and measure puts while transactions run. Uses only the first number of `--clients`.
     /// `--only txn` or `--only put` selects one of these two measurements. The comparison needs
@@ -192,7 +195,9 @@ async fn run(cli: Cli) -> Result<()> {
         connections: cli.connections,
     };
     if cli.consistency {
-        let points = consistency::run(&subjects, &course).await?;
+        let round_trip = cli.round_trip.map(|ms| Duration::try_from_secs_f64(ms / 1e3)).transpose();
+        let round_trip = round_trip.context("--round-trip needs a number that is not negative")?;
+        let points = consistency::run(&subjects, &course, round_trip).await?;
         println!("{}", report::table(&points));
         consistency::print_ratios(&points, &course);
         return Ok(());

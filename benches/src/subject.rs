@@ -17,6 +17,7 @@ use xtask::workspace;
 
 use crate::certificates;
 use crate::connection::{Call, Connection, Framed};
+use crate::distance::Relay;
 use crate::workload::{Random, put_op};
 
 const NODES: usize = 3;
@@ -80,20 +81,37 @@ impl Subject {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_nodes(&self, nodes: usize) -> Result<Running> {
+        self.launch(nodes, None)
+    }
+
+    /// Like [`start`](Self::start), but adds `round_trip` to each round trip between two nodes. The
+    /// connections of clients get no delay.
+    ///
+    /// # Errors
+    /// See [`start`](Self::start).
+    pub fn start_apart(&self, round_trip: Option<Duration>) -> Result<Running> {
+        self.launch(NODES, round_trip)
+    }
+
+    fn launch(&self, nodes: usize, round_trip: Option<Duration>) -> Result<Running> {
         let parent = workspace::target().join("bench");
         std::fs::create_dir_all(&parent)?;
         let dir = tempfile::Builder::new().prefix(self.name).tempdir_in(parent)?;
         let ports = Ports::free(nodes)?;
         let certificates = dir.path().join("certificates");
         let tls = self.tls.then(|| certificates::make(&certificates)).transpose()?;
+        let relay = |ports: &Ports| Some(Relay::start(ports.peer, round_trip?));
+        let relays = ports.iter().filter_map(relay).collect::<Result<Vec<_>, _>>()?;
+        let advertised: Vec<u16> = relays.iter().map(|relay| relay.port).collect();
         let launch = Launch {
+            advertised_peers: round_trip.map(|_| &*advertised),
             flags: &self.flags,
             certificates: self.tls.then_some(&*certificates),
             ..Launch::new(&self.program, dir.path(), &ports)
         };
         let mut cluster = launch.start().with_context(|| format!("starting {}", self.name))?;
         cluster.wait_ready(READY_LIMIT).with_context(|| format!("starting {}", self.name))?;
-        Ok(Running { cluster, tls, dir })
+        Ok(Running { cluster, tls, dir, _relays: relays })
     }
 
     /// Starts one more node and adds it to the cluster `running`. Returns the new member's id. The
@@ -124,6 +142,7 @@ pub struct Running {
     /// The TLS settings of connections to the nodes, if the nodes use TLS.
     tls: Option<Client>,
     dir: TempDir,
+    _relays: Vec<Relay>,
 }
 
 impl Running {
