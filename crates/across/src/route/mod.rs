@@ -163,6 +163,11 @@ impl Route {
             if members.is_empty() && node.is_removed(store).await {
                 return Err(CallError::Removed);
             }
+            // Check this first. No running member serves a deleted store, so the loop below would
+            // reach a silent member in each attempt.
+            if *sender != Sender::Member && node.is_deleted(store).await {
+                return Err(CallError::Deleted);
+            }
             for member in members.into_iter().take_while(|_| Instant::now() < deadline) {
                 let called = node.apply_at(member, store, sender, command.clone());
                 let until = match kind {
@@ -183,9 +188,6 @@ impl Route {
                     Err(CallError::Lost) if kind == Kind::Step => {}
                     outcome => return outcome,
                 }
-            }
-            if *sender != Sender::Member && node.is_deleted(store).await {
-                return Err(CallError::Deleted);
             }
             if Instant::now() + PAUSE >= deadline {
                 return Err(CallError::Timeout);

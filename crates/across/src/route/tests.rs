@@ -11,6 +11,7 @@ use crate::Replica;
 
 const ELECTION: Duration = Duration::from_secs(1);
 const STORE: u64 = 16;
+const DELETED: u64 = 17;
 
 /// How a member with a replica of the store behaves.
 #[derive(Clone, Copy, PartialEq)]
@@ -71,8 +72,8 @@ impl Node for Members {
         vec![0, 1]
     }
 
-    fn is_deleted(&self, _: u64) -> BoxFuture<'_, bool> {
-        Box::pin(ready(false))
+    fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool> {
+        Box::pin(ready(store == DELETED))
     }
 
     fn is_removed(&self, _: u64) -> BoxFuture<'_, bool> {
@@ -173,4 +174,11 @@ async fn a_member_that_refuses_connections_causes_no_delay() {
     }
     let (has_succeeded, _, waited) = Cluster::of([Member::Stopped; 2]).send(Kind::Once).await;
     assert_eq!((has_succeeded, waited), (false, 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_decision_for_a_deleted_store_does_not_wait_for_a_silent_member() {
+    let cluster = Cluster::of([Member::Stopped, Member::Silent]);
+    let outcome = cluster.1.decide(DELETED, &Sender::Anonymous, Bytes::new()).await;
+    assert!(matches!(outcome, Err(CallError::Deleted)), "{outcome:?}");
 }

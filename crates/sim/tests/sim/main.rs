@@ -159,7 +159,7 @@ mod mutants {
             | Mutant::QuotaCheckedAtFinish => 8001,
             Mutant::ExpiryPassesLocks => 8006,
             Mutant::WaitsForSilentMember => 8005,
-            Mutant::PurgeDoesNotWait => 8014,
+            Mutant::PurgeDoesNotWait => 8009,
             _ => 8000,
         }
     }
@@ -193,7 +193,7 @@ mod mutants {
     }
 
     #[test]
-    #[ignore = "takes minutes: `cargo xtask prove transactions-across` runs this test"]
+    #[ignore = "can take many minutes: `cargo xtask prove transactions-across` runs this test"]
     fn the_other_rules_for_transactions_are_necessary() {
         caught_across([RARE].into_iter(), 800);
     }
