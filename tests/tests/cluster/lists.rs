@@ -98,9 +98,7 @@ async fn work(stores: [Client; 2], seed: u64, shared: Arc<Shared>) -> Result<()>
 /// What the client knows after an error. Fails if killed nodes do not explain the error.
 fn ending_of(error: Error) -> Result<Ending> {
     match error {
-        Error::Unavailable { .. }
-        | Error::NoAnswer { .. }
-        | Error::Answered { code: tonic::Code::Aborted, .. } => Ok(Ending::Nothing),
+        Error::Unavailable { .. } | Error::NoAnswer { .. } => Ok(Ending::Nothing),
         Error::OutcomeUnknown { .. } | Error::AnswerLost(_) => Ok(Ending::Unknown),
         error => Err(error.into()),
     }
@@ -118,7 +116,6 @@ async fn extend_both(stores: &[Client; 2], lists: [u32; 2], item: i64) -> Result
             let lists = answer.parts.iter().map(|part| items(part.found(0)?));
             Ending::Read(lists.collect::<Result<_>>()?)
         }
-        Err(MultiTxnError::Refused { .. }) => Ending::Nothing,
         Err(MultiTxnError::Request(why)) => ending_of(why)?,
         Err(error) => return Err(error.into()),
     })

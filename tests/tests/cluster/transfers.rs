@@ -65,11 +65,7 @@ fn outcome<T>(result: Result<T, MultiTxnError>) -> Result<Option<T>> {
     match result {
         Ok(answer) => Ok(Some(answer)),
         // Another transaction has the locks, or the stores have no leader.
-        Err(MultiTxnError::Refused {
-            why: Error::Answered { code: tonic::Code::Aborted, .. },
-            ..
-        })
-        | Err(MultiTxnError::Request(_)) => Ok(None),
+        Err(MultiTxnError::Request(_)) => Ok(None),
         Err(error) => bail!("{error:?}"),
     }
 }
