@@ -25,7 +25,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay to the port `target`. The relay adds at least `round_trip` to each round trip.
+    /// Starts a relay to the port `target`. It adds at least `round_trip` to each round trip.
     pub(crate) fn start(target: u16, round_trip: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let relay = Self { port: listener.local_addr()?.port(), is_closed: Arc::default() };
