@@ -18,7 +18,7 @@ use conclave_api::{
     etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
 };
 use conclave_client::{
-    Client, Compare, Error, Get, Is, KeyValue, Keys, MultiTxn, MultiTxnError, Put, Txn,
+    Client, Compare, Get, Is, KeyValue, Keys, MultiTxn, MultiTxnError, Put, Txn,
 };
 use conclave_sim::rng::Rng;
 use conclave_tests::trial::{Setup, Trial, program};
