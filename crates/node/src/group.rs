@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Slot, Status, Time,
 };
-use conclave_kv::{Reader, command::is_transaction_step};
+use conclave_kv::{KvError, Reader, Reply, command::is_transaction_step};
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -31,7 +31,35 @@ pub(crate) struct Group<R = Reader> {
     pub(crate) membership: watch::Receiver<Membership>,
 }
 
+/// Why a member's own command failed, or why its result is unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The command is in the log, but the store has refused it.
+    #[error(transparent)]
+    Refused(#[from] KvError),
+    #[error("timed out")]
+    Late,
+}
+
 impl Group {
+    /// Proposes a member's own command, and checks that the store has accepted it.
+    pub(crate) async fn execute(&self, command: Bytes) -> Result<(), CommandError> {
+        Reply::decode(self.propose(command).await?)?;
+        Ok(())
+    }
+
+    /// Like [`execute`](Self::execute), for a command that can take effect only in `ballot`.
+    pub(crate) async fn execute_in(
+        &self,
+        ballot: Ballot,
+        command: Bytes,
+    ) -> Result<(), CommandError> {
+        Reply::decode(self.handle.propose_in(self.id, ballot, command).await?)?;
+        Ok(())
+    }
+
     /// Proposes a command. A step of a transaction across stores can wait briefly, so that it
     /// travels with the next write that this node proposes to the store.
     pub(crate) async fn propose_to_store(&self, command: Bytes) -> Result<Bytes, ProposeError> {
@@ -99,15 +127,6 @@ impl<R> Group<R> {
     /// Proposes a command that can wait for other commands while the machine is overloaded.
     pub(crate) async fn propose_unhurried(&self, command: Bytes) -> Result<Bytes, ProposeError> {
         self.handle.propose_unhurried(self.id, command).await
-    }
-
-    /// Proposes a command that can take effect only in `ballot`.
-    pub(crate) async fn propose_in(
-        &self,
-        ballot: Ballot,
-        command: Bytes,
-    ) -> Result<Bytes, ProposeError> {
-        self.handle.propose_in(self.id, ballot, command).await
     }
 
     pub(crate) async fn reconfigure(

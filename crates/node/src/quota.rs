@@ -260,7 +260,7 @@ impl Enforcement {
     }
 
     async fn propose(&self, ballot: Ballot, command: bytes::Bytes) -> bool {
-        let proposed = self.group.propose_in(ballot, command).await;
+        let proposed = self.group.execute_in(ballot, command).await;
         proposed
             .inspect_err(|error| tracing::debug!(%error, "a command about the quota failed"))
             .is_ok()

@@ -8,11 +8,15 @@ mod schedule;
 use std::time::Duration;
 
 use conclave_api::{errors::EtcdError, etcdserverpb::CompactionRequest};
-use conclave_kv::{KvError, Reply, command};
+use conclave_kv::{KvError, command};
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::schedule::Schedule;
-use crate::{auth, config::AutoCompaction, group::Group};
+use crate::{
+    auth,
+    config::AutoCompaction,
+    group::{CommandError, Group},
+};
 
 /// Compacts the history of a group whenever a compaction is due. Runs until the task is aborted. If
 /// a compaction takes longer than `patience`, it counts as failed, and the leader repeats it. This
@@ -60,34 +64,22 @@ async fn wait_until_due(schedule: &mut Schedule, state: impl Fn() -> (i64, bool)
     }
 }
 
-/// Why a compaction failed, or why its result is unknown.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    #[error(transparent)]
-    Propose(#[from] conclave_replica::ProposeError),
-    #[error(transparent)]
-    Refused(#[from] KvError),
-    #[error("timed out")]
-    Late,
-}
-
 /// Compacts the history of a group up to a revision. Fails if there is no answer within the time
 /// `patience`. Even then, the compaction may still take effect.
 pub(crate) async fn compact(
     group: &Group,
     revision: i64,
     patience: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let request = CompactionRequest { revision, physical: false };
     let mut command = command::compaction(&request);
     if group.reader.requires_authentication() {
         command = command::called_by(&command, &auth::member());
     }
-    let reply = timeout(patience, group.propose(command)).await.map_err(|_| Failure::Late)??;
-    match Reply::decode(reply) {
+    match timeout(patience, group.execute(command)).await.map_err(|_| CommandError::Late)? {
         // `Compacted` means that another leader or a client has already compacted this revision.
-        Ok(_) | Err(KvError::Etcd(EtcdError::Compacted)) => Ok(()),
-        Err(error) => Err(error.into()),
+        Err(CommandError::Refused(KvError::Etcd(EtcdError::Compacted))) => Ok(()),
+        outcome => outcome,
     }
 }
 

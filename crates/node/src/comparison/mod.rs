@@ -219,7 +219,7 @@ impl Comparison {
         if config.nodes.len() == 1 {
             return Some((self.judge_alone(&config), None));
         }
-        self.group.propose_in(ballot, command::mark()).await.ok()?;
+        self.group.execute_in(ballot, command::mark()).await.ok()?;
         let mark = self.group.reader.last_mark()?;
         let ask = |node| async move { Some((node, self.checksum_of(node, mark, after).await?)) };
         let checksums: BTreeMap<_, _> =
@@ -297,7 +297,7 @@ impl Comparison {
                 }
                 Duty::End(alarm) => command::end_alarm(alarm),
             };
-            if let Err(error) = self.group.propose_in(ballot, command).await {
+            if let Err(error) = self.group.execute_in(ballot, command).await {
                 tracing::debug!(%error, "an alarm about different data is unchanged");
                 return false;
             }

@@ -16,7 +16,10 @@ use super::{
     Features, Statuses,
     wire::{Answer, MemberStatus, Question, Request},
 };
-use crate::{backend::FeatureError, group::Group};
+use crate::{
+    backend::FeatureError,
+    group::{CommandError, Group},
+};
 
 /// Maximum time that a client's request waits until the cluster can use a feature. This time is
 /// shorter than the timeout of `etcdctl`. So the user sees why the request failed, and not a
@@ -62,9 +65,11 @@ impl Features {
         within_limit(async {
             self.raise_level(level).await?;
             while group.reader.feature_level() < level {
-                match group.propose(command::raise_feature_level(level)).await.map_err(error_of) {
-                    Ok(_) => {}
-                    Err(stopped @ EtcdError::Stopped) => return Err(stopped.into()),
+                match group.execute(command::raise_feature_level(level)).await.map_err(error_of) {
+                    Ok(()) => {}
+                    Err(error @ (EtcdError::Stopped | EtcdError::NotCapable)) => {
+                        return Err(error.into());
+                    }
                     Err(_) => sleep(PAUSE).await,
                 }
             }
@@ -160,7 +165,7 @@ impl Features {
                 // ballot. In a later ballot, the group could have a new member that has not
                 // promised.
                 let command = command::raise_feature_level(level);
-                self.group.propose_in(ballot, command).await.map_err(error_of)?;
+                self.group.execute_in(ballot, command).await.map_err(error_of)?;
                 tracing::info!(level, "newer features are in use; older versions are refused");
                 return Ok(());
             }
@@ -209,7 +214,12 @@ async fn within_limit(raise: impl Future<Output = Raised>) -> Raised {
 }
 
 /// Converts the error of a failed proposal.
-fn error_of(error: ProposeError) -> EtcdError {
+fn error_of(error: CommandError) -> EtcdError {
+    let error = match error {
+        CommandError::Propose(error) => error,
+        CommandError::Refused(_) => return EtcdError::NotCapable,
+        CommandError::Late => return EtcdError::Timeout,
+    };
     match error {
         ProposeError::Busy | ProposeError::TooLarge => EtcdError::TooManyRequests,
         // The outcome is unknown, so the caller tries again. This is safe even if the level has

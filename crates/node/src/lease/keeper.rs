@@ -9,6 +9,7 @@ use conclave_replica::{ProposeError, boot_time};
 use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Leases};
+use crate::group::CommandError;
 
 /// Maximum sleep between two checks of the deadlines. While the machine is suspended, the sleep
 /// timer stops, but the clock of the leases keeps running. The limit ensures that the leader
@@ -62,9 +63,9 @@ impl Leases {
                     );
                 }
                 Duty::Propose(command) => {
-                    let proposed = self.group.propose_in(ballot, command);
+                    let proposed = self.group.execute_in(ballot, command);
                     let outcome = match timeout(self.request_timeout, proposed).await {
-                        Ok(Ok(_)) => Proposed::Applied,
+                        Ok(Ok(())) => Proposed::Applied,
                         Ok(Err(failed)) => {
                             tracing::debug!(error = %failed, "a command about leases failed");
                             outcome(&failed)
@@ -97,7 +98,12 @@ impl Leases {
     }
 }
 
-fn outcome(failed: &ProposeError) -> Proposed {
+fn outcome(failed: &CommandError) -> Proposed {
+    let failed = match failed {
+        CommandError::Propose(failed) => failed,
+        CommandError::Refused(_) => return Proposed::Dropped,
+        CommandError::Late => return Proposed::Unknown,
+    };
     match failed {
         ProposeError::Unknown | ProposeError::Stopped => Proposed::Unknown,
         ProposeError::Busy

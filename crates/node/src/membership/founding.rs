@@ -8,6 +8,7 @@ use conclave_consensus::Status;
 use conclave_kv::{command, feature::Feature, stores::CatalogFounder};
 
 use super::Members;
+use crate::auth;
 
 impl Members {
     /// Chooses the nodes that create the catalog (its founders), unless they are already chosen.
@@ -24,9 +25,10 @@ impl Members {
             learner: config.learners.contains(replica),
         });
         let command = command::found_catalog(&founders.collect::<Vec<_>>());
+        let command = command::called_by(&command, &auth::member());
         // Under a later leader, the membership can be different. So the command must take effect
         // only in this ballot.
-        if let Err(error) = self.group.propose_in(*ballot, command).await {
+        if let Err(error) = self.group.execute_in(*ballot, command).await {
             tracing::debug!(%error, "the catalog of stores is not founded yet");
         }
     }

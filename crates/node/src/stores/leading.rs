@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use conclave_catalog::{State, Step, Store, must_change, next_step};
 use conclave_consensus::ChangeError;
-use conclave_kv::{command, stores::Seal};
+use conclave_kv::stores::Seal;
 use conclave_replica::ReconfigureError;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::{NodeStores, PAUSE, catalog::propose, replicas::Hosted};
+use super::{NodeStores, PAUSE, replicas::Hosted, sealing};
 use crate::group::Group;
 
 /// Maximum time for each step of [`lead`](NodeStores::lead). An unfinished step continues in the
@@ -52,11 +52,10 @@ impl NodeStores {
         let group = &hosted.group;
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group.id()));
         let Some(store) = entry else { return };
-        if let Some(seal) = needed_seal(&store, group.reader.seal()) {
-            let deadline = Instant::now() + STEP_MAX;
-            if let Err(error) = propose(group, command::seal(seal), deadline).await {
-                tracing::debug!(store = store.name, %error, "the seal is unchanged");
-            }
+        if let Some(seal) = needed_seal(&store, group.reader.seal())
+            && let Err(error) = sealing::write(group, seal).await
+        {
+            tracing::debug!(store = store.name, %error, "the seal is unchanged");
         }
         let must_change = must_change(&store, &group.membership.borrow());
         if must_change && self.knows_replicas(group) {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{State, Store};
 use conclave_consensus::{GroupId, NodeId};
-use conclave_kv::{command, stores::Seal};
+use conclave_kv::{KvError, Reply, command, stores::Seal};
 use conclave_replica::Responder;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{NodeStores, PAUSE, catalog::propose};
-use crate::{comparison, questions::StoreAnswerer};
+use crate::{auth, comparison, group::Group, questions::StoreAnswerer};
 
 /// Maximum time for which a member tries to write a seal in one attempt.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
@@ -60,6 +60,13 @@ impl Question {
     }
 }
 
+/// Writes a seal to the log of a store, and checks that the store has accepted it.
+pub(super) async fn write(store: &Group, seal: Seal) -> Result<(), KvError> {
+    // A store that requires users refuses a seal without a caller.
+    let command = command::called_by(&command::seal(seal), &auth::member());
+    Reply::decode(propose(store, command, Instant::now() + ATTEMPT_MAX).await?).map(drop)
+}
+
 impl NodeStores {
     /// Writes a *seal* to the log of a deleted store, so that the store refuses all commands. For a
     /// restored store, lifts the seal. Returns whether the store still has unfinished cross-store
@@ -88,9 +95,7 @@ impl NodeStores {
         let Question { group, version, deleted } = question;
         let hosted = self.hosted.read().get(&GroupId(group)).cloned();
         let Some(hosted) = hosted else { return Answer::default() };
-        let command = command::seal(Seal { version, deleted });
-        let is_written =
-            propose(&hosted.group, command, Instant::now() + ATTEMPT_MAX).await.is_ok();
+        let is_written = write(&hosted.group, Seal { version, deleted }).await.is_ok();
         // If `is_written` is true, `in_transactions` is up to date: this node has applied the seal
         // entry, so it has also applied all earlier commands.
         Answer { is_written, in_transactions: hosted.group.reader.is_in_transactions() }
