@@ -66,7 +66,7 @@ impl Memory {
 
 /// Length of the prefix of each gRPC message, in bytes. The prefix contains a flag and the length
 /// of the rest of the message.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The format of a body. It determines where each message ends.
 enum Messages {

@@ -14,6 +14,7 @@
 //! questions, replicated            answers to other members; the backend of the services
 //! restore                          a new data directory from data of etcd
 //! store, lease, leadership         a store: its leases, and the leader of its group
+//! leader_contact, shared_tokens    a store: its time without a leader; its tokens on all members
 //! compaction, backups              a store: automatic compaction of its history, and back-ups
 //! comparison                       a store: whether all members have the same data
 //! quota                            a store: its maximum size
@@ -65,6 +66,7 @@ mod group;
 pub mod identity;
 mod journal;
 mod layout;
+mod leader_contact;
 mod leadership;
 mod lease;
 mod load;
@@ -89,6 +91,7 @@ mod replicated;
 pub mod restore;
 mod run;
 mod service;
+mod shared_tokens;
 pub mod snapshot_file;
 mod start;
 mod store;

@@ -5,6 +5,7 @@
 //! - [`Comparison`]: requests for checksums of the data.
 //! - [`StoreAnswerer`]: requests about the stores of this node, for example the request to seal a
 //!   deleted store.
+//! - [`SharedTokens`]: requests for the tokens of users.
 //! - [`Members`]: all other requests.
 
 use std::{
@@ -26,6 +27,7 @@ use crate::{
     features::{self, Features},
     lease::{Envelope, Leases},
     membership::Members,
+    shared_tokens::SharedTokens,
 };
 
 /// Answers requests that concern the stores of this node.
@@ -62,6 +64,7 @@ pub(crate) struct Questions {
     stores: OnceLock<Weak<dyn StoreAnswerer>>,
     /// The leases of each store that this node serves.
     leases: RwLock<HashMap<GroupId, Weak<Leases>>>,
+    tokens: Arc<SharedTokens>,
 }
 
 type Parts = (Weak<Members>, Weak<Features>, Weak<Comparison>);
@@ -70,12 +73,13 @@ impl Questions {
     /// Creates a value that does not know the parts of the node yet. The caller sets them later.
     /// Call this function in a tokio runtime. The tasks that prepare the answers run in this
     /// runtime.
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(tokens: Arc<SharedTokens>) -> Self {
         Self {
             runtime: Handle::current(),
             parts: OnceLock::new(),
             stores: OnceLock::new(),
             leases: RwLock::default(),
+            tokens,
         }
     }
 
@@ -131,6 +135,9 @@ impl Answerer for Questions {
                 drop(self.runtime.spawn(answer));
             }
             return;
+        }
+        if let Some(answer) = self.tokens.answer(&question) {
+            return respond.send(answer);
         }
         let stores = self.stores.get().and_then(Weak::upgrade);
         let respond = match stores {

@@ -6,7 +6,7 @@ use std::{
     future::ready,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -19,9 +19,10 @@ use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
 use conclave_transport::{PeerStats, TcpTransport};
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use crate::{
+    auth::SimpleTokens,
     awaited::AwaitedKeys,
     backend::{
         Backend, BarrierError, BoxFuture, Change, Downgrade, FeatureError, ProposeError,
@@ -38,6 +39,7 @@ use crate::{
         SnapshotMetrics,
     },
     pacing::{Activity, Bursts, Pacer, ReadPacer},
+    shared_tokens::SharedTokens,
     store::Store,
 };
 
@@ -109,6 +111,7 @@ pub(crate) struct NodeParts {
     pub(crate) durable: Durable,
     pub(crate) transport: Arc<TcpTransport>,
     pub(crate) observer: Arc<Observer>,
+    pub(crate) tokens: Arc<SharedTokens>,
 }
 
 /// The backend of a store on this node.
@@ -123,6 +126,10 @@ pub(crate) struct Replicated {
     quota_bytes: AtomicU64,
     /// Whether this node has stopped serving the store.
     stopped: watch::Sender<bool>,
+    /// See [`Backend::has_left`].
+    has_left: AtomicBool,
+    /// Each proposal holds this lock for reading until it has its reply.
+    proposing: RwLock<()>,
 }
 
 impl fmt::Debug for Replicated {
@@ -145,6 +152,8 @@ impl Replicated {
             read_pacer: ReadPacer::new(),
             quota_bytes: AtomicU64::new(0),
             stopped: watch::Sender::new(false),
+            has_left: AtomicBool::new(false),
+            proposing: RwLock::new(()),
         }
     }
 
@@ -162,11 +171,22 @@ impl Replicated {
         self.stopped.send_replace(true);
     }
 
+    /// Refuses all further commands, so that the server sends them to other replicas.
+    pub(crate) fn leave(&self) {
+        self.has_left.store(true, Ordering::SeqCst);
+    }
+
+    /// Waits until all commands that were proposed before [`leave`](Self::leave) have their replies.
+    pub(crate) async fn proposals_answered(&self) {
+        drop(self.proposing.write().await);
+    }
+
     /// `can_wait` allows an overloaded node to hold the command back for the next wave.
     async fn replicate(&self, command: Bytes, can_wait: bool) -> Result<Bytes, ProposeError> {
         use conclave_replica::ProposeError as Failure;
         let group = &self.store.group;
-        if !group.load().await {
+        let proposing = self.proposing.try_read();
+        if proposing.is_err() || self.has_left() || !group.load().await {
             return Err(ProposeError::Stopped);
         }
         let outcome = match can_wait {
@@ -179,7 +199,9 @@ impl Replicated {
             Failure::LeaderChanged => ProposeError::Dropped,
             Failure::TooLarge => ProposeError::TooLarge,
             Failure::Unknown => ProposeError::Unknown,
-            Failure::Stopped | Failure::NoGroup => ProposeError::Stopped,
+            Failure::Stopped | Failure::NoGroup if self.is_default() => ProposeError::Stopped,
+            // The command may still take effect, so the server must not send it to another replica.
+            Failure::Stopped | Failure::NoGroup => ProposeError::Unknown,
         })
     }
 
@@ -240,7 +262,7 @@ impl Backend for Replicated {
 
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {
         Box::pin(async move {
-            if !self.store.group.load().await {
+            if self.has_left() || !self.store.group.load().await {
                 return Err(BarrierError::Stopped);
             }
             self.store.group.read_barrier_within(age).await.map_err(|error| {
@@ -290,6 +312,38 @@ impl Backend for Replicated {
     /// a vote.
     fn is_learner(&self) -> bool {
         self.is_default() && self.node.members.is_learner()
+    }
+
+    fn is_joining(&self) -> bool {
+        self.is_default() && self.node.members.is_joining()
+    }
+
+    fn awaits_first_leader(&self) -> bool {
+        !self.store.contact.has_begun() && !self.has_left()
+    }
+
+    /// One election is no reason to fail, because the error "no leader" ends a watch for good.
+    /// Planned work causes such elections.
+    fn is_leaderless(&self) -> bool {
+        let contact = &self.store.contact;
+        self.store.group.role().leader.is_none()
+            && !self.has_left()
+            && (!contact.has_begun() || contact.is_lost_for(2 * self.node.config.election_timeout))
+    }
+
+    fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::SeqCst)
+    }
+
+    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
+        Some(Arc::clone(&self.store.tokens))
+    }
+
+    fn search_token(&self, digest: Bytes) -> BoxFuture<'_, ()> {
+        let (peers, group) = (self.node.transport.stats().peers, &self.store.group);
+        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        let members = connected.map(|peer| peer.node).collect();
+        Box::pin(self.node.tokens.search(&group.handle, members, group.id(), digest))
     }
 
     /// Returns the error for a command that has timed out. As in etcd, the error names the cause:

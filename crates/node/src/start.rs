@@ -26,6 +26,7 @@ use crate::{
     questions::Questions,
     quota::Enforcement,
     replicated::{NodeParts, Observer, Replicated},
+    shared_tokens::SharedTokens,
     store::OpenStore,
     stores::{DefaultObserver, NodeStores},
 };
@@ -112,7 +113,7 @@ pub(crate) async fn start(
 
     let groups = vec![boot_group(config, bootstrap, durable, data, machine)?];
     let shell_config = shell_config(config, bootstrap, durable.epoch, observer);
-    let questions = Arc::new(Questions::new());
+    let questions = Arc::new(Questions::new(Arc::clone(&opened.tokens)));
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&questions) as _));
     let inbound = prepared.inbound();
     network.connect(bootstrap);
@@ -137,6 +138,7 @@ struct Opened {
     default_quota: Arc<DefaultQuota>,
     registry: RegistryChanges,
     in_transactions: Arc<InTransactions>,
+    tokens: Arc<SharedTokens>,
     store: OpenStore,
 }
 
@@ -166,7 +168,9 @@ fn open(
         registry: registry.clone(),
         in_transactions: Arc::clone(&in_transactions),
     });
-    let (store, machine) = OpenStore::open(Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
+    let tokens = Arc::new(SharedTokens::new(config.auth_token_ttl));
+    let (store, machine) =
+        OpenStore::open(DATA, &tokens, Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
     let opened = Opened {
         durable,
         data,
@@ -176,6 +180,7 @@ fn open(
         default_quota,
         registry,
         in_transactions,
+        tokens,
         store,
     };
     Ok((opened, machine))
@@ -199,6 +204,7 @@ fn begin_tasks(
         default_quota,
         registry,
         in_transactions,
+        tokens,
         store,
         ..
     } = opened;
@@ -233,7 +239,8 @@ fn begin_tasks(
     tasks.push(tokio::spawn(enforcement.run()));
     tasks.push(tokio::spawn(comparison.run()));
     let config = config.clone();
-    let node = Arc::new(NodeParts { config, members, features, durable, transport, observer });
+    let node =
+        Arc::new(NodeParts { config, members, features, durable, transport, observer, tokens });
     let backend = Arc::new(Replicated::new(Arc::clone(&node), store));
     let default = Arc::clone(&backend);
     let (stores, store_tasks) =

@@ -10,12 +10,15 @@ use conclave_storage::StateStore;
 use tokio::task::JoinHandle;
 
 use crate::{
+    auth::SimpleTokens,
     awaited::AwaitedKeys,
     backups::Backups,
     compaction::compact_regularly,
     config::Config,
     group::Group,
+    leader_contact::LeaderContact,
     lease::{Deadlines, Leases},
+    shared_tokens::SharedTokens,
 };
 
 /// Maximum total size in bytes of the values that the store keeps in memory. Values that are not in
@@ -28,6 +31,8 @@ pub(crate) struct Store {
     pub(crate) leases: Arc<Leases>,
     pub(crate) awaited: Arc<AwaitedKeys>,
     pub(crate) state: Arc<dyn StateStore>,
+    pub(crate) tokens: Arc<SimpleTokens>,
+    pub(crate) contact: Arc<LeaderContact>,
     /// The back-ups of the store `default`. `None` for all other stores, and if this member makes
     /// no back-ups.
     pub(crate) backups: Option<Arc<Backups>>,
@@ -56,6 +61,7 @@ impl Store {
 pub(crate) struct OpenStore {
     pub(crate) state: Arc<dyn StateStore>,
     pub(crate) reader: Reader,
+    tokens: Arc<SimpleTokens>,
     deadlines: Arc<Deadlines>,
     awaited: Arc<AwaitedKeys>,
 }
@@ -65,6 +71,8 @@ impl OpenStore {
     /// runs. `first_level` is the [feature level](conclave_kv::feature) at which the store was
     /// created.
     pub(crate) fn open(
+        id: GroupId,
+        tokens: &SharedTokens,
         state: Arc<dyn StateStore>,
         observer: Arc<dyn StoreObserver>,
         first_level: u32,
@@ -77,7 +85,8 @@ impl OpenStore {
             key_observer: Some(Arc::clone(&awaited) as _),
         };
         let (machine, reader) = Machine::open_at_level(Arc::clone(&state), options, first_level)?;
-        Ok((Self { state, reader, deadlines, awaited }, machine))
+        let tokens = tokens.collect(id, &reader);
+        Ok((Self { state, reader, tokens, deadlines, awaited }, machine))
     }
 
     /// Returns the group of the store, or `None` if the node does not run the group.
@@ -96,6 +105,9 @@ impl OpenStore {
         let deadlines = Arc::clone(&self.deadlines);
         let (leases, tasks) = Leases::begin(config, member, group.clone(), deadlines);
         let (awaited, state) = (Arc::clone(&self.awaited), Arc::clone(&self.state));
-        (Store { group, leases, awaited, state, backups: None }, Vec::from(tasks))
+        let (tokens, contact) = (Arc::clone(&self.tokens), Arc::<LeaderContact>::default());
+        let mut tasks = Vec::from(tasks);
+        tasks.push(tokio::spawn(Arc::clone(&contact).follow(group.role.clone())));
+        (Store { group, leases, awaited, state, tokens, contact, backups: None }, tasks)
     }
 }

@@ -11,6 +11,7 @@ mod simple;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::DEFAULT;
 use conclave_kv::Reader;
@@ -22,7 +23,8 @@ pub(crate) use self::credentials::Credentials;
 pub use self::credentials::Secured;
 pub(crate) use self::passwords::Passwords;
 use self::signed::SignedTokens;
-use self::simple::{Secret, SimpleTokens};
+use self::simple::Secret;
+pub use self::simple::SimpleTokens;
 use crate::config::{AuthTokens, Config};
 
 /// The SHA-256 of a secret or a token.
@@ -46,9 +48,11 @@ enum Tokens {
 }
 
 impl Tokens {
-    fn new(config: &Config, reader: &Reader, store: u64) -> Self {
+    fn new(config: &Config, reader: &Reader, store: u64, known: Option<Arc<SimpleTokens>>) -> Self {
         match &config.auth_tokens {
-            AuthTokens::Simple => Self::Simple(SimpleTokens::new(config.auth_token_ttl, reader)),
+            AuthTokens::Simple => Self::Simple(
+                known.unwrap_or_else(|| SimpleTokens::new(config.auth_token_ttl, reader)),
+            ),
             AuthTokens::Jwt(jwt) => Self::Signed(SignedTokens::new(jwt.clone(), store)),
             AuthTokens::None => Self::None,
         }
@@ -73,7 +77,7 @@ pub(crate) fn member() -> Caller {
 
 impl Authenticator {
     /// The authenticator of the store `default`.
-    pub(crate) fn new(config: &Config, reader: &Reader) -> Self {
+    pub(crate) fn new(config: &Config, reader: &Reader, known: Option<Arc<SimpleTokens>>) -> Self {
         if let AuthTokens::Jwt(jwt) = &config.auth_tokens
             && let Some(doubt) = jwt.doubt()
         {
@@ -81,7 +85,7 @@ impl Authenticator {
         }
         Self {
             reader: reader.clone(),
-            tokens: Tokens::new(config, reader, DEFAULT.0),
+            tokens: Tokens::new(config, reader, DEFAULT.0, known),
             trusts_certificates: config.client_tls.client_cert_auth,
             passwords: Passwords::new(config.bcrypt_cost),
         }
@@ -89,10 +93,16 @@ impl Authenticator {
 
     /// The authenticator of a store other than `default`. `store` is the id of this store. Each
     /// store has its own users and tokens. All stores share the threads that hash passwords.
-    pub(crate) fn of_store(&self, config: &Config, reader: &Reader, store: u64) -> Self {
+    pub(crate) fn of_store(
+        &self,
+        config: &Config,
+        reader: &Reader,
+        store: u64,
+        known: Option<Arc<SimpleTokens>>,
+    ) -> Self {
         Self {
             reader: reader.clone(),
-            tokens: Tokens::new(config, reader, store),
+            tokens: Tokens::new(config, reader, store, known),
             trusts_certificates: self.trusts_certificates,
             passwords: self.passwords.clone(),
         }
@@ -157,6 +167,16 @@ impl Authenticator {
             Tokens::Simple(tokens) => tokens.may_be_ahead(token.as_bytes(), applied_slot),
             Tokens::Signed(tokens) => tokens.is_ahead(token.as_bytes(), &self.reader),
             Tokens::None => false,
+        }
+    }
+
+    /// Returns the digest of a simple token that only other members may know.
+    pub(crate) fn missing(&self, token: &HeaderValue) -> Option<Bytes> {
+        match &self.tokens {
+            Tokens::Simple(tokens) if self.reader.requires_authentication() => {
+                tokens.missing(token.as_bytes())
+            }
+            _ => None,
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! The log contains only the digest of the secret. Each member reads new tokens from the log and
 //! keeps them in memory. A token expires if no request uses it during its time to live. After a
-//! restart, a member knows only the tokens in the part of the log that it replays. Clients with
-//! other tokens must authenticate again.
+//! restart, a member knows only the tokens in the part of the log that it replays. It asks the
+//! other members for older tokens.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -56,9 +56,9 @@ struct Known {
     swept_at: usize,
 }
 
-/// The tokens that this member accepts.
+/// The simple tokens that a member accepts for one store.
 #[derive(Debug)]
-pub(super) struct SimpleTokens {
+pub struct SimpleTokens {
     ttl: Duration,
     known: Mutex<Known>,
 }
@@ -105,7 +105,7 @@ fn fingerprint(secret: &str) -> Fingerprint {
 }
 
 impl SimpleTokens {
-    pub(super) fn new(ttl: Duration, reader: &Reader) -> Arc<Self> {
+    pub(crate) fn new(ttl: Duration, reader: &Reader) -> Arc<Self> {
         let known = Mutex::new(Known { tokens: BTreeMap::new(), swept_at: SWEEP_TOKENS_MIN });
         let tokens = Arc::new(Self { ttl: ttl.min(TTL_MAX), known });
         let observer: Arc<dyn TokenObserver> = tokens.clone();
@@ -126,6 +126,27 @@ impl SimpleTokens {
             None => drop(known.tokens.remove(&fingerprint)),
         }
         caller
+    }
+
+    /// Returns the digest of a well-formed token, if the token is unknown or has expired here.
+    pub(super) fn missing(&self, token: &[u8]) -> Option<Bytes> {
+        let fingerprint = fingerprint(SimpleToken::parse(token)?.secret);
+        let expires = self.known.lock().tokens.get(&fingerprint).map(|token| token.expires);
+        expires.is_none_or(|at| at <= Instant::now()).then(|| Bytes::copy_from_slice(&fingerprint))
+    }
+
+    /// Describes a token for another member, unless the token is unknown or has expired.
+    pub(crate) fn confirm(&self, digest: Bytes) -> Option<IssueToken> {
+        let known = self.known.lock();
+        let token = known.tokens.get(&digest[..]).filter(|token| Instant::now() < token.expires)?;
+        let (user, auth_revision) = (token.user.clone(), token.auth_revision);
+        Some(IssueToken { user, digest, auth_revision, issued_unix_seconds: utc::now().as_secs() })
+    }
+
+    /// Whether no token is valid any more.
+    pub(crate) fn have_expired(&self) -> bool {
+        let now = Instant::now();
+        self.known.lock().tokens.values().all(|token| token.expires <= now)
     }
 
     /// Whether a token is unknown, but may come from a log entry that this member has not applied

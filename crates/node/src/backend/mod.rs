@@ -13,6 +13,7 @@ mod stores;
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ pub(crate) use self::stores::OnlyDefault;
 pub use self::stores::{
     NewStore, NodeChange, NodeList, NodeState, StoreChange, StoreError, Stores,
 };
+pub use crate::auth::SimpleTokens;
 use crate::awaited::AwaitedKeys;
 use crate::identity::Identity;
 use crate::metrics::{BackendMetrics, NewerMetrics};
@@ -88,6 +90,43 @@ pub trait Backend: Send + Sync {
     /// The `is_learner` of [`raft`](Self::raft). The services need it for every request.
     fn is_learner(&self) -> bool {
         self.raft().is_learner
+    }
+
+    /// Whether this member has just started and does not know yet if it is a learner. Calls wait
+    /// meanwhile. The default is false.
+    fn is_joining(&self) -> bool {
+        false
+    }
+
+    /// Whether the replica has had no leader since its start. Calls that require a leader wait
+    /// meanwhile. The default is false.
+    fn awaits_first_leader(&self) -> bool {
+        false
+    }
+
+    /// Whether calls that require a leader must fail now. By default, they fail whenever the
+    /// replica knows no leader.
+    fn is_leaderless(&self) -> bool {
+        self.raft().leader.is_none()
+    }
+
+    /// Whether this backend has left its clients to other replicas. A backend that returns true
+    /// promises that [`ProposeError::Stopped`] means that the command had no effect. The server
+    /// then sends the call to another replica. The default is false.
+    fn has_left(&self) -> bool {
+        false
+    }
+
+    /// The tokens that the store has issued since the start of the replica. By default, the server
+    /// collects the tokens itself, beginning with its first call to the store.
+    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
+        None
+    }
+
+    /// Asks the other members for the token with this digest, and adds the token to
+    /// [`tokens`](Self::tokens) if they know it. The default implementation does nothing.
+    fn search_token(&self, _digest: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
     }
 
     /// The error to send to a client whose command has timed out.

@@ -27,6 +27,12 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// Do not return a backend whose [`Backend::stopped`] has completed.
     fn running(&self, name: &str) -> Option<Arc<dyn Backend>>;
 
+    /// The id of the store that has this name in this node's catalog. The server calls this method
+    /// for each request, so the method must be cheap. By default, only running stores have an id.
+    fn id(&self, name: &str) -> Option<u64> {
+        self.running(name).map(|backend| backend.store_id())
+    }
+
     /// Waits for a read barrier on the catalog, finds the store there, and waits until this node
     /// serves the store. The server sets the timeout of this call.
     ///

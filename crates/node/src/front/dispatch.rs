@@ -30,6 +30,7 @@ use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::leaderless::ResponseFuture;
 use super::orders::{self, Orders};
+use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
 use super::store_access::StoreAccess;
@@ -65,7 +66,7 @@ pub(super) struct Dispatch {
 
 struct Shared {
     /// The servers of the store `default`.
-    default: Servers,
+    default: Arc<Servers>,
     others: Arc<OtherStores>,
     transactions: Arc<TransactionsService>,
     records: Arc<Records>,
@@ -125,7 +126,7 @@ impl Dispatch {
             calls.clone(),
             Arc::clone(&transactions),
         );
-        let default = Servers::new(config, serving.clone(), node.clone());
+        let default = Arc::new(Servers::new(config, serving.clone(), node.clone()));
         let others = OtherStores::new(stores, config, serving, node, stopping);
         orders.set_stores(&others);
         let shared = Shared {
@@ -235,7 +236,7 @@ impl Dispatch {
             Ok(Some(store)) => others.answer(store, method, request, self.client.clone()),
             Err(status) => stores::refused(status),
         };
-        Answer { future, of: Some((call, *message_bytes_max)) }
+        Answer { future, of: Some((call, *message_bytes_max)), go_method: None }
     }
 
     /// Attaches data for the console to a request. Watch, lease, lock and election calls get the
@@ -364,7 +365,15 @@ impl hyper::service::Service<Request<Incoming>> for Dispatch {
     type Error = Infallible;
     type Future = Answer;
 
-    fn call(&self, mut request: Request<Incoming>) -> Answer {
+    fn call(&self, request: Request<Incoming>) -> Answer {
+        let is_go_client = !self.from_member && retries::is_go_client(request.headers());
+        let go_method = is_go_client.then(|| methods::find(request.uri().path())).flatten();
+        Answer { go_method, ..self.answer(request) }
+    }
+}
+
+impl Dispatch {
+    fn answer(&self, mut request: Request<Incoming>) -> Answer {
         let is_grpc = request.version() == Version::HTTP_2
             && request
                 .headers()
@@ -389,9 +398,10 @@ impl hyper::service::Service<Request<Incoming>> for Dispatch {
                 if self.shared.others.must_wait(&request, self.client.as_deref()) =>
             {
                 let dispatch = self.clone();
+                let tries_others = self.from_member || retries::is_go_client(request.headers());
                 Answer::other(async move {
-                    match dispatch.shared.others.know_domain(dispatch.from_member).await {
-                        Ok(()) => hyper::service::Service::call(&dispatch, request).await,
+                    match dispatch.shared.others.know_domain(tries_others).await {
+                        Ok(()) => dispatch.answer(request).await,
                         Err(status) => Ok(status.into_http()),
                     }
                 })
@@ -418,6 +428,8 @@ pub(super) struct Answer {
     future: ResponseFuture,
     /// The gRPC call, and the maximum size of its messages in bytes.
     of: Option<(Call, usize)>,
+    /// The index of the method in [`METHODS`], if the call comes from etcd's Go client.
+    go_method: Option<usize>,
 }
 
 impl Answer {
@@ -429,7 +441,7 @@ impl Answer {
     fn other(
         future: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> Self {
-        Self { future: Box::pin(future), of: None }
+        Self { future: Box::pin(future), of: None, go_method: None }
     }
 }
 
@@ -438,6 +450,9 @@ impl Future for Answer {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(mut response) = ready!(self.future.as_mut().poll(cx));
+        if let Some(method) = self.go_method {
+            response = retries::for_go_client(&METHODS[method], response);
+        }
         let Some((call, message_bytes_max)) = self.of.take() else {
             return Poll::Ready(Ok(response));
         };

@@ -4,9 +4,9 @@
 //! share one HTTP/2 connection, over a [tunnel](conclave_transport::TcpTransport::tunnel). The
 //! receiving member never forwards a call again.
 //!
-//! The forwarding member verifies the client's certificate, and checks that the client can use the
-//! store (`store_access`). The receiving member trusts these checks and the forwarded certificate
-//! name. This is safe because the two members authenticate each other when the tunnel opens.
+//! The forwarding member verifies the client's certificate. The receiving member trusts the
+//! forwarded names of this certificate. This is safe because the two members authenticate each
+//! other when the tunnel opens.
 //!
 //! A member that hangs or has lost power does not close its connections. So this member sends pings
 //! if nothing arrives on a connection. If the other member does not answer a ping, this member
@@ -39,6 +39,7 @@ use super::stores::authority;
 use crate::auth::Secured;
 use crate::backend::Stores;
 use crate::config::Config;
+use crate::service::StoreHost;
 
 /// The metadata key for the name in the client's certificate. Clients could forge this metadata, so
 /// a member removes it from their calls.
@@ -224,7 +225,9 @@ fn rest_after(attempt: Duration) -> Duration {
 /// Prepares a client's request for forwarding to another member. Some headers and parts of the URI
 /// apply only to the client's connection. This function replaces or removes them.
 fn address_to_member(request: &mut Request<CallBody>) {
-    let authority = authority(request).unwrap_or(UNNAMED);
+    // A call of the JSON gateway has no host, but its answer can depend on the store's host name.
+    let of_store = request.extensions().get::<StoreHost>().and_then(|host| host.0.parse().ok());
+    let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     (parts.scheme, parts.authority) = (Some(Scheme::HTTP), Some(authority));
     // `from_parts` cannot fail, because the path comes from a valid URI.

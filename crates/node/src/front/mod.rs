@@ -31,6 +31,8 @@ mod listeners;
 mod member_calls;
 mod orders;
 mod own_certificate;
+mod retries;
+mod routing;
 mod servers;
 mod slow;
 mod socket;

@@ -277,7 +277,10 @@ impl OtherStores {
             return Some(replica.propose(command).await.map_err(Into::into));
         }
         let serving = self.serving(store)?;
-        Some(serving.take_part(user, command).await)
+        match serving.take_part(user, command).await {
+            Err(status) if serving.has_left_before(&status) => None,
+            outcome => Some(outcome),
+        }
     }
 
     /// The state of a store that this member serves to clients.

@@ -19,13 +19,15 @@ use conclave_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use conclave_api::grpc::health::v1::health_server::HealthServer;
 use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
-use http::Request;
+use http::{HeaderMap, Request};
 use hyper::body::{Frame, Incoming, SizeHint};
+use tokio::time::{Duration, Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
 use super::leaderless::{self, LeaderMonitor, ResponseFuture};
+use super::retries::{STARTING, WAIT_MAX};
 use super::stores::refused;
 use crate::arriving::LimitedBody;
 use crate::config::Config;
@@ -36,6 +38,9 @@ use crate::service::{
     LockService, MaintenanceService, NodesService, Serving, StoresService, TransactionsService,
     WatchService,
 };
+
+/// Pause between two checks while a call waits for a replica that is starting.
+const START_PAUSE: Duration = Duration::from_millis(10);
 
 /// The body of a gRPC request. The body comes from a client or from the JSON gateway. Both kinds of
 /// bodies have the same type, so that the compiler generates each server only once.
@@ -129,7 +134,39 @@ impl Servers {
     }
 
     /// Answers a call. `method` is the method's index in [`METHODS`].
-    pub(super) fn answer(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        method: usize,
+        request: Request<CallBody>,
+    ) -> ResponseFuture {
+        if !self.is_too_early(method, request.headers()) {
+            return self.answer_now(method, request);
+        }
+        let (servers, deadline) = (Arc::clone(self), Instant::now() + WAIT_MAX);
+        Box::pin(async move {
+            while servers.is_too_early(method, request.headers()) {
+                if Instant::now() >= deadline {
+                    return Ok(Status::unavailable(STARTING).into_http());
+                }
+                sleep(START_PAUSE).await;
+            }
+            servers.answer_now(method, request).await
+        })
+    }
+
+    /// Whether a call must wait, because the replica has only just started.
+    fn is_too_early(&self, method: usize, headers: &HeaderMap) -> bool {
+        let (backend, method) = (&self.serving.backend, &METHODS[method]);
+        // Operators need these calls to find out why a member does not join.
+        let is_diagnosis = || {
+            matches!(method.server, Server::Health | Server::Console)
+                || method.path == "/etcdserverpb.Maintenance/Status"
+        };
+        (backend.is_joining() && !is_diagnosis())
+            || (leaderless::requires_leader(headers) && backend.awaits_first_leader())
+    }
+
+    fn answer_now(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {
         let one_message = METHODS[method].takes_one_message();
         let arriving =
             |request: Request<CallBody>| request.map(|body| LimitedBody::new(body, one_message));
@@ -144,7 +181,7 @@ impl Servers {
             Server::Lock => self.lock.clone().call(arriving(request)),
             Server::Election => self.election.clone().call(arriving(request)),
             // The health service does not check for a leader itself. The other services do.
-            Server::Health if requires_leader && self.serving.backend.raft().leader.is_none() => {
+            Server::Health if requires_leader && self.serving.backend.is_leaderless() => {
                 refused(EtcdError::NoLeader.into())
             }
             Server::Health => self.node.health.clone().call(arriving(request)),

@@ -90,14 +90,14 @@ impl StartedServers {
     ///
     /// - A request has used them since the last call of this method.
     /// - A call waits for its answer, or a stream is open.
-    /// - The store requires authentication, so the servers hold the users' tokens.
+    /// - The store requires authentication, and only the servers hold the users' tokens.
     /// - The store has leases, and the servers have recorded which clients use leases. The console
     ///   shows these records.
     pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)
                 && !started.has_calls()
-                && !backend.reader().requires_authentication()
+                && (backend.tokens().is_some() || !backend.reader().requires_authentication())
                 && !started.knows_lease_clients()
         });
     }

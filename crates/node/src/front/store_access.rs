@@ -4,8 +4,8 @@
 //! connection, not to the user of a request. So it covers the JSON gateway too, and a user's token
 //! cannot bypass it.
 //!
-//! The member that accepted the connection does the check, even if it forwards the call. Every
-//! member has the catalog.
+//! The member that accepted the connection does the check. If it forwards the call, the receiver
+//! checks again with its own catalog.
 //!
 //! If a client loses access to a store that it has used, the member closes the connection. This
 //! also ends the client's watches on the store.
@@ -49,6 +49,10 @@ impl StoreAccess {
         OwnNames(self.names.clone())
     }
 
+    pub(super) fn names(&self) -> &[String] {
+        &self.names
+    }
+
     pub(super) fn has_certificate(&self) -> bool {
         !self.names.is_empty()
     }
@@ -74,11 +78,7 @@ impl StoreAccess {
         if is_new {
             self.used.lock().remove(store);
         }
-        let why = match self.names.is_empty() {
-            true => format!("the store {store:?} needs a client certificate"),
-            false => format!("the certificate of this client is not for the store {store:?}"),
-        };
-        Err(Status::permission_denied(format!("etcdserver: permission denied: {why}")))
+        Err(refusal(store, &self.names))
     }
 
     /// Whether the client has lost access to a store that it used earlier. This call is cheap if
@@ -88,4 +88,13 @@ impl StoreAccess {
         self.checked.swap(version, Relaxed) != version
             && !self.used.lock().iter().all(|store| self.stores.admits(store, &self.names))
     }
+}
+
+/// The error for a client that cannot use a store. `names` are the names in its certificate.
+pub(super) fn refusal(store: &str, names: &[String]) -> Status {
+    let why = match names.is_empty() {
+        true => format!("the store {store:?} needs a client certificate"),
+        false => format!("the certificate of this client is not for the store {store:?}"),
+    };
+    Status::permission_denied(format!("etcdserver: permission denied: {why}"))
 }

@@ -19,10 +19,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT_NAME, check_name};
-use futures::FutureExt as _;
-use http::header::{HOST, HeaderMap, HeaderName, HeaderValue};
+use http::header::{HOST, HeaderMap, HeaderName};
 use http::uri::Authority;
 use http::{Request, Response};
 use tokio::sync::watch;
@@ -33,16 +31,16 @@ use tonic::body::Body;
 use super::clients::Client;
 use super::forwarding::Forwarding;
 use super::leaderless::ResponseFuture;
+use super::retries::{NO_CATALOG, WAIT_MAX};
 use super::servers::{CallBody, NodeServers, Servers};
 use super::started::StartedServers;
 use super::store_access::StoreAccess;
-use crate::backend::{Backend, StoreError, Stores};
+use crate::backend::{Backend, Stores};
 use crate::config::Config;
-use crate::service::methods::{METHODS, Need};
 use crate::service::{Serving, StoreHost, store_below};
 
 /// The metadata that chooses a store.
-const STORE: HeaderName = HeaderName::from_static("conclave-store");
+pub(super) const STORE: HeaderName = HeaderName::from_static("conclave-store");
 
 /// The gRPC path and the JSON gateway's paths for requests that run a transaction across stores.
 /// Each part of such a request names its own store.
@@ -52,11 +50,6 @@ const TXN_PATHS: [&str; 3] =
 /// A request may have to wait until this member knows the DNS domain of the stores. This is the
 /// pause between two checks during the wait.
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// Maximum time that a forwarded call waits until this member can serve it. After this time, the
-/// forwarding member gets an error, and sends the next call to a different member. The limit is
-/// shorter than a client's timeout, so the client still receives the error.
-const FORWARDED_MAX: Duration = Duration::from_secs(2);
 
 /// The servers of all stores except `default`.
 pub(super) struct OtherStores {
@@ -150,89 +143,24 @@ impl OtherStores {
             && !own.any(|url| url.host().eq_ignore_ascii_case(host))
     }
 
-    /// Maximum time that a call waits until this member can serve it.
-    fn patience(&self, is_forwarded: bool) -> Duration {
-        if is_forwarded { FORWARDED_MAX } else { self.config.request_timeout() }
-    }
-
-    /// Waits until this member's catalog is current.
-    pub(super) async fn know_domain(&self, is_forwarded: bool) -> Result<(), Status> {
+    /// Waits until this member's catalog is current. `tries_others` says whether the sender of the
+    /// call tries another member after an error.
+    pub(super) async fn know_domain(&self, tries_others: bool) -> Result<(), Status> {
+        let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
         let known = async {
-            while !self.stores.knows_domain() && !*self.stopping.borrow() {
+            while !self.stores.knows_domain() && !self.is_stopping() {
                 sleep(PAUSE).await;
             }
         };
-        let _ = timeout(self.patience(is_forwarded), known).await;
+        let _ = timeout(patience, known).await;
         if self.stores.knows_domain() {
             return Ok(());
         }
-        Err(Status::unavailable(
-            "etcdserver: this member does not know yet which store the request may use",
-        ))
+        Err(Status::unavailable(NO_CATALOG))
     }
 
-    /// Answers a call to a store other than `default`. `client` is `None` for calls that another
-    /// member has forwarded. This member does not forward such calls again.
-    pub(super) fn answer(
-        self: &Arc<Self>,
-        store: String,
-        method: usize,
-        mut request: Request<CallBody>,
-        client: Option<Arc<Client>>,
-    ) -> ResponseFuture {
-        if matches!(METHODS[method].need, Need::Admin | Need::Overview) {
-            return refused(Status::failed_precondition(
-                "etcdserver: this call affects the whole cluster: send it to the store \"default\"",
-            ));
-        }
-        let running = self.stores.running(&store);
-        let members = match &client {
-            Some(_) if running.is_none() => self.stores.elsewhere(&store),
-            _ => Vec::new(),
-        };
-        // Check the access only after this member has found the store. Before that, the member does
-        // not know which clients can use the store.
-        if (running.is_some() || !members.is_empty())
-            && let Err(status) = check_access(client.as_deref(), &store)
-        {
-            return refused(status);
-        }
-        if let Some(backend) = running {
-            // The future owns `servers`, so they count as used until the call has its answer.
-            let servers = self.servers(backend);
-            let answer = servers.answer(method, request);
-            return Box::pin(answer.inspect(move |_| drop(servers)));
-        }
-        let all = Arc::clone(self);
-        Box::pin(async move {
-            if !members.is_empty() {
-                // Put the store's name in the metadata. The host name may not be enough, because
-                // the other member may not know the DNS domain of the stores yet.
-                if let Ok(name) = HeaderValue::from_str(&store) {
-                    request.headers_mut().insert(STORE, name);
-                }
-                let answer = all.forwarding.forward(&store, members, request).await;
-                let refusal = || Status::from(StoreError::NotServed(store)).into_http();
-                return Ok(answer.unwrap_or_else(refusal));
-            }
-            let opened = all.open(&store, client.is_none()).await;
-            let checked = opened
-                .and_then(|servers| check_access(client.as_deref(), &store).map(|()| servers));
-            match checked {
-                Ok(servers) => servers.answer(method, request).await,
-                Err(status) => Ok(status.into_http()),
-            }
-        })
-    }
-
-    /// Waits until this member serves the store.
-    async fn open(
-        self: &Arc<Self>,
-        store: &str,
-        is_forwarded: bool,
-    ) -> Result<Arc<Servers>, Status> {
-        let opened = timeout(self.patience(is_forwarded), self.stores.open(store)).await;
-        Ok(self.servers(opened.map_err(|_| EtcdError::Timeout)??))
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
     }
 
     /// The stores that clients currently use on this member.
@@ -286,8 +214,8 @@ async fn end_with(
     }
 }
 
-/// Checks that a client can use a store. `client` is `None` for calls that another member forwards,
-/// because that member has checked the access.
+/// Checks that a client can use a store. `client` is `None` for calls that another member forwards.
+/// The module [`routing`](super::routing) checks those calls.
 pub(super) fn check_access(client: Option<&Client>, store: &str) -> Result<(), Status> {
     client.and_then(Client::access).map_or(Ok(()), |access| access.check(store))
 }
@@ -348,6 +276,7 @@ pub(super) fn refused(status: Status) -> ResponseFuture {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
     use tonic::body::Body;
 
     use super::*;

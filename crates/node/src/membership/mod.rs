@@ -52,7 +52,7 @@ use conclave_kv::StoreObserver;
 use conclave_replica::{Responder, Room};
 use conclave_transport::TcpTransport;
 use prost::Message as _;
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 pub use self::joining::JoinError;
 pub(crate) use self::{
@@ -106,6 +106,8 @@ pub(crate) struct Members {
     changing: tokio::sync::Mutex<()>,
     /// Whether this member is a learner. See [`is_learner`](Self::is_learner).
     learns: AtomicBool,
+    /// Whether `learns` has been up to date since the start.
+    knows_role: AtomicBool,
     /// The component that prepares the removal of members. Empty until the stores have started.
     departures: OnceLock<Weak<dyn Departures>>,
 }
@@ -168,6 +170,7 @@ impl Members {
             settings: Settings::of(config),
             introductions: Introductions::new(admission.own().0, &config.name, urls),
             learns: AtomicBool::new(!admission.bootstrap.founding),
+            knows_role: AtomicBool::new(admission.bootstrap.founding),
             admission,
             group,
             registry,
@@ -186,6 +189,7 @@ impl Members {
         vec![
             tokio::spawn(Arc::clone(self).refresh_introductions()),
             tokio::spawn(Arc::clone(self).follow_changes()),
+            tokio::spawn(Arc::clone(self).find_role()),
             tokio::spawn(Arc::clone(self).run_background_work()),
         ]
     }
@@ -285,6 +289,27 @@ impl Members {
     /// needs it.
     pub(crate) fn is_learner(&self) -> bool {
         self.learns.load(Ordering::Relaxed)
+    }
+
+    /// Whether this member counts as a learner only because it does not know its role yet.
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.knows_role.load(Ordering::Acquire) && self.is_learner()
+    }
+
+    /// Waits until this member knows its role. A learner that has restarted without a quorum keeps
+    /// the role in its own data, so that it can serve serializable reads.
+    async fn find_role(self: Arc<Self>) {
+        let is_member = || self.membership().nodes.values().any(|node| *node == self.own());
+        while self.is_joining() {
+            let barrier = timeout(self.settings.election_timeout, self.group.read_barrier());
+            let is_current = matches!(barrier.await, Ok(Ok(())));
+            if is_member() && (is_current || self.group.role().leader.is_none()) {
+                self.learns.store(self.find_whether_learner(), Ordering::Relaxed);
+                break;
+            }
+            tokio::time::sleep(READY_PAUSE).await;
+        }
+        self.knows_role.store(true, Ordering::Release);
     }
 
     fn find_whether_learner(&self) -> bool {

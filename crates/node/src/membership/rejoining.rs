@@ -34,9 +34,12 @@ use crate::{
     identity::{self, Bootstrap},
 };
 
-/// Maximum time for all attempts, in election timeouts. The other members must first notice that
-/// the old replica is gone, and the leader can fail in the meantime.
-const REJOIN_TIMEOUT_ELECTIONS: u32 = 10;
+/// Maximum time for all attempts, in election timeouts. The other members may need several
+/// elections, or may be restarting.
+const REJOIN_TIMEOUT_ELECTIONS: u32 = 60;
+/// Maximum time for which the cluster can refuse the replacement, in election timeouts. The leader
+/// must first notice that the old replica is gone. Time without a leader does not count.
+const REFUSED_ELECTIONS: u32 = 10;
 /// Maximum time for one attempt, in election timeouts. If the membership change has already begun,
 /// it continues even after the attempt times out. The next attempt then finds the result.
 const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
@@ -50,7 +53,7 @@ pub(crate) async fn rejoin(
     config: &Config,
     connector: &dyn Connector,
 ) -> Result<Bootstrap, JoinError> {
-    let others = others(config);
+    let mut others = others(config);
     if others.is_empty() {
         return Err(JoinError::NobodyElse);
     }
@@ -61,7 +64,12 @@ pub(crate) async fn rejoin(
     let incarnation = identity::new_incarnation();
     let mut hosts = ResolvedHosts::default();
     let until = Instant::now() + REJOIN_TIMEOUT_ELECTIONS * config.election_timeout;
+    let mut has_warned = false;
+    let mut refusals_left = REFUSED_ELECTIONS * config.election_timeout;
     loop {
+        // Ask the members in turn, because one of them may be cut off from the leader.
+        others.rotate_left(1);
+        let began = Instant::now();
         let attempt = match request_cluster_info(&others, connector).await {
             Ok(latest) => match find_own_member(config, &latest.cluster, &mut hosts).await {
                 Ok(this) if this.id == by => {
@@ -82,7 +90,20 @@ pub(crate) async fn rejoin(
                 return Err(why);
             }
             Err(why) if Instant::now() >= until => return Err(why),
-            Err(_) => sleep(PAUSE).await,
+            Err(
+                why @ (JoinError::Runs(_)
+                | JoinError::NotAMember(_)
+                | JoinError::TooFew(EtcdError::Unhealthy)),
+            ) => {
+                sleep(PAUSE).await;
+                refusals_left = refusals_left.checked_sub(began.elapsed()).ok_or(why)?;
+            }
+            Err(why) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(%why, "this member waits for a leader that can replace it");
+                }
+                sleep(PAUSE).await;
+            }
         }
     }
 }

@@ -63,16 +63,15 @@ impl Serving {
         })
     }
 
-    /// If another member has just issued the token, waits until this member knows the token and its
-    /// user.
+    /// If only other members know the token, waits until this member knows the token and its user.
     pub(crate) async fn wait_for_token(&self, credentials: &Credentials) -> Result<(), EtcdError> {
-        match credentials {
-            Credentials::Token(token)
-                if self.auth.may_be_issued_later(token, self.backend.raft().applied_index) =>
-            {
-                self.read_barrier().await
-            }
-            _ => Ok(()),
+        let Credentials::Token(token) = credentials else { return Ok(()) };
+        if self.auth.may_be_issued_later(token, self.backend.raft().applied_index) {
+            self.read_barrier().await?;
         }
+        if let Some(digest) = self.auth.missing(token) {
+            self.backend.search_token(digest).await;
+        }
+        Ok(())
     }
 }

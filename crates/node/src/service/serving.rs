@@ -120,7 +120,7 @@ impl Serving {
         let lease_ttl_min = config.election_timeout * 3 / 2;
         Self {
             watches: Watches::new(config, backend.reader()),
-            auth: Authenticator::new(config, backend.reader()),
+            auth: Authenticator::new(config, backend.reader(), backend.tokens()),
             backend,
             metrics: Metrics::default(),
             quota: config.quota,
@@ -152,7 +152,12 @@ impl Serving {
     ) -> Self {
         Self {
             watches: Watches::new(config, backend.reader()),
-            auth: self.auth.of_store(config, backend.reader(), backend.store_id()),
+            auth: self.auth.of_store(
+                config,
+                backend.reader(),
+                backend.store_id(),
+                backend.tokens(),
+            ),
             backend,
             metrics: Metrics::default(),
             quota: self.quota,
@@ -187,10 +192,15 @@ impl Serving {
         if !local && self.backend.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
-        if Self::requires_leader(metadata) && self.backend.raft().leader.is_none() {
+        if Self::requires_leader(metadata) && self.backend.is_leaderless() {
             return Err(EtcdError::NoLeader.into());
         }
         Ok(())
+    }
+
+    /// Whether a call has failed because the replica left. Another replica can then serve the call.
+    pub(crate) fn has_left_before(&self, failure: &Status) -> bool {
+        failure.message() == EtcdError::Stopped.text() && self.backend.has_left()
     }
 
     /// Fills in the header fields that the store does not set: the ids and the term.
@@ -318,7 +328,7 @@ impl Serving {
     ) -> Result<Permit, EtcdError> {
         let first = self.permit(credentials, access);
         let is_final = matches!(first, Ok(_) | Err(EtcdError::InvalidAuthToken));
-        if is_final || self.backend.raft().leader.is_none() || self.read_barrier().await.is_err() {
+        if is_final || self.backend.is_leaderless() || self.read_barrier().await.is_err() {
             return first;
         }
         self.permit(credentials, access)

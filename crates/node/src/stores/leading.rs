@@ -13,7 +13,7 @@ use conclave_kv::stores::Seal;
 use conclave_replica::ReconfigureError;
 use tokio::time::{sleep, timeout};
 
-use super::{NodeStores, PAUSE, replicas::Hosted, sealing};
+use super::{NodeStores, PAUSE, leaving, replicas::Hosted, sealing};
 use crate::group::Group;
 
 /// Maximum time for each step of [`lead`](NodeStores::lead). An unfinished step continues in the
@@ -59,7 +59,8 @@ impl NodeStores {
         }
         let must_change = must_change(&store, &group.membership.borrow());
         if must_change && self.knows_replicas(group) {
-            let _ = timeout(STEP_MAX, self.change_membership(&store, hosted)).await;
+            let _ =
+                timeout(STEP_MAX + leaving::WAIT_MAX, self.change_membership(&store, hosted)).await;
         }
     }
 
@@ -73,6 +74,7 @@ impl NodeStores {
     /// must wait for another replica.
     async fn change_membership(&self, store: &Store, hosted: &Hosted) {
         let (group, mut has_changed) = (&hosted.group, false);
+        let mut announced = Vec::new();
         loop {
             // Find out whether a change can begin now. To do so, request an empty change, which the
             // engine always refuses. The error is `Nothing` only if this node leads the group and
@@ -89,7 +91,16 @@ impl NodeStores {
             let outcome = match next_step(store, &status) {
                 None => return,
                 Some(Step::AddLearner { replica, node }) => group.add_learner(replica, node).await,
-                Some(Step::Change(changes)) => group.reconfigure(&changes).await,
+                Some(Step::Change(changes)) => {
+                    let leaving = leaving::nodes(&status, &changes);
+                    if leaving != announced {
+                        self.announce_removal(group.id(), &leaving).await;
+                        announced = leaving;
+                        // Decide again, because replicas may have failed during the wait.
+                        continue;
+                    }
+                    group.reconfigure(&changes).await
+                }
                 Some(Step::Report(command)) => {
                     if let Err(error) = self.change(command).await {
                         tracing::debug!(store = store.name, %error, "the catalog is unchanged");

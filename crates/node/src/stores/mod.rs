@@ -6,7 +6,8 @@
 //!   replicas when the nodes change ([`moving`]).
 //! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
 //!   them when the catalog changes ([`tending`]).
-//! - The leader of each store's group changes the membership of the group ([`leading`]).
+//! - The leader of each store's group changes the membership of the group ([`leading`]). A replica
+//!   stops serving clients before it is removed ([`leaving`]).
 //! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
 //! - Transactions across stores find the replicas of a store by its id ([`across`]).
 //! - Each node saves, compares and compacts its stores regularly ([`upkeep`]).
@@ -29,6 +30,7 @@ mod comparing;
 mod deletions;
 mod importing;
 mod leading;
+mod leaving;
 mod members;
 mod moving;
 mod nodes;

@@ -4,6 +4,9 @@
 //! clients. The replica of a deleted store continues to run, so that the store can be restored. If
 //! a replica fails, the node continues with all other replicas.
 //!
+//! During a move, the new replica serves only after it has its vote, and the old replica stops
+//! before it loses its vote. The node forwards the calls of clients at all other times.
+//!
 //! If no client uses a store for some time, the node removes the store's keys from memory. The next
 //! request loads them again. All other parts of the replica continue to run, so the deadlines of
 //! leases stay valid.
@@ -26,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,
     task::{JoinHandle, spawn_blocking},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -53,6 +56,11 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 pub(super) struct Hosted {
     pub(super) group: Group,
     open: OpenStore,
+    replica: ReplicaId,
+    /// Whether the replica is one of the store's first replicas, which vote from their start.
+    is_founder: bool,
+    /// The replica serves no clients before this time, because its removal is announced.
+    suspended_until: Mutex<Instant>,
     /// Whether the replica has failed, was removed from its group, or is stopping.
     has_ended: AtomicBool,
     service: Mutex<Option<Service>>,
@@ -89,8 +97,31 @@ impl Hosted {
     /// again.
     pub(super) fn close(&self) {
         self.has_ended.store(true, Ordering::Release);
-        self.service.lock().take();
+        leave(&mut self.service.lock());
     }
+
+    /// Stops serving clients until the given time. Returns the backend that has served them.
+    pub(super) fn suspend(&self, until: Instant) -> Option<Arc<Replicated>> {
+        *self.suspended_until.lock() = until;
+        leave(&mut self.service.lock())
+    }
+
+    /// Whether the replica can serve clients. An arriving or a leaving replica cannot.
+    fn can_serve(&self) -> bool {
+        let membership = self.group.membership.borrow();
+        let votes = match membership.nodes.is_empty() {
+            true => self.is_founder,
+            false => membership.is_voter(self.replica),
+        };
+        votes && self.runs() && *self.suspended_until.lock() <= Instant::now()
+    }
+}
+
+/// Ends a service, and sends its clients to other replicas. Returns the service's backend.
+fn leave(service: &mut Option<Service>) -> Option<Arc<Replicated>> {
+    let service = service.take()?;
+    service.backend.leave();
+    Some(Arc::clone(&service.backend))
 }
 
 /// Lets a new replica start an election immediately, as if its election timeout had already passed.
@@ -110,18 +141,19 @@ pub(super) fn sleeping(config: &Config) -> Settings {
 }
 
 /// Adds the group to `changes` when this node becomes the leader of the group. Also adds it when
-/// the replica has failed or was removed from the group.
+/// the membership changes, and when the replica has failed or was removed from the group.
 async fn watch(
     hosted: Weak<Hosted>,
     group: GroupId,
     handle: Handle,
-    mut role: Receiver<Role>,
+    (mut role, mut membership): (Receiver<Role>, Receiver<Membership>),
     changes: Arc<Changes>,
 ) {
     let mut ended = pin!(handle.ended(group));
     let end = loop {
         tokio::select! {
             end = &mut ended => break end,
+            Ok(()) = membership.changed() => changes.add(&[group]),
             Ok(()) = role.changed() => if role.borrow_and_update().serving {
                 changes.add(&[group]);
             },
@@ -157,7 +189,8 @@ impl NodeStores {
     ) -> Result<(), ReplicaError> {
         let id = GroupId(store.group);
         let founders = store.first_replicas();
-        let initial = match founders.contains(&replica) {
+        let is_founder = founders.contains(&replica);
+        let initial = match is_founder {
             true => store.first_membership(),
             false => Membership::default(),
         };
@@ -172,7 +205,8 @@ impl NodeStores {
                 boot = hurried(boot, node.config.election_timeout);
             }
             let (state, level) = (Arc::clone(&data.state), Feature::Stores.level());
-            let (open, mut machine) = OpenStore::open(state, Arc::new(observer), level)?;
+            let (open, mut machine) =
+                OpenStore::open(id, &node.tokens, state, Arc::new(observer), level)?;
             // Remove the keys from memory. Right after the start of the node, most stores have no
             // clients.
             machine.unload();
@@ -182,14 +216,22 @@ impl NodeStores {
         let (setup, open) = opening.await??;
         self.handle.add_group(setup).await?;
         let group = open.group(id, self.handle.clone()).ok_or(AddError::Stopped)?;
-        let (has_ended, service) = (AtomicBool::new(false), Mutex::default());
-        let hosted = Arc::new(Hosted { group, open, has_ended, service });
+        let hosted = Arc::new(Hosted {
+            group,
+            open,
+            replica: ReplicaId(replica.id),
+            is_founder,
+            suspended_until: Mutex::new(Instant::now()),
+            has_ended: AtomicBool::new(false),
+            service: Mutex::default(),
+        });
         self.hosted.write().insert(id, Arc::clone(&hosted));
         // Register the store for a check of unfinished transactions. If the replica reported such
         // transactions before it was added to `hosted`, that report may be lost.
         self.changes.in_transactions.add(id);
-        let (role, changes) = (hosted.group.role.clone(), Arc::clone(&self.changes));
-        tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), role, changes));
+        let updates = (hosted.group.role.clone(), hosted.group.membership.clone());
+        let changes = Arc::clone(&self.changes);
+        tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes));
         tracing::debug!(store = store.name, group = id.0, "a replica has started");
         Ok(())
     }
@@ -200,16 +242,18 @@ impl NodeStores {
         let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
         let is_sealed = hosted.group.reader.is_sealed();
-        // Take the lock before calling `runs`. In the opposite order, this call could restart a
-        // service that `close` has just stopped.
+        // Take the lock before calling `can_serve`. In the opposite order, this call could restart
+        // a service that `close` or `suspend` has just stopped.
         let mut service = hosted.service.lock();
+        let can_serve = hosted.can_serve();
         let serves =
-            entry.filter(|entry| entry.state() == State::Active && !is_sealed && hosted.runs());
+            entry.filter(|entry| entry.state() == State::Active && !is_sealed && can_serve);
         let is_changed = match (&mut *service, serves) {
             (None, Some(entry)) => {
                 *service = Some(self.serve(&hosted, entry.quota_bytes));
                 true
             }
+            (Some(_), None) if !can_serve => leave(&mut service).is_some(),
             (Some(_), None) => {
                 *service = None;
                 true

@@ -312,6 +312,10 @@ impl Stores for NodeStores {
         Some(backend)
     }
 
+    fn id(&self, name: &str) -> Option<u64> {
+        Some(self.catalog.get()?.reader.named(name)?.group)
+    }
+
     fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
         let name = name.to_owned();
         Box::pin(async move { self.open_store(&name).await })
@@ -339,7 +343,15 @@ impl Stores for NodeStores {
 
     fn elsewhere(&self, name: &str) -> Vec<u64> {
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
-        entry.map(|store| store.served_elsewhere(self.place.node)).unwrap_or_default()
+        let Some(store) = entry else { return Vec::new() };
+        let mut members = store.served_elsewhere(self.place.node);
+        // The catalog learns the end of a move late, so any other replica may serve too.
+        for replica in store.leaving.iter().chain(&store.replicas) {
+            if replica.node != self.place.node && !members.contains(&replica.node) {
+                members.push(replica.node);
+            }
+        }
+        members
     }
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {

@@ -18,7 +18,7 @@ use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{NodeStores, PAUSE, catalog::propose};
+use super::{NodeStores, PAUSE, catalog::propose, leaving};
 use crate::{auth, comparison, group::Group, questions::StoreAnswerer};
 
 /// Maximum time for which a member tries to write a seal in one attempt.
@@ -128,6 +128,13 @@ impl StoreAnswerer for NodeStores {
         respond: Responder,
         runtime: &Handle,
     ) -> Option<Responder> {
+        if let Some(group) = leaving::announced(question) {
+            runtime.spawn(async move {
+                self.prepare_removal(group).await;
+                respond.send(Bytes::new());
+            });
+            return None;
+        }
         let Some(question) = Question::find(question) else {
             return self.answer_with_report(question, respond);
         };

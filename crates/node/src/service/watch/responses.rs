@@ -11,6 +11,7 @@ use conclave_api::etcdserverpb::watch_request::RequestUnion;
 use conclave_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
 use conclave_kv::auth::{Access, Permit};
 use futures::Stream;
+use tokio::time::{Duration, sleep};
 use tonic::{Status, Streaming};
 
 use super::codec::Reply;
@@ -22,6 +23,8 @@ use crate::service::Serving;
 const REQUESTS_MAX: usize = 64;
 /// Maximum number of consecutive responses that the stream sends before it reads requests again.
 const RESPONSES_MAX: u32 = 64;
+/// Time for which a stream of a leaving replica continues, so that it can report its progress.
+const LAST_PROGRESS: Duration = Duration::from_millis(250);
 
 /// The second permission check for a new watch. It runs if the first check has failed.
 type SecondCheck =
@@ -46,6 +49,8 @@ pub(crate) struct Responses {
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Number of responses that the stream has sent since it last looked for requests.
     responses_since_read: u32,
+    /// The oldest revision in the history when the stream opened. `None` once the stream is ending.
+    oldest_at_start: Option<i64>,
     ended: bool,
 }
 
@@ -56,6 +61,7 @@ impl Responses {
         credentials: Credentials,
         requests: Streaming<WatchRequest>,
     ) -> Self {
+        let oldest_at_start = Some(serving.backend.reader().now().oldest);
         let of = Arc::clone(&serving);
         let stops = async move { of.stopped().await };
         Self {
@@ -66,6 +72,7 @@ impl Responses {
             second_check: None,
             stops: Box::pin(stops),
             responses_since_read: 0,
+            oldest_at_start,
             ended: false,
         }
     }
@@ -139,8 +146,12 @@ impl Responses {
             return Poll::Ready(reply);
         }
         self.responses_since_read = 0;
-        if self.stops.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(EtcdError::Stopped.into()));
+        while self.stops.as_mut().poll(cx).is_ready() {
+            if !self.sends_last_progress() {
+                return Poll::Ready(Err(EtcdError::Stopped.into()));
+            }
+            self.stream.ask_progress();
+            self.stops = Box::pin(sleep(LAST_PROGRESS));
         }
         if let Err(status) = self.poll_requests(cx) {
             return Poll::Ready(Err(match status.code() {
@@ -149,6 +160,15 @@ impl Responses {
             }));
         }
         self.poll_frame(cx)
+    }
+
+    /// Whether the client needs the current revision before the stream ends. A client continues a
+    /// watch after its last response. For an idle watch, a compaction may have removed this
+    /// revision, and a move of the replica would then end the watch. Returns true at most once.
+    fn sends_last_progress(&mut self) -> bool {
+        let backend = &self.serving.backend;
+        let oldest = self.oldest_at_start.take();
+        backend.has_left() && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
     }
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
