@@ -1,5 +1,6 @@
 //! `cargo xtask ci`: runs the *gate*, which is the set of checks that every change must pass. All
-//! tests and programs come from one build, with the profile `test`.
+//! tests and programs come from one build, with the profile `test`. The gate runs the tests with
+//! the command of the README, `cargo xtask test`.
 //!
 //! The tests with servers spend much of their time waiting. Meanwhile, the stages that only compile
 //! or compute run in the background, with the lowest priority. The output of these stages appears
@@ -16,7 +17,6 @@ use xtask::{command, engine::Engine, skipped, workspace};
 
 use crate::clients;
 use crate::stages::{self, Ended, Stage};
-use crate::test::Tests;
 
 /// The simulator seeds for `cargo xtask ci`. Each row has an engine and two ranges of seeds. Each
 /// seed of the first range runs twice, to check that runs are deterministic. Each seed of the
@@ -150,9 +150,11 @@ pub(crate) fn run() -> Result<()> {
     let xtask = env::current_exe().context("finding this program")?;
     let mut ended = stages::run(preparation(&xtask))?;
     if ended.iter().all(Ended::is_successful) {
-        let Tests { mut stages, background: computing } = Tests::build()?;
+        let mut stages = vec![Stage::cargo_xtask("test")];
         stages.extend(programs(&xtask));
-        let background = compilation()?.into_iter().chain(computing).chain(simulators()).collect();
+        // The tests need cargo at their start, so the background begins with a stage without cargo.
+        let mut background = simulators();
+        background.splice(1..1, compilation()?);
         ended.extend(stages::run_beside(stages, background)?);
     }
     stages::summarize(&ended, started)

@@ -50,6 +50,12 @@ impl Stage {
         Stage { name: name.to_owned(), limit_minutes: None, command }
     }
 
+    /// Like [`task`](Self::task), but starts the command through cargo, as a user does.
+    pub(crate) fn cargo_xtask(task: &str) -> Stage {
+        let command = command::cargo(["xtask", task]);
+        Stage { name: format!("cargo xtask {task}"), limit_minutes: None, command }
+    }
+
     /// Runs the stage and writes its output to a file.
     fn run(mut self, output: &File) -> Result<()> {
         self.command.stdout(output.try_clone()?).stderr(output.try_clone()?);

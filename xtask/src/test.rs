@@ -45,13 +45,13 @@ const THREADS: &str = "RUST_TEST_THREADS";
 const LIMIT_MINUTES: u64 = 10;
 
 /// All tests. The stages in `background` can run at the same time as the other stages.
-pub(crate) struct Tests {
-    pub(crate) stages: Vec<Stage>,
-    pub(crate) background: Vec<Stage>,
+struct Tests {
+    stages: Vec<Stage>,
+    background: Vec<Stage>,
 }
 
 impl Tests {
-    pub(crate) fn build() -> Result<Tests> {
+    fn build() -> Result<Tests> {
         let mut build = command::cargo(["test", "--workspace", "--no-run"]);
         let messages = command::build_messages(&mut build)?;
         let mut programs: Vec<Program<'_>> = messages.iter().filter_map(Program::new).collect();

@@ -12,6 +12,7 @@
 //! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
 //!   no paths that exist only on one machine, and no comments that are too wide. The console never
 //!   interprets text as HTML. Only one crate has unsafe code;
+//! - [`test_features`]: `cargo build` enables no feature that is meant for tests;
 //! - [`twice`]: xtask and the node use the same features of each shared dependency, so that cargo
 //!   compiles this dependency only once.
 //!
@@ -28,6 +29,7 @@ mod readmes;
 mod rules;
 mod sources;
 mod stories;
+mod test_features;
 mod twice;
 
 use anyhow::{Result, bail};
@@ -47,6 +49,7 @@ pub(crate) fn run() -> Result<()> {
     sources::check(&metadata, &mut findings)?;
     stories::check(&mut findings)?;
     rules::check(&mut findings)?;
+    test_features::check(&mut findings)?;
     twice::check()?;
     if findings.is_empty() {
         println!(

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use xtask::command;
 
 pub(super) fn check() -> Result<()> {
-    for name in twice(&tree("xtask")?, &tree("conclave-node")?) {
+    for name in twice(&tree("--package=xtask")?, &tree("--package=conclave-node")?) {
         println!(
             "tidy: warning: xtask and the node enable different features of {name}; unify them in \
              xtask/Cargo.toml"
@@ -19,15 +19,15 @@ pub(super) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Lists the dependencies of a package, one per line. Each line starts with the name and the
-/// version, followed by `|features|`.
-fn tree(package: &str) -> Result<String> {
-    let output = command::cargo(["tree", "--locked", "--package", package])
+/// Lists the dependencies of the selected packages, one per line. Each line starts with the name
+/// and the version, followed by `|features|`.
+pub(super) fn tree(selection: &str) -> Result<String> {
+    let output = command::cargo(["tree", "--locked", selection])
         .args(["--edges", "normal,build", "--prefix", "none", "--format", "{p}|{f}|"])
         .stderr(Stdio::inherit())
         .output()
         .context("starting cargo tree")?;
-    ensure!(output.status.success(), "cargo tree of {package} failed");
+    ensure!(output.status.success(), "cargo tree {selection} failed");
     Ok(String::from_utf8(output.stdout)?)
 }
 
