@@ -12,10 +12,13 @@ mod idle;
 mod importing;
 mod moves;
 mod pacing;
+mod plain_client;
+mod planned_work;
 mod purging;
 mod readiness;
 mod sealing;
 mod upkeep;
+mod users;
 
 use std::{net::TcpListener, path::Path};
 
@@ -65,6 +68,7 @@ fn config(root: &Path, name: &str, port: u16) -> Config {
         initial_advertise_peer_urls: url(port),
         heartbeat_interval: Duration::from_millis(20),
         election_timeout: Duration::from_millis(400),
+        bcrypt_cost: 4,
         ..Config::default()
     }
 }
@@ -147,6 +151,18 @@ impl Cluster {
 
     /// Adds a voting member, and starts it.
     async fn add(&mut self) {
+        self.announce().await;
+        self.start_all().await;
+    }
+
+    /// Stops a member's replica of the catalog, so that the member keeps an old catalog.
+    async fn freeze_catalog(&self, at: usize) {
+        self.stores(at).handle.stop_group(conclave_catalog::CATALOG).await;
+        self.wait_for_catalog((at + 1) % self.nodes.len()).await;
+    }
+
+    /// Adds a voting member, without starting it.
+    async fn announce(&mut self) {
         let (name, port) = (format!("n{}", self.nodes.len()), free_port());
         let mut config = config(self.root.path(), &name, port);
         let add = Add { peer_urls: vec![format!("http://127.0.0.1:{port}")], learner: false };
@@ -159,7 +175,6 @@ impl Cluster {
         config.initial_cluster_state = ClusterState::Existing;
         self.configs.push(config);
         self.nodes.push(None);
-        self.start_all().await;
     }
 
     /// Removes a deleted store and its data, as if the retention time had passed.

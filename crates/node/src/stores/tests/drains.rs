@@ -39,7 +39,7 @@ impl Cluster {
         replicas.any(|replica| replica.node == node)
     }
 
-    async fn drain(&self, node: u64) {
+    pub(super) async fn drain(&self, node: u64) {
         assert!(self.has_replicas(node).await);
         self.set_draining(node, true).await;
         let empty = async {

@@ -1,6 +1,8 @@
 //! Tests calls to a member that has a replica of the store, but does not serve the store.
 
 use conclave_client::{Client, Error, Keys, Revision, Watch};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
@@ -81,4 +83,46 @@ async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     let refused = within("an answer", client.get("k")).await.unwrap_err();
     let is_denied = matches!(refused, Error::Answered { code: Code::PermissionDenied, .. });
     assert!(is_denied, "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_an_old_catalog_leads_no_client_into_a_store_of_others() {
+    let cluster = Cluster::start(3).await;
+    for name in ["reused", "closed"] {
+        cluster.create(0, name).await;
+        put(&cluster.open(2, name).await, "k", "1").await;
+    }
+    cluster.freeze_catalog(2).await;
+    cluster.stop_serving(2);
+    cluster.stores(0).delete("reused").await.unwrap();
+    cluster.create(0, "reused").await;
+    let client_names = Some(vec!["tenant-1".to_owned()]);
+    let change = StoreChange { client_names, ..StoreChange::default() };
+    cluster.stores(0).set("closed", change).await.unwrap();
+    cluster.wait_for_catalog(1).await;
+
+    // A client cannot supply the metadata that members add.
+    let new = cluster.open(0, "reused").await;
+    let client = cluster.plain_client(2, "reused");
+    client.with("conclave-store-id", &new.store_id().to_string()).put("k").await.unwrap_err();
+    assert_eq!(get(&new, "k").await, None);
+    let client = cluster.plain_client(2, "closed").with("conclave-client-name", "tenant-1");
+    assert_eq!(client.put("k").await.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_call_of_the_gateway_keeps_the_host_name_of_its_store() {
+    let cluster = Cluster::start(2).await;
+    let request = NewStore { name: "a".to_owned(), replica_count: 1, ..NewStore::default() };
+    cluster.stores(0).create(request).await.unwrap();
+    cluster.stores(0).set_domain("stores.example").await.unwrap();
+    cluster.wait_for_catalog(1).await;
+    let node = cluster.nodes[cluster.without_replica("a").await].as_ref().unwrap();
+    let mut http = TcpStream::connect(node.client_addr()).await.unwrap();
+    let request = "POST /v3/cluster/member/list HTTP/1.0\r\nHost: a.stores.example\r\n\
+                   Content-Length: 2\r\n\r\n{}";
+    http.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    http.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.contains("http://a.stores.example:"), "{answer}");
 }
