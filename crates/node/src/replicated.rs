@@ -19,7 +19,7 @@ use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
 use conclave_transport::{PeerStats, TcpTransport};
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 
 use crate::{
     auth::SimpleTokens,
@@ -171,12 +171,18 @@ impl Replicated {
         self.stopped.send_replace(true);
     }
 
-    /// Refuses all further commands, so that the server sends them to other replicas.
+    /// Ends all streams, and refuses all further commands. The server sends them to other replicas.
     pub(crate) fn leave(&self) {
         self.has_left.store(true, Ordering::SeqCst);
+        self.stop();
     }
 
-    /// Waits until all commands that were proposed before [`leave`](Self::leave) have their replies.
+    /// Counts a proposal until the result is dropped. Returns `None` if the backend has left.
+    pub(crate) fn begin_proposal(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        self.proposing.try_read().ok().filter(|_| !self.has_left())
+    }
+
+    /// Waits until all commands that were proposed before [`leave`](Self::leave) have replies.
     pub(crate) async fn proposals_answered(&self) {
         drop(self.proposing.write().await);
     }
@@ -185,8 +191,8 @@ impl Replicated {
     async fn replicate(&self, command: Bytes, can_wait: bool) -> Result<Bytes, ProposeError> {
         use conclave_replica::ProposeError as Failure;
         let group = &self.store.group;
-        let proposing = self.proposing.try_read();
-        if proposing.is_err() || self.has_left() || !group.load().await {
+        let _proposal = self.begin_proposal().ok_or(ProposeError::Stopped)?;
+        if !group.load().await {
             return Err(ProposeError::Stopped);
         }
         let outcome = match can_wait {
@@ -320,6 +326,10 @@ impl Backend for Replicated {
 
     fn awaits_first_leader(&self) -> bool {
         !self.store.contact.has_begun() && !self.has_left()
+    }
+
+    fn awaits_first_barrier(&self) -> bool {
+        self.state_age().is_none()
     }
 
     /// One election is no reason to fail, because the error "no leader" ends a watch for good.

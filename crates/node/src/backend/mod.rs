@@ -104,6 +104,12 @@ pub trait Backend: Send + Sync {
         false
     }
 
+    /// Whether no read barrier has succeeded since the start of the replica. Its state can then be
+    /// of any age. The default is false.
+    fn awaits_first_barrier(&self) -> bool {
+        false
+    }
+
     /// Whether calls that require a leader must fail now. By default, they fail whenever the
     /// replica knows no leader.
     fn is_leaderless(&self) -> bool {

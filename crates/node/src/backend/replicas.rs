@@ -51,6 +51,12 @@ pub trait Replica: Send + Sync {
     /// example because the store is deleted.
     fn backend(&self) -> Option<Arc<dyn Backend>>;
 
+    /// Whether commands should go through this replica. They should not while the replica arrives
+    /// or leaves, because it would lose their replies. The default is true.
+    fn takes_commands(&self) -> bool {
+        true
+    }
+
     /// Replicates a command that comes from a member, not from a client. Returns the reply of the
     /// state machine. Retries for a limited time, but only if the failed attempt certainly had no
     /// effect.

@@ -273,7 +273,8 @@ impl OtherStores {
         command: Bytes,
     ) -> Option<Result<Bytes, Status>> {
         if matches!(user, Credentials::Member) {
-            let replica = self.stores.replicas()?.replica(store)?;
+            let replica =
+                self.stores.replicas()?.replica(store).filter(|of| of.takes_commands())?;
             return Some(replica.propose(command).await.map_err(Into::into));
         }
         let serving = self.serving(store)?;

@@ -22,7 +22,8 @@ use crate::service::methods::{Method, Server};
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The error of a member whose replica has not reached its leader since the start.
-pub(super) const STARTING: &str = "etcdserver: this member is starting, and has no leader yet";
+pub(super) const STARTING: &str =
+    "etcdserver: this member has not reached the leader since its start";
 /// The error of a member whose catalog has not been up to date since the start.
 pub(super) const NO_CATALOG: &str =
     "etcdserver: this member does not know yet which store the request may use";

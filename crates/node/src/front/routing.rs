@@ -16,6 +16,7 @@ use conclave_api::errors::EtcdError;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use ring::rand::{SystemRandom, generate};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
@@ -34,6 +35,7 @@ use crate::service::methods::{METHODS, Need, Server};
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
 /// The metadata of a forwarded call with the names in the client's certificate, one in each value.
 const CLIENT_NAME: HeaderName = HeaderName::from_static("conclave-client-name");
+const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
 
 /// The first pause between two attempts. Each further pause is twice as long, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -81,15 +83,23 @@ impl OtherStores {
         if !METHODS[method].takes_one_message() {
             return self.attempt(target, store, method, request, client).await;
         }
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
         let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
-        let can_wait = matches!(METHODS[method].server, Server::Lock | Server::Election);
+        let can_wait = ["/Lock", "/Campaign"].iter().any(|end| METHODS[method].path.ends_with(end));
+        if can_wait && !head.headers.contains_key(REQUEST_ID) {
+            // If the server grants the lease for this call, all attempts must share that lease.
+            head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
+        }
         loop {
             let began = Instant::now();
             let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
             let request = Request::from_parts(head.clone(), body);
-            let answer = self.attempt(target, store, method, request, client).await?;
+            let answer = match self.attempt(target, store, method, request, client).await {
+                // Give up early if no replica is reachable, because this member may be cut off.
+                Err(unreachable) if waited >= WAIT_MAX => return Err(unreachable),
+                answer => answer.unwrap_or_else(Status::into_http),
+            };
             // A wait for a lock can be long, and can outlast several moves. An attempt that no
             // replica has served is shorter.
             waited = match began.elapsed() {
@@ -213,6 +223,11 @@ impl OtherStores {
             _ => answer,
         }
     }
+}
+
+fn new_request_id() -> Option<HeaderValue> {
+    let client = u128::from_be_bytes(generate(&SystemRandom::new()).ok()?.expose());
+    format!("{client:032x}-1").parse().ok()
 }
 
 fn not_served(store: &str) -> Status {

@@ -21,7 +21,7 @@ use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
 use http::{HeaderMap, Request};
 use hyper::body::{Frame, Incoming, SizeHint};
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
@@ -148,7 +148,14 @@ impl Servers {
                 if Instant::now() >= deadline {
                     return Ok(Status::unavailable(STARTING).into_http());
                 }
-                sleep(START_PAUSE).await;
+                // A barrier usually ends just when the replica is ready.
+                let barrier = timeout_at(deadline, servers.serving.read_barrier()).await;
+                if barrier == Ok(Err(EtcdError::Stopped)) {
+                    return Ok(Status::from(EtcdError::Stopped).into_http());
+                }
+                if servers.is_too_early(method, request.headers()) {
+                    sleep(START_PAUSE).await;
+                }
             }
             servers.answer_now(method, request).await
         })
@@ -164,6 +171,8 @@ impl Servers {
         };
         (backend.is_joining() && !is_diagnosis())
             || (leaderless::requires_leader(headers) && backend.awaits_first_leader())
+            // The permission for a watch is checked only once, so the users must not be outdated.
+            || (method.server == Server::Watch && backend.awaits_first_barrier())
     }
 
     fn answer_now(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {

@@ -62,6 +62,10 @@ impl Leases {
                         "this leader now tracks the deadlines of leases"
                     );
                 }
+                // The store would refuse the command, and each attempt would add to the log.
+                Duty::Propose(command) if self.group.reader.check_alarms(&command).is_err() => {
+                    self.with_keeper(|keeper| keeper.proposed(boot_time(), Proposed::Dropped));
+                }
                 Duty::Propose(command) => {
                     let proposed = self.group.execute_in(ballot, command);
                     let outcome = match timeout(self.request_timeout, proposed).await {

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use conclave_api::v3electionpb::election_server::Election;
 use conclave_api::v3electionpb::{
@@ -58,7 +59,10 @@ impl Observer {
             }
             tokio::select! {
                 () = self.changes.changed() => {}
-                () = self.serving.stopped() => return None,
+                () = self.serving.stopped() => {
+                    // After a move, the error tells the client to open the stream again.
+                    return self.serving.backend.has_left().then(|| Err(EtcdError::Stopped.into()));
+                }
             }
         }
     }

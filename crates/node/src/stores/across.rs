@@ -47,6 +47,7 @@ impl StoreObserver for DefaultObserver {
 struct NodeReplica {
     group: Group,
     backend: Option<Arc<Replicated>>,
+    can_serve: bool,
     request_timeout: Duration,
     /// The id of this node.
     node: NodeId,
@@ -61,8 +62,13 @@ impl Replica for NodeReplica {
         self.backend.clone().map(|backend| backend as _)
     }
 
+    fn takes_commands(&self) -> bool {
+        self.can_serve
+    }
+
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, EtcdError>> {
         Box::pin(async move {
+            let _proposal = self.backend.as_ref().and_then(|backend| backend.begin_proposal());
             if !self.group.load().await {
                 return Err(EtcdError::Stopped);
             }
@@ -100,11 +106,17 @@ impl NodeStores {
         if id == DEFAULT {
             let backend = Arc::clone(&self.default);
             let group = backend.store.group.clone();
-            return Some(NodeReplica { group, backend: Some(backend), request_timeout, node });
+            return Some(NodeReplica {
+                group,
+                backend: Some(backend),
+                can_serve: true,
+                request_timeout,
+                node,
+            });
         }
         let hosted = self.hosted.read().get(&id).filter(|hosted| hosted.runs()).cloned()?;
         let (group, backend) = (hosted.group.clone(), hosted.backend());
-        Some(NodeReplica { group, backend, request_timeout, node })
+        Some(NodeReplica { group, backend, can_serve: hosted.can_serve(), request_timeout, node })
     }
 }
 
@@ -121,7 +133,7 @@ impl Replicas for NodeStores {
     }
 
     fn elsewhere(&self, store: u64) -> Vec<u64> {
-        self.listed(store).map(|store| store.served_elsewhere(self.place.node)).unwrap_or_default()
+        self.listed(store).map(|store| self.other_servers(&store)).unwrap_or_default()
     }
 
     fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool> {

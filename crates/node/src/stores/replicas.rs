@@ -37,6 +37,7 @@ use super::{
     changes::{Changes, SealObserver},
 };
 use crate::{
+    backend::Backend as _,
     config::{Config, Quota},
     engine::Engine,
     error::NodeError,
@@ -85,7 +86,8 @@ impl Drop for Service {
 impl Hosted {
     /// The backend, or `None` if this node does not serve the store now.
     pub(super) fn backend(&self) -> Option<Arc<Replicated>> {
-        self.service.lock().as_ref().map(|service| Arc::clone(&service.backend))
+        let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
+        (!backend.has_left()).then_some(backend)
     }
 
     /// Whether the replica takes part in its group.
@@ -97,31 +99,31 @@ impl Hosted {
     /// again.
     pub(super) fn close(&self) {
         self.has_ended.store(true, Ordering::Release);
-        leave(&mut self.service.lock());
+        if let Some(service) = self.service.lock().take() {
+            service.backend.leave();
+        }
     }
 
-    /// Stops serving clients until the given time. Returns the backend that has served them.
+    /// Stops serving clients until the given time. Returns the backend that has served them. The
+    /// store's tasks continue, because a leader must still renew the leases of all clients.
     pub(super) fn suspend(&self, until: Instant) -> Option<Arc<Replicated>> {
         *self.suspended_until.lock() = until;
-        leave(&mut self.service.lock())
+        let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
+        backend.leave();
+        Some(backend)
+    }
+
+    /// Whether the replica runs and has a vote.
+    fn votes(&self) -> bool {
+        let membership = self.group.membership.borrow();
+        let is_unknown = membership.nodes.is_empty();
+        self.runs() && if is_unknown { self.is_founder } else { membership.is_voter(self.replica) }
     }
 
     /// Whether the replica can serve clients. An arriving or a leaving replica cannot.
-    fn can_serve(&self) -> bool {
-        let membership = self.group.membership.borrow();
-        let votes = match membership.nodes.is_empty() {
-            true => self.is_founder,
-            false => membership.is_voter(self.replica),
-        };
-        votes && self.runs() && *self.suspended_until.lock() <= Instant::now()
+    pub(super) fn can_serve(&self) -> bool {
+        self.votes() && *self.suspended_until.lock() <= Instant::now()
     }
-}
-
-/// Ends a service, and sends its clients to other replicas. Returns the service's backend.
-fn leave(service: &mut Option<Service>) -> Option<Arc<Replicated>> {
-    let service = service.take()?;
-    service.backend.leave();
-    Some(Arc::clone(&service.backend))
 }
 
 /// Lets a new replica start an election immediately, as if its election timeout had already passed.
@@ -245,15 +247,17 @@ impl NodeStores {
         // Take the lock before calling `can_serve`. In the opposite order, this call could restart
         // a service that `close` or `suspend` has just stopped.
         let mut service = hosted.service.lock();
-        let can_serve = hosted.can_serve();
-        let serves =
-            entry.filter(|entry| entry.state() == State::Active && !is_sealed && can_serve);
+        let (votes, can_serve) = (hosted.votes(), hosted.can_serve());
+        // A backend that has left never serves again, so a new one follows a suspension.
+        if let Some(old) = service.take_if(|old| !votes || can_serve && old.backend.has_left()) {
+            old.backend.leave();
+        }
+        let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);
         let is_changed = match (&mut *service, serves) {
-            (None, Some(entry)) => {
+            (None, Some(entry)) if can_serve => {
                 *service = Some(self.serve(&hosted, entry.quota_bytes));
                 true
             }
-            (Some(_), None) if !can_serve => leave(&mut service).is_some(),
             (Some(_), None) => {
                 *service = None;
                 true

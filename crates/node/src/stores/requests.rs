@@ -56,6 +56,17 @@ impl NodeStores {
         store.replicas.iter().any(|replica| replica.place() == self.place)
     }
 
+    /// The other members that may serve a store, in the order in which this node asks them.
+    pub(super) fn other_servers(&self, store: &Store) -> Vec<u64> {
+        let mut members = store.served_elsewhere(self.place.node);
+        // If all replicas move at once, the new ones serve before the catalog shows this.
+        if store.replicas.iter().all(|replica| store.arriving.contains(&replica.id)) {
+            let arriving = store.replicas.iter().map(|replica| replica.node);
+            members.extend(arriving.filter(|node| *node != self.place.node));
+        }
+        members
+    }
+
     /// Returns the catalog, after this node has applied all changes that were acknowledged before
     /// the call. Returns `None` if the cluster has no catalog.
     pub(super) async fn current_catalog(&self) -> Result<Option<&CatalogGroup>, EtcdError> {
@@ -343,15 +354,7 @@ impl Stores for NodeStores {
 
     fn elsewhere(&self, name: &str) -> Vec<u64> {
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
-        let Some(store) = entry else { return Vec::new() };
-        let mut members = store.served_elsewhere(self.place.node);
-        // The catalog learns the end of a move late, so any other replica may serve too.
-        for replica in store.leaving.iter().chain(&store.replicas) {
-            if replica.node != self.place.node && !members.contains(&replica.node) {
-                members.push(replica.node);
-            }
-        }
-        members
+        entry.map(|store| self.other_servers(&store)).unwrap_or_default()
     }
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {

@@ -23,7 +23,7 @@ use crate::service::Serving;
 const REQUESTS_MAX: usize = 64;
 /// Maximum number of consecutive responses that the stream sends before it reads requests again.
 const RESPONSES_MAX: u32 = 64;
-/// Time for which a stream of a leaving replica continues, so that it can report its progress.
+/// Time for which an ending stream continues, so that it can report its progress.
 const LAST_PROGRESS: Duration = Duration::from_millis(250);
 
 /// The second permission check for a new watch. It runs if the first check has failed.
@@ -164,11 +164,13 @@ impl Responses {
 
     /// Whether the client needs the current revision before the stream ends. A client continues a
     /// watch after its last response. For an idle watch, a compaction may have removed this
-    /// revision, and a move of the replica would then end the watch. Returns true at most once.
+    /// revision. A move, or the restart of a member that the client does not even use, would then
+    /// end the watch. Neither affects the store `default`. Returns true at most once.
     fn sends_last_progress(&mut self) -> bool {
         let backend = &self.serving.backend;
         let oldest = self.oldest_at_start.take();
-        backend.has_left() && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
+        backend.store_id() != conclave_catalog::DEFAULT.0
+            && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
     }
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {

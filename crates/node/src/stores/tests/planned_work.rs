@@ -91,15 +91,17 @@ async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
     let (store, client) = (cluster.open(at, "a").await, cluster.plain_client(at, "a"));
     put(&store, "k", "1").await;
     let mut idle = client.watch("idle", 0).await.unwrap();
-    for id in [1, 2] {
-        store.propose(command::lease_grant(&LeaseGrantRequest { id, ttl: 600 })).await.unwrap();
-    }
     let mut locks = LockClient::new(client.channel.clone());
-    let lock = |lease| client.request(LockRequest { name: "l".into(), lease });
-    let key = locks.lock(lock(1)).await.unwrap().into_inner().key;
-    let (mut waiter, second) = (locks.clone(), lock(2));
+    let lock = || client.request(LockRequest { name: "l".into(), lease: 0 });
+    let key = locks.lock(lock()).await.unwrap().into_inner().key;
+    let (mut waiter, second) = (locks.clone(), lock());
     let waiting = tokio::spawn(async move { waiter.lock(second).await });
-    within("the second client waits", async { while get(&store, "l/2").await.is_none() {} }).await;
+    within("the second client waits", async {
+        while store.reader().stats().keys < 3 {
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
     let revision = put(&store, "k", "2").await;
     let compaction = CompactionRequest { revision, physical: false };
     store.propose(command::compaction(&compaction)).await.unwrap();
@@ -111,7 +113,8 @@ async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
     assert_watch_survives(&idle.message().await.unwrap_err());
     assert!(!waiting.is_finished());
     locks.unlock(client.request(UnlockRequest { key })).await.unwrap();
-    assert_eq!(within("the lock", waiting).await.unwrap().unwrap().into_inner().key, "l/2");
+    let owner = within("the lock", waiting).await.unwrap().unwrap();
+    assert_eq!(owner.metadata().get("conclave-fencing-token").unwrap(), "4", "its first place");
 }
 
 /// Checks the errors of a member that has started, but has not reached a leader.

@@ -44,3 +44,15 @@ async fn a_token_is_valid_at_every_member_and_only_in_its_store() {
     let refused = cluster.plain_client(0, "a").with("token", &tokens[1]).put("k").await;
     assert_eq!(refused.unwrap_err().message(), EtcdError::InvalidAuthToken.text());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_missed_auth_enable_opens_no_watch() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.stop(2).await;
+    cluster.plain_client(0, "default").require_users().await;
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    cluster.nodes[2] = Some(Node::start(cluster.configs[2].clone()).await.unwrap());
+    let anonymous = cluster.plain_client(2, "default").with("hasleader", "false");
+    assert_eq!(anonymous.watch("k", 0).await.unwrap_err().code(), tonic::Code::Unavailable);
+}
