@@ -77,7 +77,7 @@ pub enum Failure {
         /// The reason.
         why: &'static str,
     },
-    /// The transaction was applied, but a store's answer is lost.
+    /// The transaction was applied, but a store's answer is lost or was too large.
     #[error("the transaction was applied, but the answer of store {store} is lost")]
     AnswerLost {
         /// The id of the store.
@@ -183,6 +183,9 @@ impl Across {
                 Err(why) if has_new_permissions(&why) && rules::identifies_again(attempt) => {
                     attempt += 1;
                 }
+                Err(KvError::AnswerNotKept { .. }) => {
+                    return Err(Failure::AnswerLost { store: *store });
+                }
                 Err(why) => return Err(Failure::Invalid { store: *store, why }),
                 Ok(_) => {
                     return Err(Failure::Invalid { store: *store, why: KvError::Malformed });
@@ -273,8 +276,8 @@ impl Across {
         // Ignore a timeout here. If a store has not answered in time, the code below returns
         // `Failure::AnswerLost`.
         let _ = timeout_at(end, ongoing.finish()).await;
-        let response = |&Part { store, .. }: &Part| {
-            let own = || TxnResponse::decode(committed.votes.last()?.clone()).ok();
+        let response = |&Part { store, ref txn, .. }: &Part| {
+            let own = || response_of_anchor(txn, committed.votes.last()?);
             let response = if store == anchor { own() } else { expected.response(store) };
             response.ok_or(Failure::AnswerLost { store })
         };
@@ -293,6 +296,14 @@ impl Across {
         ongoing.cancel();
         timeout_at(end, ongoing.outcome()).await.unwrap_or(Err(CommitError::Unknown))
     }
+}
+
+/// Decodes the anchor's response to its `part`. Returns `None` if the anchor has left out the
+/// responses of the operations, because they were too large.
+fn response_of_anchor(part: &TxnRequest, encoded: &Bytes) -> Option<TxnResponse> {
+    let response = TxnResponse::decode(encoded.clone()).ok()?;
+    let ops = if response.succeeded { &part.success } else { &part.failure };
+    (response.responses.len() == ops.len()).then_some(response)
 }
 
 /// Whether a store refused a command because the permissions changed. This happens if the

@@ -329,8 +329,9 @@ pub enum KvError {
     /// group no longer knows whether the request was applied.
     #[error("etcdserver: request is older than the outcomes kept for this client")]
     RequestTooOld,
-    /// The request was applied before, without an error, but its answer was larger than
-    /// [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX) and was not kept.
+    /// The request was applied without an error, but its answer was too large. For a repeated
+    /// request, the limit is [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX). For the first answer,
+    /// the limit is 256 MiB, not counting the largest list of keys.
     #[error(
         "etcdserver: request was applied at revision {revision}, but its answer was too large to \
          keep"

@@ -19,6 +19,7 @@ use parking_lot::RwLockWriteGuard;
 use crate::{
     alarms,
     auth::{self, Caller},
+    budget::Need,
     command::{self, AnyOperation, Decoded, KvError, Reply, Revision},
     feature,
     hash::Mark,
@@ -82,8 +83,9 @@ impl Execution<'_> {
         answers: bool,
     ) -> Option<Bytes> {
         let outcome = match command.id {
-            None => self.command(state, slot, command, answers),
-            Some(id) => match self.named_command(state, (id, slot), command) {
+            None if answers => self.command(state, slot, command, Need::Client),
+            None => self.command(state, slot, command, Need::Nothing),
+            Some(id) => match self.named_command(state, (id, slot), command, answers) {
                 Ok(answer) => return answers.then_some(answer),
                 Err(error) => self.fail(&error),
             },
@@ -112,20 +114,22 @@ impl Execution<'_> {
 
     /// Applies a command that has a client's request id. A repeated command has no effect, and gets
     /// the outcome of the original command. Every replica must store this outcome, so every replica
-    /// computes the complete answer even if no caller waits for it.
+    /// computes a short answer even if no caller waits for it.
     fn named_command(
         &mut self,
         state: &mut StateGuard<'_>,
         (id, slot): (RequestId, Slot),
         command: Decoded,
+        answers: bool,
     ) -> Result<Bytes, StateError> {
+        let need = if answers { Need::Client } else { Need::Outcome };
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::RetryAppliedTwice.is_on() {
-            return Ok(Reply::encode(&self.command(state, slot, command, true)));
+            return Ok(Reply::encode(&self.command(state, slot, command, need)));
         }
         match self.past(state, id) {
             Past::Fresh => {
-                let outcome = self.command(state, slot, command, true);
+                let outcome = self.command(state, slot, command, need);
                 let answer = Reply::encode(&outcome);
                 let kept = match outcome {
                     Err(KvError::Engine(error)) => return Err(error),
@@ -168,7 +172,7 @@ impl Execution<'_> {
         state: &mut StateGuard<'_>,
         slot: Slot,
         Decoded { revision, operation, caller, .. }: Decoded,
-        answers: bool,
+        need: Need,
     ) -> Result<Reply, KvError> {
         let shared = self.shared;
         state.check(caller.as_ref(), &operation)?;
@@ -192,36 +196,33 @@ impl Execution<'_> {
             Operation::Put(request) => {
                 let revision = minted()?;
                 validate::validate_put(&request, &Limits::NONE)?;
-                if is_plain(&request, answers) {
+                if is_plain(&request, need != Need::Nothing) {
                     state.put(&request.key, &request.value, 0, revision, 0);
                     state.publish(revision);
                     return Ok(Reply::Put(PutResponse { header: header(revision), prev_kv: None }));
                 }
                 RwLockWriteGuard::unlocked(state, || {
-                    let mut evaluation = Evaluation::new(shared, before, revision, answers);
+                    let mut evaluation = Evaluation::new(shared, before, revision, need);
                     let response = evaluation.put(&request)?;
-                    evaluation.publish();
-                    Ok(Reply::Put(response))
+                    evaluation.finish(Reply::Put(response))
                 })
             }
             Operation::DeleteRange(request) => {
                 let revision = minted()?;
                 validate::validate_delete_range(&request, &Limits::NONE)?;
                 RwLockWriteGuard::unlocked(state, || {
-                    let mut evaluation = Evaluation::new(shared, before, revision, answers);
+                    let mut evaluation = Evaluation::new(shared, before, revision, need);
                     let response = evaluation.delete_range(&request)?;
-                    evaluation.publish();
-                    Ok(Reply::DeleteRange(response))
+                    evaluation.finish(Reply::DeleteRange(response))
                 })
             }
             Operation::Txn(request) => {
                 let revision = minted()?;
                 validate::validate_txn(&request, &Limits::NONE)?;
                 RwLockWriteGuard::unlocked(state, || {
-                    let mut evaluation = Evaluation::new(shared, before, revision, answers);
+                    let mut evaluation = Evaluation::new(shared, before, revision, need);
                     let response = evaluation.txn(&request)?;
-                    evaluation.publish();
-                    Ok(Reply::Txn(response))
+                    evaluation.finish(Reply::Txn(response))
                 })
             }
             Operation::Compaction(request) => compact(state, &request),
@@ -319,7 +320,7 @@ impl Execution<'_> {
         leases: Vec<Ended>,
     ) -> Reply {
         RwLockWriteGuard::unlocked(state, || {
-            let mut evaluation = Evaluation::new(self.shared, before, revision, false);
+            let mut evaluation = Evaluation::new(self.shared, before, revision, Need::Nothing);
             leases.into_iter().for_each(|lease| evaluation.end(lease));
             let header = header(evaluation.publish());
             Reply::LeaseRevoke(LeaseRevokeResponse { header })

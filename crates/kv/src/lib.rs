@@ -79,6 +79,8 @@
 //! * If a transaction deletes a range without an upper bound and also puts a key in this range, the
 //!   store refuses the transaction with the error "duplicate key". etcd does not detect this
 //!   conflict.
+//! * The answer to a transaction has at most 256 MiB, not counting its largest list of keys. Beyond
+//!   that, the transaction still takes effect, and its reply is [`KvError::AnswerNotKept`].
 //! * Keys that compare as equal in a sort stay in key order; etcd returns them in any order.
 
 #![forbid(unsafe_code)]
@@ -88,6 +90,7 @@ pub mod alarms;
 pub mod auth;
 mod awaited;
 pub mod browse;
+mod budget;
 mod changes;
 mod checkpoint;
 pub mod command;

@@ -13,12 +13,16 @@ use conclave_api::{
 };
 
 use crate::{
+    budget::{Budget, Need},
     command::KvError,
     interval::Interval,
-    pages::{Filter, Query, View, after, read_all},
+    pages::{Filter, Query, View, after},
     state::Shared,
     validate::{has_revision_filters, is_default_order},
 };
+
+/// Number of values that a sorted range reads before it checks its budget again.
+const FILL_KEYS_MAX: usize = 8;
 
 /// A response header with only the store's revision. The server adds the other fields.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
@@ -40,6 +44,17 @@ pub(crate) fn execute(
     request: &RangeRequest,
     newest: View,
 ) -> Result<RangeResponse, KvError> {
+    execute_within(shared, request, newest, &mut Budget::new(Need::List))
+}
+
+/// Like [`execute`], but stops when the answer exceeds `budget`. The response is then incomplete,
+/// and the caller must drop it.
+pub(crate) fn execute_within(
+    shared: &Shared,
+    request: &RangeRequest,
+    newest: View,
+    budget: &mut Budget,
+) -> Result<RangeResponse, KvError> {
     let view = choose_revision(request.revision, newest)?;
     let interval = Interval::new(&request.key, &request.range_end);
     let mut response =
@@ -48,35 +63,87 @@ pub(crate) fn execute(
         response.count = shared.count(&interval, view)?;
         return Ok(response);
     }
-    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let (target, order) = (request.sort_target(), request.sort_order());
+    let limit =
+        usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     // Usually a sort needs all keys of the range. As in etcd, there is one exception: a request
     // with a sort target, no sort order and no revision filters. Such a request reads and sorts
     // only the first `limit` + 1 keys. See `is_default_order`.
-    let is_sorted = !is_default_order(request)
-        || (request.sort_target() != SortTarget::Key && has_revision_filters(request));
-    let keys_max = if limit == 0 || is_sorted { usize::MAX } else { limit.saturating_add(1) };
-    let sorts_values = request.sort_target() == SortTarget::Value;
-    let reads_all_values = sorts_values || (!request.keys_only && (limit == 0 || !is_sorted));
-    let query = Query { view, filter: filter(request), values: reads_all_values };
-    let page = read_all(shared, &interval, &query, keys_max)?;
-    response.count = page.seen;
-    if let Some(key) = page.resume {
-        response.count += shared.count(&interval.rest(key), view)?;
-    }
-    response.kvs = page.kvs;
-    sort(&mut response.kvs, request.sort_target(), request.sort_order());
-    if limit > 0 && response.kvs.len() > limit {
-        response.kvs.truncate(limit);
-        response.more = true;
-    }
-    if request.keys_only {
-        if sorts_values {
-            response.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    let is_sorted =
+        !is_default_order(request) || (target != SortTarget::Key && has_revision_filters(request));
+    let keys_max = if is_sorted { usize::MAX } else { limit.saturating_add(1) };
+    // With a limit and another order than that of the pages, a later key can displace an earlier
+    // one. Only the last page then shows which keys are in the answer.
+    let selects = request.limit > 0 && (is_sorted || target != SortTarget::Key);
+    let values = target == SortTarget::Value || !(request.keys_only || selects);
+    let query = Query { view, filter: filter(request), values };
+    let select = |kvs: &mut Vec<KeyValue>| {
+        sort(kvs, target, order);
+        kvs.truncate(limit);
+    };
+    let (mut kvs, mut passed) = (Vec::new(), 0);
+    let mut rest = Some(interval);
+    while let Some(part) = rest.take_if(|_| passed < keys_max) {
+        let mut page = shared.page(&part, &query, keys_max - passed)?;
+        let wanted = page.kvs.len().min(limit.saturating_sub(passed));
+        passed += page.kvs.len();
+        response.count += page.seen;
+        rest = page.resume.map(|key| part.rest(key));
+        budget.count_keys(wanted);
+        if selects {
+            select(&mut page.kvs);
+        } else {
+            page.kvs.truncate(wanted);
+            budget.count_contents(&page.kvs, request.keys_only);
         }
-    } else if !reads_all_values {
-        shared.fill(&mut response.kvs, view)?;
+        if !budget.is_open() {
+            return Ok(response);
+        }
+        if selects || budget.is_limited() {
+            detach(&mut page.kvs);
+        }
+        if kvs.is_empty() {
+            kvs = page.kvs;
+        } else {
+            kvs.append(&mut page.kvs);
+        }
+        // The slack keeps a high limit from causing a long sort for each page.
+        if kvs.len().saturating_sub(limit) > limit / 8 {
+            select(&mut kvs);
+        }
     }
-    Ok(response)
+    if let Some(part) = rest {
+        response.count += shared.count(&part, view)?;
+    }
+    select(&mut kvs);
+    if request.keys_only && values {
+        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    }
+    if selects {
+        for chunk in kvs.chunks_mut(FILL_KEYS_MAX) {
+            if !request.keys_only && !values {
+                shared.fill(chunk, view)?;
+                detach(chunk);
+            }
+            budget.count_contents(chunk, request.keys_only);
+            if !budget.is_open() {
+                return Ok(response);
+            }
+        }
+    }
+    if budget.is_limited() {
+        kvs.shrink_to_fit();
+    }
+    Ok(RangeResponse { kvs, more: passed > limit, ..response })
+}
+
+/// Gives each key and value its own memory. The keys and values of a page share their memory, so a
+/// single short key would keep the whole page alive.
+fn detach(kvs: &mut [KeyValue]) {
+    for kv in kvs {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+    }
 }
 
 fn filter(request: &RangeRequest) -> Filter {
@@ -88,10 +155,11 @@ fn filter(request: &RangeRequest) -> Filter {
     }
 }
 
-/// Sorts `kvs`, which must be ordered by key. Elements that compare as equal stay ordered by key.
+/// Sorts `kvs`. Elements that compare as equal keep their order. For the ascending order of keys,
+/// `kvs` must already have this order.
 fn sort(kvs: &mut [KeyValue], target: SortTarget, order: SortOrder) {
     let compare: fn(&KeyValue, &KeyValue) -> Ordering = match target {
-        SortTarget::Key if order == SortOrder::Descend => return kvs.reverse(),
+        SortTarget::Key if order == SortOrder::Descend => |a, b| a.key.cmp(&b.key),
         SortTarget::Key => return,
         SortTarget::Version => |a, b| a.version.cmp(&b.version),
         SortTarget::Create => |a, b| a.create_revision.cmp(&b.create_revision),

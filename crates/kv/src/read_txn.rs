@@ -17,6 +17,7 @@ use conclave_api::{
 
 use crate::{
     auth::{Access, Caller, Permit},
+    budget::Need,
     command::{self, AnyOperation, KvError, Revision},
     pages::View,
     range::{self, RangeStream},
@@ -99,7 +100,9 @@ impl Reader {
         if self.has_alarms() {
             self.check_alarms(&command::txn(Revision::Next, request))?;
         }
-        Evaluation::new(&self.shared, view, view.revision, true).txn(request)
+        let mut evaluation = Evaluation::new(&self.shared, view, view.revision, Need::Client);
+        let response = evaluation.txn(request)?;
+        evaluation.finish(response)
     }
 
     /// Checks whether the caller has permission for all operations of a transaction, in both

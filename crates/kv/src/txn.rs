@@ -11,7 +11,7 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+        RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
         response_op::Response,
@@ -20,10 +20,11 @@ use conclave_api::{
 };
 
 use crate::{
+    budget::{Budget, Need},
     command::KvError,
     interval::Interval,
     leases::Ended,
-    pages::{Query, View, read_all},
+    pages::{Query, View},
     range::{self, header},
     state::Shared,
 };
@@ -41,14 +42,13 @@ pub(crate) struct Evaluation<'a> {
     revision: i64,
     /// The index of the next change within the revision.
     index: u32,
-    /// Whether the answer is needed, because a caller waits for it or the command has a request id.
-    /// If this is false, the evaluation skips all reads that are needed only for the answer.
-    answers: bool,
+    /// Once the budget is closed, the evaluation skips all reads that only the answer needs.
+    budget: Budget,
 }
 
 impl<'a> Evaluation<'a> {
-    pub(crate) fn new(shared: &'a Shared, before: View, revision: i64, answers: bool) -> Self {
-        Self { shared, before, revision, index: 0, answers }
+    pub(crate) fn new(shared: &'a Shared, before: View, revision: i64, need: Need) -> Self {
+        Self { shared, before, revision, index: 0, budget: Budget::new(need) }
     }
 
     /// Completes the command and makes its changes readable. Returns the store's revision.
@@ -59,6 +59,18 @@ impl<'a> Evaluation<'a> {
         self.now().revision
     }
 
+    /// Like [`publish`](Self::publish), but returns `answer` if it is complete.
+    pub(crate) fn finish<T>(self, answer: T) -> Result<T, KvError> {
+        let is_complete = self.has_answer();
+        let revision = self.publish();
+        if is_complete { Ok(answer) } else { Err(KvError::AnswerNotKept { revision }) }
+    }
+
+    /// Whether the budget has sufficed for the answer so far.
+    pub(crate) fn has_answer(&self) -> bool {
+        self.budget.is_open()
+    }
+
     /// The view for the command's next operation. It includes the changes of the previous
     /// operations.
     fn now(&self) -> View {
@@ -66,6 +78,10 @@ impl<'a> Evaluation<'a> {
             revision: if self.index > 0 { self.revision } else { self.before.revision },
             ..self.before
         }
+    }
+
+    fn range(&mut self, request: &RangeRequest, view: View) -> Result<RangeResponse, KvError> {
+        range::execute_within(self.shared, request, view, &mut self.budget)
     }
 
     fn check_put(&self, request: &PutRequest) -> Result<(), KvError> {
@@ -88,7 +104,7 @@ impl<'a> Evaluation<'a> {
 
     fn checked_put(&mut self, request: &PutRequest) -> Result<PutResponse, KvError> {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-        let wants_before = *prev_kv && self.answers;
+        let wants_before = *prev_kv && self.has_answer();
         let before = if wants_before || *ignore_value || *ignore_lease {
             let values = wants_before || *ignore_value;
             self.shared.get(key, &Query { values, ..Query::keys(self.now()) })?
@@ -100,7 +116,10 @@ impl<'a> Evaluation<'a> {
         let lease = kept(*ignore_lease).map_or(*lease, |before| before.lease);
         self.shared.state.write().put(key, value, lease, self.revision, self.index);
         self.index += 1;
-        Ok(PutResponse { header: header(self.revision), prev_kv: before.filter(|_| wants_before) })
+        let prev_kv = before.filter(|_| wants_before);
+        self.budget.count_keys(prev_kv.as_slice().len());
+        self.budget.count_contents(prev_kv.as_slice(), false);
+        Ok(PutResponse { header: header(self.revision), prev_kv })
     }
 
     pub(crate) fn delete_range(
@@ -109,9 +128,10 @@ impl<'a> Evaluation<'a> {
     ) -> Result<DeleteRangeResponse, KvError> {
         let interval = Interval::new(&request.key, &request.range_end);
         let mut response = DeleteRangeResponse::default();
-        if request.prev_kv && self.answers {
-            response.prev_kvs =
-                read_all(self.shared, &interval, &Query::pairs(self.now()), usize::MAX)?.kvs;
+        if request.prev_kv && self.has_answer() {
+            let (key, range_end) = (request.key.clone(), request.range_end.clone());
+            let all = RangeRequest { key, range_end, ..RangeRequest::default() };
+            response.prev_kvs = self.range(&all, self.now())?.kvs;
         }
         if interval.single().is_some() {
             let deleted = self.shared.state.write().delete(&request.key, self.revision, self.index);
@@ -241,18 +261,19 @@ impl<'a> Evaluation<'a> {
         path: &mut dyn Iterator<Item = bool>,
     ) -> Result<TxnResponse, KvError> {
         let ops = branch(request, succeeded);
-        let mut responses = Vec::with_capacity(if self.answers { ops.len() } else { 0 });
+        let mut responses = Vec::with_capacity(if self.has_answer() { ops.len() } else { 0 });
         for op in ops {
+            self.budget.begin_operation();
             let response = match &op.request {
-                Some(Request::RequestRange(_)) if !self.answers => None,
+                Some(Request::RequestRange(_)) if !self.has_answer() => None,
                 #[cfg(feature = "mutants")]
                 Some(Request::RequestRange(range))
                     if conclave_consensus::Mutant::PutInvisibleToRange.is_on() =>
                 {
-                    Some(Response::ResponseRange(range::execute(self.shared, range, self.before)?))
+                    Some(Response::ResponseRange(self.range(range, self.before)?))
                 }
                 Some(Request::RequestRange(range)) => {
-                    Some(Response::ResponseRange(range::execute(self.shared, range, self.now())?))
+                    Some(Response::ResponseRange(self.range(range, self.now())?))
                 }
                 Some(Request::RequestPut(put)) => {
                     Some(Response::ResponsePut(self.checked_put(put)?))
@@ -267,7 +288,7 @@ impl<'a> Evaluation<'a> {
                 )?)),
                 None => None,
             };
-            if self.answers {
+            if self.has_answer() {
                 responses.push(ResponseOp { response });
             }
         }

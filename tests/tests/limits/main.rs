@@ -5,6 +5,7 @@
 //! The tests run the real program. The variable `CONCLAVE_BIN` contains the path of the program.
 //! The default is a debug build of the workspace.
 
+mod answers;
 mod crowds;
 mod listening;
 mod memory;

@@ -21,8 +21,8 @@ pub enum Answer {
     /// function [`rejection`](super::rejection) decodes the reason of [`Refusal::Rejected`].
     Refused(Refusal),
     /// The store has carried out the commit or the abort. The value is the response of the store's
-    /// part. It is `None` after an abort, or if an earlier request has already finished the
-    /// transaction.
+    /// part. It is `None` after an abort, if an earlier request has already finished the
+    /// transaction, or if the response [is too large](super#limits).
     Finished(Option<TxnResponse>),
     /// The store got the outcome "commit", but it has not prepared a part of this transaction.
     NotPrepared,
@@ -33,7 +33,8 @@ pub enum Answer {
     ///
     /// A repeated request gets the same decision. But if the `TxnResponse` exceeds
     /// [`ANSWER_BYTES_MAX`](crate::ANSWER_BYTES_MAX), the repeated answer omits the responses of
-    /// the individual operations.
+    /// the individual operations. The first answer omits them if they [are too
+    /// large](super#limits).
     Decided(Decision),
     /// The decision log has refused the request, and has recorded nothing. Contains the reason.
     LogRefused(LogRefusal),

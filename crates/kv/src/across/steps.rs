@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     auth::Caller,
+    budget::Need,
     command::{AnyOperation, KvError, Reply},
     execution::{Execution, StateGuard},
     outcomes::ANSWER_BYTES_MAX,
@@ -49,7 +50,7 @@ impl Execution<'_> {
         let answer = match step {
             Some(Step::Prepare(message)) => self.prepare(state, entry, message, caller),
             Some(Step::Finish(message)) => self.finish(state, message, answers).map(Some),
-            Some(Step::Decide(message)) => self.decide(state, entry, message, caller),
+            Some(Step::Decide(message)) => self.decide(state, entry, message, caller, answers),
             Some(Step::Resolve(txn)) => resolve(state.across(), entry, txn),
             Some(Step::OpenEpoch(message)) => Ok(Some(self.open_epoch(state, &message))),
             Some(Step::EndEpoch(epoch)) => Ok(Some(self.end_epoch(state, Epoch(epoch)))),
@@ -114,7 +115,7 @@ impl Execution<'_> {
     fn judge(&self, state: &mut StateGuard<'_>, part: &TxnRequest) -> Vote {
         let before = newest(state);
         let judged = RwLockWriteGuard::unlocked(state, || {
-            Evaluation::new(self.shared, before, before.revision, false).judge(part)
+            Evaluation::new(self.shared, before, before.revision, Need::Nothing).judge(part)
         });
         let (holds, errors) = judged.unwrap_or_else(|error| self.fail(&error));
         #[cfg(feature = "mutants")]
@@ -124,26 +125,28 @@ impl Execution<'_> {
     }
 
     /// Runs the success or the failure operations of a part. `path` says which of them to run. The
-    /// store has already evaluated the comparisons for its vote.
+    /// store has already evaluated the comparisons for its vote. Also returns whether the response
+    /// is complete.
     fn run_branch(
         &self,
         state: &mut StateGuard<'_>,
         part: &TxnRequest,
         path: &Bytes,
-        answers: bool,
-    ) -> TxnResponse {
+        need: Need,
+    ) -> (TxnResponse, bool) {
         let before = newest(state);
         let ran = RwLockWriteGuard::unlocked(state, || {
-            let mut evaluation = Evaluation::new(self.shared, before, before.revision + 1, answers);
+            let mut evaluation = Evaluation::new(self.shared, before, before.revision + 1, need);
             let response = evaluation.branch(part, branch::succeeds(path));
+            let is_complete = evaluation.has_answer();
             evaluation.publish();
-            response
+            response.map(|response| (response, is_complete))
         });
         // A mutant (a deliberate bug for tests) can make the operations fail. In that case, skip
         // the panic below: the simulation must continue so that a checker can detect the bug.
         #[cfg(feature = "mutants")]
         if ran.is_err() && Mutant::ALL.iter().any(|bug| bug.is_of_transactions() && bug.is_on()) {
-            return TxnResponse::default();
+            return (TxnResponse::default(), true);
         }
         // The vote has promised that these operations can run. Since then, the locks have prevented
         // all changes that could make the operations fail.
@@ -170,7 +173,9 @@ impl Execution<'_> {
                 let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
                 #[cfg(feature = "mutants")]
                 let part = without_room(state, part);
-                response = Some(self.run_branch(state, &part, path, answers));
+                let need = if answers { Need::Part } else { Need::Nothing };
+                let (ran, is_complete) = self.run_branch(state, &part, path, need);
+                response = is_complete.then_some(ran);
             }
             self.release(state, txn);
         }
@@ -188,6 +193,7 @@ impl Execution<'_> {
         entry: &Entry,
         message: DecideTransaction,
         caller: Option<&Caller>,
+        answers: bool,
     ) -> Result<Option<Answer>, KvError> {
         let (txn, floor) = (wire::to_txn(message.txn)?, wire::to_txn(message.floor)?);
         if floor > txn {
@@ -222,7 +228,7 @@ impl Execution<'_> {
         let across = state.across();
         let locks = if across.has_locks() { locks::of_txn(&part) } else { Vec::new() };
         if across.are_free(&locks) {
-            return self.decide_with_part(state, txn, message, agent, &part).map(Some);
+            return self.decide_with_part(state, txn, message, agent, &part, answers).map(Some);
         }
         // Waiting cannot cause a deadlock. This store is the transaction's anchor, so it has the
         // highest id of all stores in the transaction. Another transaction that holds locks here
@@ -243,6 +249,7 @@ impl Execution<'_> {
         message: DecideTransaction,
         LastAgent { terms, mut votes, .. }: LastAgent,
         part: &TxnRequest,
+        answers: bool,
     ) -> Result<Answer, KvError> {
         let (floor, listeners) =
             (wire::to_txn(message.floor)?, wire::to_listeners(message.listeners));
@@ -252,7 +259,11 @@ impl Execution<'_> {
         let (own, kept) = match &outcome {
             Outcome::Abort => (vote.clone(), vote),
             Outcome::Commit(path) => {
-                let mut response = self.run_branch(state, part, path, true);
+                let need = if answers { Need::Part } else { Need::Outcome };
+                let (mut response, is_complete) = self.run_branch(state, part, path, need);
+                if !is_complete {
+                    response.responses.clear();
+                }
                 let own = Bytes::from(response.encode_to_vec());
                 if own.len() <= ANSWER_BYTES_MAX {
                     (own.clone(), own)
@@ -321,6 +332,7 @@ impl Execution<'_> {
         txn: TxnId,
         TransactionStep { step }: TransactionStep,
         caller: Option<&Caller>,
+        answers: bool,
     ) -> Result<(Answer, bool), KvError> {
         match step {
             Some(Step::Prepare(PreparePart { part, .. })) => {
@@ -335,7 +347,9 @@ impl Execution<'_> {
                 let answer = match (state.across().standing(txn), admit(state, &agent.part, caller))
                 {
                     (Some(answer), _) => answer,
-                    (None, Ok(part)) => self.decide_with_part(state, txn, message, agent, &part)?,
+                    (None, Ok(part)) => {
+                        self.decide_with_part(state, txn, message, agent, &part, answers)?
+                    }
                     (None, Err(refusal)) => Answer::LogRefused(LogRefusal::OwnPart(refusal)),
                 };
                 Ok((answer, false))

@@ -108,10 +108,12 @@ impl Execution<'_> {
         granted: &mut Granted,
     ) -> Result<bool, KvError> {
         let command = command::decode(owner.command.clone())?;
+        let answers = owner.clients.iter().any(|client| self.is_awaited(*client));
         let operation = match command.operation {
             AnyOperation::Feature(FeatureOperation::TransactionStep(step)) => {
                 let caller = command.caller.as_ref();
-                let (answer, keeps_locks) = self.resume_step(state, owner.txn, *step, caller)?;
+                let (answer, keeps_locks) =
+                    self.resume_step(state, owner.txn, *step, caller, answers)?;
                 self.reply_late(&owner.clients, &answer.encode());
                 return Ok(keeps_locks);
             }
@@ -133,7 +135,6 @@ impl Execution<'_> {
             }
             return Ok(true);
         }
-        let answers = owner.clients.iter().any(|client| self.is_awaited(*client));
         let command = Decoded { operation: AnyOperation::Basic(operation), ..command };
         #[cfg(feature = "mutants")]
         let command = match Mutant::WaitingCommandAppliedTwice.is_on() {

@@ -24,6 +24,10 @@ const PAGE_KEYS_MAX: usize = 2048;
 /// Maximum number of bytes that a reader copies before it releases the lock. A single value that is
 /// larger than this is still copied as a whole.
 const PAGE_BYTES_MAX: usize = 1 << 20;
+/// A page ends when it has this many bytes of values. The map does not know the sizes of the values
+/// that are only in the engine, so [`PAGE_BYTES_MAX`] cannot limit them. This limit is higher,
+/// because the next page must copy the remaining keys again.
+const COMPLETED_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of keys that a reader counts before it releases the lock.
 const COUNT_KEYS_MAX: usize = 16 << 10;
 /// Minimum number of keys for which the reader scans the engine. If a page needs fewer keys from
@@ -121,6 +125,8 @@ struct CopiedKey {
     value_at: usize,
     end: usize,
     state: KeyState,
+    /// How many of the [excluded](Copied::excluded) keys come before this key.
+    excluded_before: i64,
 }
 
 #[derive(Clone, Copy)]
@@ -203,7 +209,14 @@ impl Shared {
             arena.put_slice(key);
             let value_at = arena.len();
             arena.put_slice(value);
-            copied.keys.push(CopiedKey { key_at, value_at, end: arena.len(), state: key_state });
+            let (end, excluded_before) = (arena.len(), copied.excluded);
+            copied.keys.push(CopiedKey {
+                key_at,
+                value_at,
+                end,
+                state: key_state,
+                excluded_before,
+            });
         }
         copied.arena = arena.freeze();
         Ok(copied)
@@ -212,11 +225,20 @@ impl Shared {
     /// Builds the page from the copied keys, and reads missing data from the engine key by key.
     fn complete(&self, copied: Copied, query: &Query) -> Result<Page, KvError> {
         let Copied { arena, keys, excluded, resume, in_engine, .. } = copied;
-        self.count_engine_reads(in_engine);
+        let mut engine_reads = 0;
         let mut engine = Lookups::new(&*self.store, in_engine >= SCAN_KEYS_MIN);
         let mut page = Page { kvs: Vec::with_capacity(keys.len()), seen: excluded, resume };
-        for CopiedKey { key_at, value_at, end, state } in keys {
+        let mut size_bytes = 0;
+        for CopiedKey { key_at, value_at, end, state, excluded_before } in keys {
             let key = arena.slice(key_at..value_at);
+            if size_bytes >= COMPLETED_BYTES_MAX {
+                page.seen -= excluded - excluded_before;
+                page.resume = Some(key);
+                break;
+            }
+            let at = page.kvs.len();
+            engine_reads +=
+                usize::from(matches!(state, KeyState::ValueInEngine(_) | KeyState::InEngine));
             match state {
                 KeyState::Here(numbers) => {
                     page.seen += 1;
@@ -236,7 +258,9 @@ impl Shared {
                 }
                 KeyState::Absent => {}
             }
+            size_bytes += page.kvs.get(at).map_or(0, |kv| kv.value.len());
         }
+        self.count_engine_reads(engine_reads);
         Ok(page)
     }
 
@@ -449,27 +473,6 @@ pub(crate) fn key_value(key: Bytes, numbers: &Numbers, value: Bytes) -> KeyValue
         value,
         lease: numbers.lease,
     }
-}
-
-/// Joins the pages of a range until they have `keys_max` keys.
-pub(crate) fn read_all(
-    shared: &Shared,
-    interval: &Interval,
-    query: &Query,
-    keys_max: usize,
-) -> Result<Page, KvError> {
-    let mut all = shared.page(interval, query, keys_max)?;
-    while let Some(key) = all.resume.take() {
-        if all.kvs.len() >= keys_max {
-            all.resume = Some(key);
-            break;
-        }
-        let page = shared.page(&interval.rest(key), query, keys_max - all.kvs.len())?;
-        all.seen += page.seen;
-        all.kvs.extend(page.kvs);
-        all.resume = page.resume;
-    }
-    Ok(all)
 }
 
 /// The part of a range after a key.

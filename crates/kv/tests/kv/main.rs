@@ -5,6 +5,7 @@
 
 mod across;
 mod alarms;
+mod answers;
 mod auth;
 mod browse;
 mod checkpoints;

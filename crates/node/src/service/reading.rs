@@ -17,6 +17,7 @@ use conclave_kv::auth::{Access, Caller, Permit};
 use conclave_kv::command::{self, Revision};
 use conclave_kv::validate::ends_at_limit;
 use conclave_kv::{KvError, Reader, Reply, RevisionObserver, View};
+use conclave_storage::scheduling::release_memory;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
@@ -43,6 +44,9 @@ const LATE_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of reads that can be waiting for the store to change. At this limit, the member
 /// refuses further reads.
 const WAITING_MAX: usize = 16_384;
+
+const ANSWER_TOO_LARGE: &str =
+    "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
 
 /// The metadata of a read.
 pub(super) struct Read {
@@ -129,7 +133,13 @@ impl ReadRequest for TxnRequest {
     }
 
     fn read(&self, reader: &Reader, view: View) -> Result<TxnResponse, KvError> {
-        reader.read_txn(self, view)
+        let outcome = reader.read_txn(self, view);
+        if matches!(outcome, Err(KvError::AnswerNotKept { .. })) {
+            // The allocator would keep the memory of the dropped answer for this thread. Repeated
+            // requests run on different threads, so this memory would add up.
+            release_memory();
+        }
+        outcome
     }
 }
 
@@ -181,7 +191,10 @@ impl Serving {
                 attempts += 1;
                 continue;
             }
-            let answer = outcome.map_err(refusal)?;
+            let answer = outcome.map_err(|error| match error {
+                KvError::AnswerNotKept { .. } => Status::resource_exhausted(ANSWER_TOO_LARGE),
+                error => refusal(error),
+            })?;
             self.confirm(permit)?;
             return Ok((answer, fresh_within));
         }

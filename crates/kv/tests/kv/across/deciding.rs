@@ -23,7 +23,7 @@ const LOG: u32 = 3;
 
 /// Returns a store that has assigned an epoch to a coordinator. Also returns the ids of two
 /// transactions of this epoch.
-fn anchor() -> (Store, TxnId, TxnId) {
+pub(crate) fn anchor() -> (Store, TxnId, TxnId) {
     let mut store = Store::new();
     assert_eq!(store.step(across::open_epoch(LOG, b"me")), Answer::Epoch(Epoch::of_log(LOG, 1)));
     let txn = |sequence| TxnId { epoch: Epoch::of_log(LOG, 1), sequence };
@@ -35,7 +35,7 @@ fn proposal(txn: TxnId, verdict: Verdict) -> Proposal {
 }
 
 /// A request that asks the anchor to decide a transaction in which the anchor has its own part.
-fn last_agent(txn: TxnId, votes: Vec<Bytes>, own: &TxnRequest) -> Bytes {
+pub(crate) fn last_agent(txn: TxnId, votes: Vec<Bytes>, own: &TxnRequest) -> Bytes {
     let verdict = Verdict::LastAgent { part: Bytes::new(), terms: Bytes::new(), votes };
     across::decide(&proposal(txn, verdict), Some(own))
 }
@@ -44,7 +44,7 @@ fn abort(txn: TxnId) -> Bytes {
     across::decide(&proposal(txn, Verdict::Outcome(Outcome::Abort)), None)
 }
 
-fn decision(answer: Option<Answer>) -> (Outcome, Option<Bytes>) {
+pub(crate) fn decision(answer: Option<Answer>) -> (Outcome, Option<Bytes>) {
     match answer {
         Some(Answer::Decided(Decision { outcome, own })) => (outcome, own),
         other => panic!("{other:?}"),

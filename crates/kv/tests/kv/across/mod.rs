@@ -2,7 +2,7 @@
 //! [`conclave_kv::across`] has a test that would fail without the rule.
 
 mod bad_input;
-mod deciding;
+pub(crate) mod deciding;
 mod history;
 mod leases;
 mod locking;
@@ -12,4 +12,4 @@ mod preparing;
 mod random;
 mod reading;
 mod restarting;
-mod store;
+pub(crate) mod store;
