@@ -13,6 +13,7 @@ use conclave_commit::{
         Refusal, Transaction, TxnId,
     },
 };
+use tokio::sync::Mutex;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use xtask::postgres::{Postgres as Server, programs};
 
@@ -123,7 +124,8 @@ async fn postgres_is_a_correct_participant() -> Result<()> {
     changes_of_a_session_end_with_their_branch(&databases).await?;
     initial_settings_of_a_connection_stay(&databases).await?;
     custom_settings_and_users_of_a_connection_stay(&databases).await?;
-    a_server_that_crashes_keeps_its_promise(&mut databases).await
+    a_server_that_crashes_keeps_its_promise(&mut databases).await?;
+    a_commit_that_a_crash_has_lost_is_refused(&mut databases).await
 }
 
 async fn both_commit_or_none(databases: &Databases) -> Result<()> {
@@ -382,6 +384,30 @@ async fn an_unreplicated_write_is_not_confirmed(databases: &Databases) -> Result
     Ok(())
 }
 
+/// Holds up the commit of a branch at the server. Dropping the gate lets the commit continue.
+struct Gate(Client);
+
+impl Gate {
+    /// `id` is a row that the branch has inserted. The row gets a reference to a locked row, and
+    /// the commit checks this reference.
+    async fn before(branch: &Branch, id: i32, server: &Server) -> Result<Self> {
+        let client = connect(&config(server, "postgres")?).await?;
+        client.batch_execute("BEGIN; SELECT FROM seen WHERE id = 1 FOR UPDATE").await?;
+        branch.batch_execute(&format!("UPDATE seen SET other = 1 WHERE id = {id}")).await?;
+        Ok(Self(client))
+    }
+
+    async fn reached(&self) -> Result<()> {
+        for _ in 0..3_000 {
+            if told(&self.0, "SELECT pid FROM pg_locks WHERE NOT granted").await?.is_some() {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        anyhow::bail!("the commit does not reach the server")
+    }
+}
+
 /// Opens connections that do not pass the server's warnings on to the participant.
 #[derive(Debug)]
 struct Unheard(Config);
@@ -429,13 +455,16 @@ async fn a_canceled_wait_for_a_standby_is_no_confirmation(databases: &Databases)
         ensure!(databases.prepared().await? == 0);
 
         let branch = begin(first + 1).await?;
-        standby.is_away().await?;
+        let gate = Gate::before(&branch, first + 1, &databases.server).await?;
         let mut commit = postgres.commit_one_phase(
             txn(sequence + 1),
             Bytes::new(),
             branch.part(),
             Patience::None,
         );
+        gate.reached().await?;
+        standby.is_away().await?;
+        drop(gate);
         cancels().await?;
         let early = tokio::time::timeout(Duration::from_millis(500), &mut commit).await;
         ensure!(early.is_err(), "the call returned before the standby confirmed it: {early:?}");
@@ -667,5 +696,57 @@ async fn a_server_that_crashes_keeps_its_promise(databases: &mut Databases) -> R
     let seen: i64 =
         databases.look[0].query_one("SELECT count(*) FROM seen WHERE id = 10", &[]).await?.get(0);
     ensure!(seen == 1);
+    Ok(())
+}
+
+/// Opens connections only while the test does not hold the lock.
+#[derive(Debug)]
+struct Delayed(Config, Arc<Mutex<()>>);
+
+impl Connect for Delayed {
+    fn connect(&self) -> BoxFuture<'_, Result<Connected, tokio_postgres::Error>> {
+        Box::pin(async {
+            drop(self.1.lock().await);
+            Connect::connect(&self.0).await
+        })
+    }
+}
+
+/// After a crash, the server assigns the transaction ids again that are not in its log. Other
+/// transactions take these ids and commit before the participant can ask about its own id.
+async fn a_commit_that_a_crash_has_lost_is_refused(databases: &mut Databases) -> Result<()> {
+    let (server, delay) = (&mut databases.server, Arc::<Mutex<()>>::default());
+    let login = config(server, "postgres")?;
+    let postgres = Postgres::new("crash", LEFT, Delayed(login.clone(), Arc::clone(&delay)))?;
+    let (sent, unsent) = (postgres.begin().await?, postgres.begin().await?);
+    sent.batch_execute(&insert(40)).await?;
+    unsent.batch_execute(&insert(41)).await?;
+    let commit = |sequence, branch: &Branch| {
+        postgres.commit_one_phase(txn(sequence), Bytes::new(), branch.part(), Patience::None)
+    };
+    let gate = Gate::before(&sent, 40, server).await?;
+    let interrupted = commit(40, &sent);
+    gate.reached().await?;
+    // Nothing puts the ids of these two branches into the log.
+    let (late, unprepared) = (postgres.begin().await?, postgres.begin().await?);
+
+    let delayed = delay.lock().await;
+    server.kill()?;
+    tokio::task::block_in_place(|| server.restart())?;
+    let other = connect(&login).await?;
+    for _ in 0..10 {
+        other.batch_execute("SELECT pg_current_xact_id()").await?;
+    }
+    drop(delayed);
+
+    ensure!(told(&other, "SELECT id FROM seen WHERE id IN (40, 41)").await?.is_none());
+    let outcomes = [
+        interrupted.await.map(drop),
+        commit(41, &unsent).await.map(drop),
+        commit(42, &late).await.map(drop),
+        postgres.prepare(txn(43), unprepared.part(), Patience::None).await.map(drop),
+    ];
+    let is_refused = |outcome| matches!(outcome, &Err(ParticipantError::Refused(_)));
+    ensure!(outcomes.iter().all(is_refused), "{outcomes:?}");
     Ok(())
 }

@@ -32,7 +32,8 @@ const NUMBER: &str = "SELECT pg_current_xact_id()::text";
 const BEFORE_END: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE; SET LOCAL client_min_messages = warning";
 
-/// PostgreSQL's 64-bit transaction id. Unlike a 32-bit id, a 64-bit id is never reused.
+/// PostgreSQL's 64-bit transaction id. After a crash, the server assigns an id again unless its log
+/// contains this id or a higher one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Xid(pub(super) u64);
 
@@ -108,11 +109,11 @@ impl Drop for Session {
 }
 
 fn number_in(answer: &[SimpleQueryMessage]) -> Result<Xid, PostgresError> {
-    let rows = answer.iter().filter_map(|message| match message {
+    let mut rows = answer.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => column(row, 0),
         _ => None,
     });
-    rows.last()
+    rows.next()
         .and_then(|number| number.parse().ok())
         .map(Xid)
         .ok_or(PostgresError::Answer("a transaction's number"))

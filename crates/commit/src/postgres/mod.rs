@@ -30,6 +30,7 @@
 //! - All coordinators use the same user for a database, because only the user that prepared a
 //!   transaction can finish it. A *branch*, which is one database's part of a transaction, can
 //!   switch to another role. The role is reset before the branch is prepared.
+//! - The user may call `pg_logical_emit_message`, as every user may by default.
 //!
 //! # Lost answers and canceled waits
 //!
@@ -38,6 +39,15 @@
 //! rolled it back by hand. To tell these cases apart, the participant puts PostgreSQL's transaction
 //! id into its vote. The decision log stores this id with the decision, and returns the id with the
 //! outcome. `pg_xact_status` then reports the state of the transaction with this id.
+//!
+//! After a crash, PostgreSQL assigns the ids again that never reached its log. The id of a prepared
+//! transaction is in the log. But a transaction with a single database is not prepared. Before its
+//! `COMMIT`, the participant therefore commits an empty logical message with the prefix `conclave`,
+//! which puts a higher id into the log. This costs one more sync and two more round trips. Both
+//! commits wait for the disk even if `synchronous_commit` is off.
+//!
+//! A server loses a part of its log if an older backup or an asynchronous standby replaces it. Such
+//! a server can lose committed transactions, and the participant does not always notice that.
 //!
 //! If the server replicates synchronously (`synchronous_standby_names`), a transaction counts as
 //! prepared or committed only after the standby has it. This is also true if the wait for the

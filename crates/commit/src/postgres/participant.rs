@@ -27,6 +27,12 @@ use super::{
 /// has everything that the server wrote before this commit.
 const REPLICATED: &str = "SELECT pg_logical_emit_message(true, 'conclave', '') WHERE \
                           current_setting('synchronous_standby_names') <> ''";
+/// Makes the commit of the current transaction wait for the disk, whatever the settings say.
+const DURABLY: &str = "SELECT set_config('synchronous_commit', 'local', true) WHERE \
+                       current_setting('synchronous_commit') = 'off'";
+/// Takes a new transaction id, and writes it to the server's log. Without a write, the commit would
+/// not wait for the disk.
+const LOG_NEW_XID: &str = "SELECT pg_logical_emit_message(true, 'conclave', '')";
 /// Time between two attempts to find out how a branch ended.
 const POLL: Duration = Duration::from_millis(50);
 /// Maximum time to find out how a branch ended. After that, the result of the branch is reported as
@@ -104,19 +110,25 @@ impl Shared {
         let (gid, xid) = (self.naming.gid(txn), session.xid);
         let statement = match end {
             End::Prepare => format!("PREPARE TRANSACTION '{gid}'"),
-            End::Commit => "COMMIT".to_owned(),
+            End::Commit => match self.reserve_xid(&session).await {
+                Ok(()) => format!("{DURABLY}; COMMIT"),
+                Err(PostgresError::Postgres(error)) => {
+                    return refusal(&error).map_or_else(unconfirmed, Fate::Refused);
+                }
+                Err(_) => return unconfirmed(),
+            },
         };
         let canceled = session.waits().canceled();
         let Ok(ended) = timeout(SILENCE_MAX, session.end(&statement)).await else {
             drop(session);
-            return self.look_for(&gid, xid).await;
+            return self.look_for(&gid, xid, end).await;
         };
         let is_unconfirmed =
             matches!(ended, Ok(true)) && !self.is_replicated(session.waits(), canceled).await;
         match (ended, end) {
             (Ok(true), _) if is_unconfirmed => {
                 drop(session);
-                self.look_for(&gid, xid).await
+                self.look_for(&gid, xid, end).await
             }
             (Ok(true), End::Prepare) => Fate::Prepared(xid),
             (Ok(true), End::Commit) => Fate::Committed,
@@ -133,10 +145,29 @@ impl Shared {
                 Some(refusal) => Fate::Refused(refusal),
                 None => {
                     drop(session);
-                    self.look_for(&gid, xid).await
+                    self.look_for(&gid, xid, end).await
                 }
             },
         }
+    }
+
+    /// Makes sure that no other transaction gets the id of `session`, even after a crash. Only then
+    /// does [`status`](Self::status) show the result of a `COMMIT` whose answer is lost.
+    ///
+    /// After a crash, the server continues above the highest id in its log. So this function
+    /// commits a transaction with a higher id. It retries for at most [`SILENCE_MAX`].
+    async fn reserve_xid(&self, session: &Session) -> Result<(), PostgresError> {
+        let (began, statement) = (Instant::now(), format!("{DURABLY}; {LOG_NEW_XID}"));
+        while let Err(error) = self.execute(&statement).await {
+            let is_refused = matches!(&error, PostgresError::Postgres(error) if is_answer(error));
+            if is_refused || session.is_closed() || began.elapsed() >= SILENCE_MAX {
+                return Err(error);
+            }
+            sleep(POLL).await;
+        }
+        // The new id is higher only if the server has not crashed since the branch began. A crash
+        // ends all sessions, so any answer proves this.
+        answer_to(session, "SELECT 1").await.map(drop)
     }
 
     /// Whether the standby has everything that was written on the connection of `waits`. Without
@@ -158,13 +189,15 @@ impl Shared {
     /// transaction. A vote to commit would be unsafe: if the standby takes over, the prepared
     /// branch could be missing there. The rollback is safe, because this participant has not yet
     /// sent its vote to the transaction manager.
-    async fn look_for(&self, gid: &str, xid: Xid) -> Fate {
+    async fn look_for(&self, gid: &str, xid: Xid, end: End) -> Fate {
         let began = Instant::now();
         while began.elapsed() < POLLING_MAX {
             match self.status(gid, xid).await {
                 Ok(Status::Prepared) if self.roll_back(gid).await.is_ok() => return unconfirmed(),
-                Ok(Status::Committed) => return Fate::Committed,
-                Ok(Status::Aborted | Status::Lost) => return unconfirmed(),
+                Ok(Status::Committed) if end == End::Commit => return Fate::Committed,
+                // Nobody commits a prepared branch before its vote. So `Committed` is the state of
+                // another transaction, which has got the same id after a crash.
+                Ok(Status::Committed | Status::Aborted | Status::Lost) => return unconfirmed(),
                 Ok(Status::Forgotten) => return Fate::Unknown,
                 // Ask again after a pause. Either the server does not answer, or the branch is
                 // still open, perhaps because the server has not noticed the broken connection.
