@@ -60,6 +60,8 @@ pub fn build_messages(command: &mut Command) -> Result<Vec<Value>> {
 /// # Errors
 /// If the command cannot be started, fails, or takes too long.
 pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
+    // The signal handlers must exist before the child does, or a signal leaves the child running.
+    interrupted();
     let shown = show(command);
     let started = Instant::now();
     let mut child =
@@ -88,6 +90,8 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
 /// # Errors
 /// If the command cannot be started or fails.
 pub fn run_task(command: &mut Command) -> Result<()> {
+    // The signal handlers must exist before the child does, or a signal leaves the child running.
+    interrupted();
     let shown = show(command);
     let mut child = command.spawn().with_context(|| format!("starting `{shown}`"))?;
     while !interrupted() {

@@ -33,6 +33,7 @@ use conclave_commit::{
     postgres::Postgres,
     twopc::{CoordinatorConfig, ParticipantId, Transaction},
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tokio_postgres::Config;
 
@@ -170,8 +171,14 @@ async fn main() -> Result<(), Failure> {
         return Err("usage: stores_and_postgres NAME CONCLAVE DATABASE".into());
     };
     let client = Client::connect(conclave.split(','))?;
-    let (eu, us, database) =
-        tokio::try_join!(store(&client, "eu"), store(&client, "us"), database(url))?;
+    // One listener serves the whole run. A signal is lost if it arrives while no listener exists.
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let connecting =
+        async { tokio::try_join!(store(&client, "eu"), store(&client, "us"), database(url)) };
+    let (eu, us, database) = tokio::select! {
+        connected = connecting => connected?,
+        _ = interrupts.recv() => return Ok(()),
+    };
     // The store `eu` takes part in every transfer. So `eu` can also hold the decision log, and the
     // log needs no separate store.
     let log = Arc::new(ConclaveLog::new(eu.clone(), "decisions/", Duration::from_secs(5)));
@@ -188,7 +195,7 @@ async fn main() -> Result<(), Failure> {
             tokio::spawn(async move { bank.teller(&name, number).await })
         })
         .collect();
-    tokio::signal::ctrl_c().await?;
+    interrupts.recv().await;
     tellers.iter().for_each(|teller| teller.abort());
     for teller in tellers {
         // Each teller (a task that makes transfers) stops immediately. The manager finishes or

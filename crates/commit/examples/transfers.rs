@@ -25,6 +25,7 @@ use conclave_commit::{
     postgres::Postgres,
     twopc::{CoordinatorConfig, ParticipantId, Transaction},
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep};
 use tokio_postgres::Config;
 
@@ -143,7 +144,13 @@ async fn main() -> Result<(), Failure> {
     let [name, conclave, left, right] = &arguments[..] else {
         return Err("usage: transfers NAME CONCLAVE LEFT RIGHT".into());
     };
-    let (left, right) = tokio::try_join!(database(LEFT, left), database(RIGHT, right))?;
+    // One listener serves the whole run. A signal is lost if it arrives while no listener exists.
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let connecting = async { tokio::try_join!(database(LEFT, left), database(RIGHT, right)) };
+    let (left, right) = tokio::select! {
+        connected = connecting => connected?,
+        _ = interrupts.recv() => return Ok(()),
+    };
     let client = Client::connect(conclave.split(','))?;
     let log = ConclaveLog::new(client, "{bank}/", Duration::from_secs(5));
     // If a transaction makes no progress, its locks are released after about `vote_timeout` plus
@@ -169,7 +176,7 @@ async fn main() -> Result<(), Failure> {
     loop {
         tokio::select! {
             _ = seconds.tick() => println!("{} transfers", bank.transfers.load(Relaxed)),
-            _ = tokio::signal::ctrl_c() => break,
+            _ = interrupts.recv() => break,
         }
     }
     tellers.iter().for_each(|teller| teller.abort());

@@ -85,6 +85,7 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
 }
 
 async fn serve(config: Config) -> Result<(), RunError> {
+    let mut signals = Signals::new()?;
     tracing::info!(
         version = CONCLAVE_VERSION,
         api_version = API_VERSION,
@@ -103,7 +104,6 @@ async fn serve(config: Config) -> Result<(), RunError> {
         v2_deprecation = "write-only",
         "starting conclave"
     );
-    let mut signals = Signals::new()?;
     let node = tokio::select! {
         started = Node::start(config) => started?,
         signal = signals.next() => {
@@ -163,14 +163,11 @@ fn notify_manager(state: &str) {
 
 /// The signals that stop a node.
 struct Signals {
-    #[cfg(unix)]
     terminate: tokio::signal::unix::Signal,
-    #[cfg(unix)]
     interrupt: tokio::signal::unix::Signal,
 }
 
 impl Signals {
-    #[cfg(unix)]
     fn new() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
         Ok(Self {
@@ -179,25 +176,10 @@ impl Signals {
         })
     }
 
-    #[cfg(unix)]
     async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
-        }
-    }
-
-    #[cfg(not(unix))]
-    fn new() -> io::Result<Self> {
-        Ok(Self {})
-    }
-
-    #[cfg(not(unix))]
-    async fn next(&mut self) -> &'static str {
-        match tokio::signal::ctrl_c().await {
-            Ok(()) => "Ctrl-C",
-            // The handler cannot be installed, so Ctrl-C ends the process without a clean shutdown.
-            Err(_) => std::future::pending().await,
         }
     }
 }
