@@ -94,7 +94,7 @@ impl Authenticator {
             reader: reader.clone(),
             tokens: Tokens::new(config, reader, store),
             trusts_certificates: self.trusts_certificates,
-            passwords: self.passwords.clone(),
+            passwords: self.passwords.of_store(),
         }
     }
 

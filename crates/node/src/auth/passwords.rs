@@ -2,14 +2,17 @@
 //!
 //! bcrypt is slow on purpose: one password takes about 50 ms at the default cost. The hash function
 //! runs on separate threads, which use at most half of the CPU cores. So logins do not slow down
-//! other requests.
+//! other requests. The stores take turns.
+//!
+//! A request waits for a thread as long as its client does. After a restart, all clients log in at
+//! once, and a time limit would refuse most of them. If a client gives up, its request leaves the
+//! queue, and costs no hash.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use tokio::time::timeout;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::thread::cores;
@@ -23,14 +26,17 @@ const COST_DEFAULT: u32 = 10;
 /// Maximum length of a password in bytes. bcrypt ignores all later bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Maximum time that a request to hash or verify a password waits for a free thread.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Number of places in the queue of each store. If the queue is full, the member refuses further
+/// requests.
+const PLACES: usize = 8_192;
+/// A request takes one place, and a further place for each multiple of this size.
+const PLACE_BYTES: usize = 1 << 10;
 
-/// Hashes passwords on a limited number of threads. Clones share this limit.
-#[derive(Clone)]
+/// Hashes passwords on a limited number of threads.
 pub(crate) struct Passwords {
     cost: u32,
     turns: Turns,
+    places: Semaphore,
     /// A dummy hash. If a user does not exist, [`verify`](Self::verify) checks the password against
     /// this hash, so that the check takes the usual time.
     decoy: Arc<OnceLock<String>>,
@@ -48,23 +54,34 @@ impl Passwords {
         }
         Self {
             cost: if is_supported { cost } else { COST_DEFAULT },
-            turns: Turns::new((cores() / 2).max(1)),
+            turns: Turns::new((cores() / 2).max(1)).of_user(),
+            places: Semaphore::new(PLACES),
             decoy: Arc::default(),
         }
     }
 
-    /// Hashes a new password.
+    /// Creates a separate queue for another store. All queues share the threads.
+    pub(crate) fn of_store(&self) -> Self {
+        Self {
+            cost: self.cost,
+            turns: self.turns.of_user(),
+            places: Semaphore::new(PLACES),
+            decoy: Arc::clone(&self.decoy),
+        }
+    }
+
+    /// Hashes a new password of `user`.
     ///
     /// # Errors
     /// Fails if the password has more than 72 bytes, or if too many other passwords wait for a
     /// thread.
-    pub(crate) async fn hash(&self, password: String) -> Result<Bytes, Status> {
+    pub(crate) async fn hash(&self, user: &str, password: String) -> Result<Bytes, Status> {
         if password.len() > PASSWORD_BYTES_MAX {
             // The text of this error is the same as in etcd.
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
         let cost = self.cost;
-        let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
+        let hashed = self.run(user.len(), move || bcrypt::hash(password, cost)).await?;
         hashed.map(Bytes::from).map_err(|error| Status::internal(format!("bcrypt: {error}")))
     }
 
@@ -76,11 +93,12 @@ impl Passwords {
     /// Fails if too many other passwords wait for a thread.
     pub(crate) async fn verify(
         &self,
+        user: &str,
         password: String,
         hash: Option<Bytes>,
     ) -> Result<bool, Status> {
         let (cost, decoy) = (self.cost, Arc::clone(&self.decoy));
-        self.run(move || match hash {
+        self.run(user.len() + password.len(), move || match hash {
             Some(hash) => std::str::from_utf8(&hash)
                 .is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false)),
             None => {
@@ -94,31 +112,42 @@ impl Passwords {
 
     async fn run<T: Send + 'static>(
         &self,
+        request_bytes: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = timeout(WAIT_MAX, self.turns.next()).await;
-        Ok(turn.map_err(|_| EtcdError::TooManyRequests)?.run(work).await?)
+        let places = u32::try_from(1 + request_bytes / PLACE_BYTES).unwrap_or(u32::MAX);
+        let _places =
+            self.places.try_acquire_many(places).map_err(|_| EtcdError::TooManyRequests)?;
+        Ok(self.turns.next().await.run(work).await?)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+    use std::time::Duration;
+
+    use futures::FutureExt as _;
+    use tokio::time::timeout;
 
     use super::*;
 
     #[tokio::test]
     async fn a_password_matches_only_its_own_hash() {
         let passwords = Passwords::new(4);
-        let hash = passwords.hash("secret".to_owned()).await.unwrap();
-        assert_ne!(hash, passwords.hash("secret".to_owned()).await.unwrap(), "hashes are salted");
+        let hash = passwords.hash("u", "secret".to_owned()).await.unwrap();
+        assert_ne!(
+            hash,
+            passwords.hash("u", "secret".to_owned()).await.unwrap(),
+            "hashes are salted"
+        );
         let verify = async |password: &str, hash: &Bytes| {
-            passwords.verify(password.to_owned(), Some(hash.clone())).await.unwrap()
+            passwords.verify("u", password.to_owned(), Some(hash.clone())).await.unwrap()
         };
         assert!(verify("secret", &hash).await);
         assert!(!verify("Secret", &hash).await && !verify("", &hash).await);
         assert!(!verify("", &Bytes::new()).await && !verify("", &Bytes::from("\u{ff}")).await);
-        assert!(!passwords.verify(String::new(), None).await.unwrap());
+        assert!(!passwords.verify("u", String::new(), None).await.unwrap());
     }
 
     #[tokio::test]
@@ -130,16 +159,16 @@ mod tests {
         ];
         let passwords = Passwords::new(4);
         for (password, hash) in hashes {
-            assert!(passwords.verify(password, Some(Bytes::from(hash))).await.unwrap());
+            assert!(passwords.verify("u", password, Some(Bytes::from(hash))).await.unwrap());
         }
     }
 
     #[tokio::test]
     async fn a_password_that_is_too_long_for_bcrypt_is_refused() {
         let passwords = Passwords::new(4);
-        let error = passwords.hash("x".repeat(73)).await.unwrap_err();
+        let error = passwords.hash("u", "x".repeat(73)).await.unwrap_err();
         assert_eq!(error.message(), "bcrypt: password length exceeds 72 bytes");
-        passwords.hash("x".repeat(72)).await.unwrap();
+        passwords.hash("u", "x".repeat(72)).await.unwrap();
     }
 
     #[tokio::test]
@@ -148,7 +177,7 @@ mod tests {
         let limit = (cores() / 2).max(1);
         let all = (0..4 * limit).map(|_| {
             let running = running.clone();
-            passwords.run(move || {
+            passwords.run(0, move || {
                 let now = running.fetch_add(1, SeqCst) + 1;
                 std::thread::sleep(Duration::from_millis(5));
                 running.fetch_sub(1, SeqCst);
@@ -157,6 +186,30 @@ mod tests {
         });
         let most = futures::future::try_join_all(all).await.unwrap().into_iter().max();
         assert_eq!(most, Some(limit));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_login_waits_as_long_as_its_client_in_a_bounded_queue_of_its_store() {
+        let node = Passwords { turns: Turns::new(1), ..Passwords::new(4) };
+        let (busy, quiet) = (node.of_store(), node.of_store());
+        let hashes = Arc::new(AtomicUsize::new(0));
+        let hash = || {
+            let hashes = Arc::clone(&hashes);
+            move || hashes.fetch_add(1, SeqCst)
+        };
+        let running = busy.turns.next().await;
+        let mut abandoned = Box::pin(busy.run((PLACES - 2) * PLACE_BYTES, hash()));
+        let mut patient = Box::pin(busy.run(0, hash()));
+        let mut other = Box::pin(quiet.run(0, hash()));
+        for login in [&mut abandoned, &mut patient, &mut other] {
+            assert!(timeout(Duration::from_secs(3_600), login).await.is_err());
+        }
+        let refused = busy.run(0, hash()).now_or_never().unwrap().unwrap_err();
+        assert_eq!(refused.message(), EtcdError::TooManyRequests.text());
+        drop((abandoned, running));
+        let (patient, other) = tokio::join!(patient, other);
+        assert_eq!((other.unwrap(), patient.unwrap()), (0, 1));
+        assert_eq!(busy.places.available_permits(), PLACES);
     }
 
     #[test]

@@ -121,7 +121,7 @@ impl AuthService {
             }
             let auth_revision = stored.as_ref().map_or(0, |stored| stored.auth_revision);
             let hash = stored.and_then(|stored| stored.hash);
-            if !self.0.auth.passwords.verify(password.to_owned(), hash).await? {
+            if !self.0.auth.passwords.verify(name, password.to_owned(), hash).await? {
                 return Err(EtcdError::AuthFailed.into());
             }
             let secret = match self.0.auth.new_token(name, auth_revision)? {
@@ -198,7 +198,12 @@ impl Auth for AuthService {
         self.0.admit(request.metadata(), false)?;
         self.0.read_barrier().await?;
         let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.issue(&name, &password).await.inspect_err(|status| {
+        let issued = tokio::select! {
+            issued = self.issue(&name, &password) => issued,
+            // A long queue of logins must not delay the end of the node.
+            () = self.0.stopped() => return Err(EtcdError::Stopped.into()),
+        };
+        let token = issued.inspect_err(|status| {
             if status.message() != EtcdError::AuthNotEnabled.text() {
                 let error = status.message();
                 let user: String = name.chars().take(LOGGED_CHARS_MAX).collect();
@@ -218,7 +223,7 @@ impl Auth for AuthService {
         let no_password = options.is_some_and(|options| options.no_password);
         let password_hash = match no_password {
             true => Bytes::new(),
-            false => self.0.auth.passwords.hash(password).await?,
+            false => self.0.auth.passwords.hash(&name, password).await?,
         };
         let user = AddUser { name, password_hash, no_password };
         let header = Some(self.apply(&origin, Change::AddUser(user)).await?);
@@ -262,7 +267,7 @@ impl Auth for AuthService {
         let password_hash = match password.is_empty() {
             // An empty password gets an empty hash. As in etcd, no password matches this hash.
             true => Bytes::new(),
-            false => self.0.auth.passwords.hash(password).await?,
+            false => self.0.auth.passwords.hash(&name, password).await?,
         };
         let change = Change::ChangePassword(ChangePassword { name, password_hash });
         let header = Some(self.apply(&origin, change).await?);
