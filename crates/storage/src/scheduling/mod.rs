@@ -26,6 +26,7 @@ use std::{
 /// After an unprivileged thread has lowered its priority, it cannot raise the priority again. So
 /// even this reduced share of a CPU core must be enough for all checkpoints and merges at full
 /// load.
+#[cfg(target_os = "linux")]
 const NICE: i32 = 3;
 /// Maximum time that a background thread works before it yields.
 const TURN_MAX: Duration = Duration::from_micros(500);
