@@ -104,7 +104,7 @@ impl Authenticator {
             reader: reader.clone(),
             tokens: Tokens::new(config, reader, store, known),
             trusts_certificates: self.trusts_certificates,
-            passwords: self.passwords.clone(),
+            passwords: self.passwords.of_store(),
         }
     }
 
