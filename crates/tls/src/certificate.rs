@@ -5,14 +5,17 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer};
 use x509_cert::certificate::{CertificateInner, Raw, Version};
-use x509_cert::crl::CertificateList;
-use x509_cert::der::asn1::{BmpString, ObjectIdentifier};
+use x509_cert::crl::RevokedCert;
+use x509_cert::der::asn1::{Any, AnyRef, BmpString, ObjectIdentifier};
+use x509_cert::der::oid::db::{DB, rfc5912};
 use x509_cert::der::{self, DateTime, Decode, Tag, Tagged};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
+use x509_cert::spki::AlgorithmIdentifierOwned;
 
+use crate::algorithms::{ALGORITHMS, KEYS, rsa_key};
 use crate::{TlsError, files};
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
@@ -81,9 +84,53 @@ impl Certificate {
         self.0.tbs_certificate.subject.to_string()
     }
 
-    /// Whether the certificate has version 1 of X.509. This version has no extensions.
-    pub(crate) fn is_version_1(&self) -> bool {
-        self.0.tbs_certificate.version == Version::V1
+    /// Whether the subject of `other` is the issuer of this certificate. Checks no signature.
+    pub(crate) fn has_issuer(&self, other: &Self) -> bool {
+        self.0.tbs_certificate.issuer == other.0.tbs_certificate.subject
+    }
+
+    /// Whether the certificate says `CA:TRUE`.
+    pub(crate) fn has_ca_flag(&self) -> bool {
+        let constraints = self.0.tbs_certificate.get::<BasicConstraints>();
+        constraints.is_ok_and(|found| found.is_some_and(|(_, constraints)| constraints.ca))
+    }
+
+    /// The reason why the key or the signature of the certificate is not supported. Callers put the
+    /// certificate's name before this text.
+    pub(crate) fn why_unsupported(&self) -> Option<String> {
+        let kind = &self.0.signature_algorithm;
+        // Nobody verifies the signature of a self-signed certificate.
+        let is_supported = self.has_issuer(self)
+            || ALGORITHMS.all.iter().any(|known| is_same(kind, known.signature_alg_id()));
+        let remedy = match kind.oid {
+            rfc5912::ID_RSASSA_PSS => " and a salt as long as the hash",
+            _ => "",
+        };
+        self.why_unsupported_key().or_else(|| {
+            let name = (!is_supported).then(|| name_of(kind.oid))?;
+            Some(format!("has an unsupported signature ({name}): sign it with SHA-256{remedy}"))
+        })
+    }
+
+    /// The reason why the key of the certificate is not supported.
+    pub(crate) fn why_unsupported_key(&self) -> Option<String> {
+        let key = &self.0.tbs_certificate.subject_public_key_info;
+        let (kind, bytes) = (&key.algorithm, key.subject_public_key.raw_bytes());
+        let name = if !ALGORITHMS.all.iter().any(|known| is_same(kind, known.public_key_alg_id())) {
+            match kind.parameters.as_ref().and_then(|curve| curve.decode_as().ok()) {
+                None if kind.oid == rfc5912::ID_EC_PUBLIC_KEY => {
+                    "a curve without a name".to_owned()
+                }
+                curve => name_of(curve.unwrap_or(kind.oid)),
+            }
+        } else if kind.oid == rfc5912::RSA_ENCRYPTION && rsa_key(bytes).is_none() {
+            "RSA of another size".to_owned()
+        } else if kind.oid == rfc5912::ID_EC_PUBLIC_KEY && bytes.first() != Some(&4) {
+            "a compressed point".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("has an unsupported key ({name}): use {KEYS}"))
     }
 
     /// Whether the certificate belongs to a certificate authority (CA), by Go's rules. X.509
@@ -91,12 +138,11 @@ impl Certificate {
     /// its issuer.
     pub(crate) fn may_sign(&self) -> bool {
         let fields = &self.0.tbs_certificate;
-        if self.is_version_1() {
+        if fields.version == Version::V1 {
             return fields.subject == fields.issuer;
         }
-        let constraints = fields.get::<BasicConstraints>();
         let usage = fields.get::<KeyUsage>();
-        constraints.is_ok_and(|found| found.is_some_and(|(_, constraints)| constraints.ca))
+        self.has_ca_flag()
             && usage.is_ok_and(|found| found.is_none_or(|(_, usage)| usage.key_cert_sign()))
     }
 
@@ -131,6 +177,14 @@ impl Certificate {
     }
 }
 
+fn is_same(found: &AlgorithmIdentifierOwned, known: AlgorithmIdentifier) -> bool {
+    Any::encode_from(found).is_ok_and(|found| found.value() == known.as_ref())
+}
+
+fn name_of(oid: ObjectIdentifier) -> String {
+    DB.by_oid(&oid).map_or_else(|| oid.to_string(), str::to_owned)
+}
+
 /// Formats seconds since 1970 as a date.
 pub(crate) fn date(seconds: u64) -> String {
     let time = UNIX_EPOCH + std::time::Duration::from_secs(seconds);
@@ -151,9 +205,20 @@ impl Revoked {
         &mut self,
         list: &CertificateRevocationListDer<'_>,
     ) -> Result<(), der::Error> {
-        let list = CertificateList::from_der(list)?;
-        let revoked = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
-        self.0.extend(revoked.iter().map(|entry| entry.serial_number.as_bytes().to_vec()));
+        // `CertificateList` of `x509-cert` cannot read a list of version 1, which `openssl ca`
+        // makes. Such a list has no field for its version.
+        let [signed, _algorithm, _signature] = <[AnyRef<'_>; 3]>::from_der(list)?;
+        let fields: Vec<AnyRef<'_>> = signed.decode_as()?;
+        let is_date =
+            |field: &AnyRef<'_>| matches!(field.tag(), Tag::UtcTime | Tag::GeneralizedTime);
+        // The entries follow the dates.
+        let last_date = fields.iter().rposition(is_date).ok_or(Tag::Sequence.value_error())?;
+        for entries in
+            fields[last_date + 1..].iter().filter(|field| !field.tag().is_context_specific())
+        {
+            let entries: Vec<RevokedCert> = entries.decode_as()?;
+            self.0.extend(entries.iter().map(|entry| entry.serial_number.as_bytes().to_vec()));
+        }
         Ok(())
     }
 

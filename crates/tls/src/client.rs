@@ -61,7 +61,7 @@ fn configure(
     protocols: &[Vec<u8>],
 ) -> Result<ClientConfig, TlsError> {
     let provider = settings.protocol.provider();
-    let verifier = verify::of_servers(contents, settings.servers.as_ref(), &provider)?;
+    let verifier = verify::of_servers(contents, settings.servers.as_ref())?;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&settings.protocol.versions())?
         .dangerous()

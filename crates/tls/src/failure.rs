@@ -3,7 +3,9 @@
 use std::fmt;
 use std::io;
 
-use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
+use rustls::{
+    AlertDescription, CertificateError, Error, InvalidMessage, OtherError, PeerIncompatible,
+};
 
 use crate::certificate::date;
 
@@ -109,10 +111,30 @@ fn certificate_text(problem: &CertificateError) -> String {
                 .to_owned()
         }
         CertificateError::Other(why) => {
-            format!("the other side's certificate is not accepted: {why}")
+            format!("the other side's certificate is not accepted: {}", cause(why))
         }
         other => format!("the other side's certificate is not accepted: {other}"),
     }
+}
+
+/// Explains an error for which `rustls` has no variant of its own.
+pub(crate) fn cause(error: &OtherError) -> String {
+    use webpki::Error as Found;
+    let text = match error.0.downcast_ref() {
+        Some(Found::UnsupportedCriticalExtension) => {
+            "it or its issuer has a critical extension that is not supported"
+        }
+        Some(Found::EndEntityUsedAsCa | Found::UnsupportedCertVersion) => {
+            "each issuer in its chain needs X.509 version 3 and CA:TRUE"
+        }
+        Some(Found::NameConstraintViolation | Found::MalformedDnsIdentifier) => {
+            "it has a name that the name constraints of its authority do not allow"
+        }
+        Some(Found::PathLenConstraintViolated) => "its chain is longer than an authority allows",
+        Some(Found::UnsupportedSignatureAlgorithmContext(_)) => "its signature is not supported",
+        _ => return error.to_string(),
+    };
+    text.to_owned()
 }
 
 /// Lists the names of a certificate for an operator. `rustls` gives each name in the form
@@ -123,7 +145,7 @@ fn names(presented: &[String]) -> String {
         inner.unwrap_or(shown).trim_matches('"').to_owned()
     };
     if presented.is_empty() {
-        return "no name".to_owned();
+        return "no name (it lacks subjectAltName)".to_owned();
     }
     presented.iter().map(name).collect::<Vec<_>>().join(", ")
 }

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use rustls::sign::CertifiedKey;
-use rustls::{Error, InconsistentKeys};
+use rustls::{CertificateError, Error, InconsistentKeys};
 
-use crate::TlsError;
 use crate::certificate::{Certificate, Revoked};
+use crate::leaf::Leaf;
 use crate::settings::{KeyPair, Trust};
+use crate::{TlsError, failure, keys};
 
 const CERTIFICATE: &str = "certificate file";
 const KEY: &str = "key file";
@@ -80,30 +81,23 @@ impl Contents {
             return Ok(None);
         };
         let chain = certificates(CERTIFICATE, certificate)?;
-        if Certificate::parse(&chain[0]).is_ok_and(|own| own.is_version_1()) {
-            return Err(unusable(CERTIFICATE, certificate, VERSION_1.to_owned()));
-        }
-        let unusable_key = |reason| unusable(KEY, key, reason);
-        let private = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| {
-            let is_encrypted = key.bytes.windows(10).any(|word| word == b"ENCRYPTED ");
-            unusable_key(match error {
-                pem::Error::NoItemsFound if is_encrypted => {
-                    "is encrypted: store it without a password".to_owned()
-                }
-                pem::Error::NoItemsFound => "holds no private key in PEM form".to_owned(),
-                error => format!("is malformed: {error}"),
-            })
-        })?;
-        CertifiedKey::from_der(chain, private, provider).map(Some).map_err(|error| match error {
-            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => TlsError::KeyMismatch {
-                key: key.path.clone(),
-                certificate: certificate.path.clone(),
-            },
-            Error::InvalidCertificate(_) => {
-                unusable(CERTIFICATE, certificate, broken_certificate(&error))
+        let private = keys::read(&key.bytes, provider).map_err(|why| unusable(KEY, key, why))?;
+        let readable = Leaf::new(&chain[0]).readable().clone().into_owned();
+        match CertifiedKey::new(vec![readable], private.clone()).keys_match() {
+            Ok(()) => Ok(Some(CertifiedKey::new(chain, private))),
+            Err(error) => {
+                Err(match parsed(certificate).first().and_then(Certificate::why_unsupported) {
+                    Some(why) => unusable(CERTIFICATE, certificate, why),
+                    None if error == InconsistentKeys::KeyMismatch.into() => {
+                        TlsError::KeyMismatch {
+                            key: key.path.clone(),
+                            certificate: certificate.path.clone(),
+                        }
+                    }
+                    None => unusable(CERTIFICATE, certificate, broken_certificate(&error)),
+                })
             }
-            error => unusable_key(format!("holds a key that cannot be used: {error}")),
-        })
+        }
     }
 
     /// The certificates in the file of trusted authorities. `None` if the settings specify no such
@@ -158,17 +152,21 @@ impl Contents {
 
     /// Warnings about the files. These problems are not fatal:
     ///
-    /// - A certificate or an authority is not valid now.
+    /// - A certificate or an authority is not valid now, or has an unsupported form.
     /// - The certificate of an authority does not allow signing.
     /// - Every user of the machine can read the key.
     pub(crate) fn doubts(&self) -> Vec<String> {
         let mut doubts: Vec<String> =
             self.check_dates().err().map(|why| why.to_string()).into_iter().collect();
+        if let Some(file) = &self.certificate {
+            let why = parsed(file).iter().find_map(Certificate::why_unsupported);
+            doubts.extend(why.map(|why| unusable(CERTIFICATE, file, why).to_string()));
+        }
         if let Some(file) = &self.authorities {
             let (what, path) = (AUTHORITIES, file.path.display());
             doubts.extend(parsed(file).iter().filter_map(|authority| {
                 let name = authority.subject();
-                match authority.why_not_now() {
+                match authority.why_not_now().or_else(|| authority.why_unsupported_key()) {
                     Some(why) => {
                         Some(format!("in the {what} {path}, the certificate {name} {why}"))
                     }
@@ -192,12 +190,6 @@ impl Contents {
         times.filter(|time| *time > now).min()
     }
 }
-
-/// The error text for an X.509 version 1 certificate. Callers put the certificate's name before
-/// this text.
-pub(crate) const VERSION_1: &str = "has X.509 version 1, which holds no host names: issue it \
-                                    again with version 3 (openssl x509 -req needs -extfile for \
-                                    that)";
 
 /// A warning if every user of this machine can read a key file.
 #[cfg(unix)]
@@ -244,7 +236,11 @@ fn unusable(what: &'static str, file: &File, reason: String) -> TlsError {
 }
 
 fn broken_certificate(error: &Error) -> String {
-    format!("holds a certificate that cannot be used: {error}")
+    let why = match error {
+        Error::InvalidCertificate(CertificateError::Other(why)) => failure::cause(why),
+        error => error.to_string(),
+    };
+    format!("holds a certificate that cannot be used: {why}")
 }
 
 /// All certificates of a PEM file.

@@ -11,11 +11,14 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+mod algorithms;
 mod certificate;
 mod client;
 mod error;
 mod failure;
 mod files;
+mod keys;
+mod leaf;
 #[cfg(feature = "make")]
 mod make;
 mod notices;

@@ -71,9 +71,7 @@ fn configure(
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&settings.protocol.versions())?;
     let builder = match &settings.clients {
-        Some(trust) => {
-            builder.with_client_cert_verifier(verify::of_clients(contents, trust, &provider)?)
-        }
+        Some(trust) => builder.with_client_cert_verifier(verify::of_clients(contents, trust)?),
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));

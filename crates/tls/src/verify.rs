@@ -1,46 +1,51 @@
 //! Checks the certificate of the other side: issuer, dates, revocation and names.
 //!
-//! The TLS library checks the chain. This module adds the checks of the revocation list and of the
+//! The library `webpki` checks the chain. This module adds the checks of revocation and of the
 //! allowed names. Like Go, it also accepts a certificate that is itself in the file of trusted
 //! authorities, for example a self-signed certificate from `openssl req -x509`.
 //!
 //! The library treats every root certificate as an authority. So this module uses a certificate
-//! from the file as a root only if it is valid now and may sign other certificates. `Checks::new`
-//! handles the special case of a file without such a certificate.
+//! from the file as a root only if it is valid now and may sign other certificates.
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 use thiserror::Error as ThisError;
+use webpki::KeyUsage;
 
 use crate::TlsError;
+use crate::algorithms::ALGORITHMS;
 use crate::certificate::{Certificate, Revoked};
-use crate::files::{Contents, VERSION_1};
+use crate::files::Contents;
+use crate::leaf::Leaf;
 use crate::settings::{Names, Trust};
 
-/// The other side's certificate has version 1 of X.509.
+/// A certificate of the other side's chain has a key or a signature that is not supported.
 #[derive(Debug, ThisError)]
-#[error("it {}", VERSION_1)]
-struct OldVersion;
+#[error("{subject} {why}")]
+struct Unsupported {
+    subject: String,
+    why: String,
+}
 
-/// The checks that the TLS library does not make. Both servers and clients use these checks.
+/// The conditions for the other side's certificate. Both servers and clients use them.
 #[derive(Debug)]
 struct Checks {
     /// The certificates in the file of trusted authorities.
     listed: Vec<CertificateDer<'static>>,
-    /// Whether the file of trusted authorities contains an authority that is valid now. Also true
-    /// if the operating system's list is used instead of a file.
-    has_authority: bool,
+    /// The certificates that are trusted as issuers.
+    roots: RootCertStore,
+    /// The names that a server sends to its clients. A Go client presents its certificate only if
+    /// the issuer has one of these names.
+    hints: Vec<DistinguishedName>,
     revoked: Revoked,
     names: Names,
 }
@@ -48,65 +53,46 @@ struct Checks {
 impl Checks {
     /// Reads the trusted authorities from the file. If the settings specify no file, reads the
     /// operating system's list.
-    fn new(contents: &Contents, trust: &Trust) -> Result<(RootCertStore, Self), TlsError> {
-        let mut roots = RootCertStore::empty();
-        let (listed, has_authority) = match contents.authorities()? {
-            None => {
-                let found = rustls_native_certs::load_native_certs();
-                roots.add_parsable_certificates(found.certs);
-                if roots.is_empty() {
-                    let why = found.errors.first().map_or(String::new(), |why| format!(" ({why})"));
-                    return Err(TlsError::NoSystemRoots(why));
-                }
-                (Vec::new(), true)
+    fn new(contents: &Contents, trust: &Trust) -> Result<Self, TlsError> {
+        let (mut roots, mut others) = (RootCertStore::empty(), RootCertStore::empty());
+        let listed = contents.authorities()?.unwrap_or_default();
+        if trust.authorities.is_none() {
+            let found = rustls_native_certs::load_native_certs();
+            roots.add_parsable_certificates(found.certs);
+            if roots.is_empty() {
+                let why = found.errors.first().map_or(String::new(), |why| format!(" ({why})"));
+                return Err(TlsError::NoSystemRoots(why));
             }
-            Some(listed) => {
-                let is_authority = |bytes: &&CertificateDer<'_>| {
-                    // A malformed certificate also counts as an authority here, so that `rustls`
-                    // sees it. `rustls` refuses it with an error that explains what is wrong.
-                    Certificate::parse(bytes)
-                        .map_or(true, |found| found.may_sign() && found.why_not_now().is_none())
-                };
-                let authorities: Vec<_> = listed.iter().filter(is_authority).collect();
-                let has_authority = !authorities.is_empty();
-                // `rustls` refuses an empty list of authorities. So if the file has no valid
-                // authority, give all certificates of the file to `rustls`. This is safe: in this
-                // case, `judge` accepts only an exact match with a certificate in the file.
-                let known = if has_authority { authorities } else { listed.iter().collect() };
-                for bytes in known {
-                    let added = roots.add(bytes.clone());
-                    added.map_err(|error| contents.broken_authority(&error))?;
-                }
-                (listed, has_authority)
+        }
+        for bytes in &listed {
+            // A malformed certificate also counts as an authority here, so that `rustls` sees it.
+            // `rustls` refuses it with an error that explains what is wrong.
+            let is_authority = Certificate::parse(bytes)
+                .map_or(true, |found| found.may_sign() && found.why_not_now().is_none());
+            if is_authority {
+                roots.add(bytes.clone()).map_err(|error| contents.broken_authority(&error))?;
+            } else {
+                others.add_parsable_certificates([bytes.clone()]);
             }
-        };
-        let (revoked, names) = (contents.revoked()?, trust.names.clone());
-        Ok((roots, Self { listed, has_authority, revoked, names }))
+        }
+        let hints = [roots.subjects(), others.subjects()].concat();
+        Ok(Self { listed, roots, hints, revoked: contents.revoked()?, names: trust.names.clone() })
     }
 
-    /// Decides whether to accept `own`, the other side's certificate. `judged` is the result of the
-    /// check by `rustls`.
+    /// Decides whether to accept `own`, the other side's certificate.
     fn judge(
         &self,
-        judged: Result<(), Error>,
-        own: &CertificateDer<'_>,
+        own: &Leaf<'_>,
         issuers: &[CertificateDer<'_>],
+        purpose: KeyUsage,
+        now: UnixTime,
     ) -> Result<(), Error> {
-        if Certificate::parse(own).is_ok_and(|own| own.is_version_1()) {
-            return Err(CertificateError::Other(OtherError(Arc::new(OldVersion))).into());
+        if let Err(error) = own.check_chain(issuers, &self.roots.roots, purpose, now)
+            && !self.excuses(own.original, &error, now)
+        {
+            return Err(self.unsupported(own.original, issuers, &error).unwrap_or(error).into());
         }
-        let judged = judged.and_then(|()| {
-            if self.has_authority { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
-        });
-        match judged {
-            Err(Error::InvalidCertificate(
-                CertificateError::UnknownIssuer
-                | CertificateError::BadSignature
-                | CertificateError::Other(_),
-            )) if self.lists(own) => {}
-            judged => judged?,
-        }
-        if self.revoked.has_any(std::iter::once(own).chain(issuers)) {
+        if self.revoked.has_any(std::iter::once(own.original).chain(issuers)) {
             return Err(CertificateError::Revoked.into());
         }
         // Here, `NotValidForName` means that the certificate has none of the allowed names. The
@@ -115,52 +101,76 @@ impl Checks {
         if self.is_allowed(own) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
     }
 
-    /// Whether this certificate is itself in the file of trusted authorities, and is valid now.
-    fn lists(&self, own: &CertificateDer<'_>) -> bool {
+    /// Whether an error of the chain does not count, because the certificate is itself in the file
+    /// of trusted authorities. It must be valid now. It must also have the right purpose, unless it
+    /// is an authority.
+    fn excuses(&self, own: &CertificateDer<'_>, error: &CertificateError, now: UnixTime) -> bool {
+        let now = UNIX_EPOCH + Duration::from_secs(now.as_secs());
         self.listed.contains(own)
-            && Certificate::parse(own).is_ok_and(|own| own.why_not_now().is_none())
+            && Certificate::parse(own).is_ok_and(|own| {
+                let [start, end] = own.validity();
+                (start..=end).contains(&now)
+                    && (*error != CertificateError::InvalidPurpose || own.has_ca_flag())
+            })
     }
 
-    fn is_allowed(&self, own: &CertificateDer<'_>) -> bool {
+    /// Looks for an unsupported key or signature that explains an error. For example, `webpki`
+    /// reports only a wrong signature if the key of an authority is too short.
+    fn unsupported(
+        &self,
+        own: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        error: &CertificateError,
+    ) -> Option<CertificateError> {
+        if !matches!(error, CertificateError::BadSignature | CertificateError::Other(_)) {
+            return None;
+        }
+        let parse = |bytes: &CertificateDer<'_>| Certificate::parse(bytes).ok();
+        let chain: Vec<_> = std::iter::once(own).chain(issuers).filter_map(parse).collect();
+        let mut roots = self.listed.iter().filter_map(parse);
+        let root = roots.find(|root| chain.iter().any(|issued| issued.has_issuer(root)));
+        root.iter().chain(&chain).find_map(unsupported_form)
+    }
+
+    fn is_allowed(&self, own: &Leaf<'_>) -> bool {
         match &self.names {
             Names::Any => true,
             Names::Common(names) => {
-                let name = Certificate::parse(own).ok().and_then(|own| own.common_name());
+                let name = Certificate::parse(own.original).ok().and_then(|own| own.common_name());
                 name.is_some_and(|name| names.contains(&name))
             }
             Names::Hosts(hosts) => {
-                let Ok(own) = ParsedCertificate::try_from(own) else { return false };
-                let has = |host: &String| {
-                    ServerName::try_from(host.as_str())
-                        .is_ok_and(|host| verify_server_name(&own, &host).is_ok())
-                };
-                hosts.iter().any(has)
+                hosts.iter().any(|host| match ServerName::try_from(host.as_str()) {
+                    Ok(host) => own.check_host(&host).is_ok(),
+                    // As in Go, an allowed name such as `*.etcd` must match exactly.
+                    Err(_) => own.has_name(host),
+                })
             }
         }
     }
 }
 
-#[derive(Debug)]
-struct Clients {
-    library: Arc<dyn ClientCertVerifier>,
-    checks: Checks,
+fn unsupported_form(certificate: &Certificate) -> Option<CertificateError> {
+    let error = Unsupported { why: certificate.why_unsupported()?, subject: certificate.subject() };
+    Some(CertificateError::Other(OtherError(Arc::new(error))))
+}
+
+/// Explains why the other side's signature of the handshake was refused.
+fn unproven(own: &CertificateDer<'_>, error: Error) -> Error {
+    Certificate::parse(own).ok().as_ref().and_then(unsupported_form).map_or(error, Error::from)
 }
 
 /// The verifier for a server that asks its clients for certificates.
 pub(crate) fn of_clients(
     contents: &Contents,
     trust: &Trust,
-    provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let (roots, checks) = Checks::new(contents, trust)?;
-    let library = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(provider));
-    let library = library.build().map_err(|error| Error::General(error.to_string()))?;
-    Ok(Arc::new(Clients { library, checks }))
+    Ok(Arc::new(Checks::new(contents, trust)?))
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for Checks {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.library.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -169,8 +179,7 @@ impl ClientCertVerifier for Clients {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let judged = self.library.verify_client_cert(own, issuers, now).map(|_| ());
-        self.checks.judge(judged, own, issuers)?;
+        self.judge(&Leaf::new(own), issuers, KeyUsage::client_auth(), now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -180,7 +189,8 @@ impl ClientCertVerifier for Clients {
         own: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.library.verify_tls12_signature(message, own, signed)
+        verify_tls12_signature(message, Leaf::new(own).readable(), signed, &ALGORITHMS)
+            .map_err(|error| unproven(own, error))
     }
 
     fn verify_tls13_signature(
@@ -189,34 +199,25 @@ impl ClientCertVerifier for Clients {
         own: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.library.verify_tls13_signature(message, own, signed)
+        verify_tls13_signature(message, Leaf::new(own).readable(), signed, &ALGORITHMS)
+            .map_err(|error| unproven(own, error))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.library.supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
+/// The conditions for servers. `None` if the client accepts every certificate.
 #[derive(Debug)]
-struct Servers {
-    /// The verifier of the TLS library, and the additional checks. `None` if the client accepts
-    /// every certificate.
-    checks: Option<(Arc<WebPkiServerVerifier>, Checks)>,
-    provider: Arc<CryptoProvider>,
-}
+struct Servers(Option<Checks>);
 
 /// The verifier for a client. Without `trust`, the verifier accepts every server.
 pub(crate) fn of_servers(
     contents: &Contents,
     trust: Option<&Trust>,
-    provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let provider = Arc::clone(provider);
-    let Some(trust) = trust else { return Ok(Arc::new(Servers { checks: None, provider })) };
-    let (roots, checks) = Checks::new(contents, trust)?;
-    let library = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let library = library.build().map_err(|error| Error::General(error.to_string()))?;
-    Ok(Arc::new(Servers { checks: Some((library, checks)), provider }))
+    Ok(Arc::new(Servers(trust.map(|trust| Checks::new(contents, trust)).transpose()?)))
 }
 
 impl ServerCertVerifier for Servers {
@@ -225,15 +226,13 @@ impl ServerCertVerifier for Servers {
         own: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         host: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some((library, checks)) = &self.checks {
-            let judged = library.verify_server_cert(own, issuers, host, ocsp, now).map(|_| ());
-            checks.judge(judged, own, issuers)?;
-            // Check the host name here, because `rustls` may have skipped this check. `rustls`
-            // stops at its first error, and `judge` ignores some of these errors.
-            verify_server_name(&ParsedCertificate::try_from(own)?, host)?;
+        if let Some(checks) = &self.0 {
+            let own = Leaf::new(own);
+            checks.judge(&own, issuers, KeyUsage::server_auth(), now)?;
+            own.check_host(host)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -244,8 +243,8 @@ impl ServerCertVerifier for Servers {
         own: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, own, signed, algorithms)
+        verify_tls12_signature(message, Leaf::new(own).readable(), signed, &ALGORITHMS)
+            .map_err(|error| unproven(own, error))
     }
 
     fn verify_tls13_signature(
@@ -254,32 +253,14 @@ impl ServerCertVerifier for Servers {
         own: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, own, signed, algorithms)
+        verify_tls13_signature(message, Leaf::new(own).readable(), signed, &ALGORITHMS)
+            .map_err(|error| unproven(own, error))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use rustls::pki_types::pem::PemObject;
-
-    use super::*;
-
-    #[test]
-    fn a_certificate_of_version_1_has_its_own_line() {
-        let old = include_bytes!("../testdata/version-1.pem");
-        let old = CertificateDer::from_pem_slice(old).unwrap();
-        let (listed, revoked) = (vec![old.clone()], Revoked::default());
-        let checks = Checks { listed, has_authority: true, revoked, names: Names::Any };
-        let why = std::io::Error::other(checks.judge(Ok(()), &old, &[]).unwrap_err());
-        let why = crate::Failure::from(why).to_string();
-        assert!(
-            why.starts_with("the other side's certificate is not accepted: it has X.509 version 1"),
-            "{why}"
-        );
-    }
-}
+#[cfg(all(test, feature = "make"))]
+mod tests;

@@ -306,10 +306,8 @@ fn each_unusable_file_has_its_error() {
     };
     let absent = office.path("absent.pem");
     fs::write(office.path("empty.pem"), "").unwrap();
-    fs::write(office.path("old.pem"), include_str!("../testdata/version-1.pem")).unwrap();
     let revoked = Trust { revoked: Some(office.path("empty.pem")), ..office.trust() };
     let errors = [
-        start_error(with(&office.path("old.pem"), &key)),
         start_error(with(&absent, &key)),
         start_error(with(&certificate, &office.path("empty.pem"))),
         start_error(with(&key, &key)),
@@ -319,7 +317,6 @@ fn each_unusable_file_has_its_error() {
     let lines =
         errors.map(|error| error.to_string().replace(office.dir.path().to_str().unwrap(), ""));
     expect_test::expect![[r#"
-        the certificate file /old.pem has X.509 version 1, which holds no host names: issue it again with version 3 (openssl x509 -req needs -extfile for that)
         cannot read the certificate file /absent.pem: No such file or directory (os error 2)
         the key file /empty.pem holds no private key in PEM form
         the certificate file /server.pem.key holds no certificate in PEM form
