@@ -1,11 +1,14 @@
 //! Writes logs in etcd's formats. By default, each line is one JSON object with `level`, `ts`,
 //! `caller`, `msg` and the fields of the event.
 
+mod rotation;
+
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tracing::field::{Field, Visit};
@@ -14,7 +17,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets as Filter};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
-use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput};
+use self::rotation::RotatingFile;
+use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 use crate::journal::Journal;
 use crate::utc;
 
@@ -49,7 +53,19 @@ impl From<TryInitError> for LoggingError {
 /// # Errors
 /// Fails if a log file cannot be opened, or if the process already has a `tracing` subscriber.
 pub fn init(config: &LogConfig) -> Result<(), LoggingError> {
-    let (targets, lost_journal) = open(&config.outputs, Journal::open)?;
+    init_with_rotation(config, None)
+}
+
+/// Like [`init`]. With `rotation`, the size of each log file is limited.
+///
+/// # Errors
+/// The same as for [`init`].
+pub fn init_with_rotation(
+    config: &LogConfig,
+    rotation: Option<&LogRotation>,
+) -> Result<(), LoggingError> {
+    let (targets, lost_journal) = open(&config.outputs, rotation, Journal::open)?;
+    let rotates = targets.iter().any(|target| matches!(target, Target::Rotating(_)));
     let level = match config.level {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
@@ -65,6 +81,9 @@ pub fn init(config: &LogConfig) -> Result<(), LoggingError> {
         ("hyper_util", http),
     ]);
     tracing_subscriber::registry().with(layer.with_filter(filter)).try_init()?;
+    if rotation.is_some() && !rotates {
+        tracing::warn!("--enable-log-rotation has no effect: name a file in --log-outputs");
+    }
     if let Some(error) = lost_journal {
         tracing::warn!(
             error = &error as &dyn std::error::Error,
@@ -78,6 +97,7 @@ pub fn init(config: &LogConfig) -> Result<(), LoggingError> {
 /// this case, the function also returns the journal's error.
 fn open(
     outputs: &[LogOutput],
+    rotation: Option<&LogRotation>,
     journal: impl Fn() -> io::Result<Journal>,
 ) -> Result<(Vec<Target>, Option<io::Error>), LoggingError> {
     let (mut targets, mut lost_journal) = (Vec::new(), None);
@@ -87,7 +107,7 @@ fn open(
                 Ok(journal) => targets.push(Target::Journal(journal)),
                 Err(error) => lost_journal = Some(error),
             },
-            output => targets.push(Target::open(output)?),
+            output => targets.push(Target::open(output, rotation)?),
         }
     }
     if lost_journal.is_some() && !outputs.contains(&LogOutput::Stderr) {
@@ -101,21 +121,23 @@ enum Target {
     Stderr,
     Stdout,
     File(File),
+    Rotating(Mutex<RotatingFile>),
     Journal(Journal),
 }
 
 impl Target {
-    fn open(output: &LogOutput) -> Result<Self, LoggingError> {
-        match output {
-            LogOutput::Stderr => Ok(Self::Stderr),
-            LogOutput::Stdout => Ok(Self::Stdout),
-            LogOutput::File(path) => OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(path)
-                .map(Self::File)
-                .map_err(|source| LoggingError::Open { path: path.clone(), source }),
-        }
+    fn open(output: &LogOutput, rotation: Option<&LogRotation>) -> Result<Self, LoggingError> {
+        let path = match output {
+            LogOutput::Stderr => return Ok(Self::Stderr),
+            LogOutput::Stdout => return Ok(Self::Stdout),
+            LogOutput::File(path) => path,
+        };
+        // A device or a pipe must not be renamed.
+        let opened = match rotation.filter(|_| path.is_file() || !path.exists()) {
+            Some(limits) => RotatingFile::open(path, limits).map(Mutex::new).map(Self::Rotating),
+            None => OpenOptions::new().create(true).append(true).open(path).map(Self::File),
+        };
+        opened.map_err(|source| LoggingError::Open { path: path.clone(), source })
     }
 
     /// Writes each line with one call, so that lines from different threads never mix. A line that
@@ -125,6 +147,7 @@ impl Target {
             Self::Stderr => io::stderr().lock().write_all(line),
             Self::Stdout => io::stdout().lock().write_all(line),
             Self::File(file) => (&mut &*file).write_all(line),
+            Self::Rotating(file) => file.lock().write(line),
             Self::Journal(journal) => {
                 journal.write(level, line).or_else(|_| io::stderr().lock().write_all(line))
             }
@@ -292,7 +315,7 @@ mod tests {
         let Invocation::Serve { config, .. } = invocation else { panic!("{invocation:?}") };
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("journal");
-        let opened = || open(&config.log.outputs, || Journal::at(&path)).unwrap();
+        let opened = || open(&config.log.outputs, None, || Journal::at(&path)).unwrap();
         let (targets, error) = opened();
         assert!(matches!(&*targets, [Target::Stderr]) && error.is_some(), "without a journal");
         let journal = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -309,7 +332,8 @@ mod tests {
     fn lines_have_the_chosen_format() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for format in [LogFormat::Json, LogFormat::Console] {
-            let targets = vec![Target::open(&LogOutput::File(file.path().to_owned())).unwrap()];
+            let targets =
+                vec![Target::open(&LogOutput::File(file.path().to_owned()), None).unwrap()];
             let subscriber = tracing_subscriber::registry()
                 .with(Lines { format, targets }.with_filter(LevelFilter::INFO));
             tracing::subscriber::with_default(subscriber, || {

@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
 
 use conclave_node::commands;
@@ -17,10 +18,11 @@ fn main() -> ExitCode {
     }
     match config::parse(arguments, std::env::vars_os()) {
         Ok(Invocation::Print(mut text)) => {
-            // The text is either the help or the version. Add the list of commands only to the
-            // help.
+            // The text is either the help or the version.
             if text == config::help() {
                 text.push_str(&commands::list());
+            } else {
+                text = version(&text);
             }
             match std::io::stdout().write_all(text.as_bytes()) {
                 Ok(()) => ExitCode::SUCCESS,
@@ -39,6 +41,23 @@ fn main() -> ExitCode {
             ExitCode::from(error.exit_code())
         }
     }
+}
+
+/// Adapts the lines of `--version` to the name and the features of this binary.
+fn version(text: &str) -> String {
+    let mut lines: Vec<_> = text.lines().collect();
+    let program = std::env::args_os().next().unwrap_or_default();
+    let name = Path::new(&program).file_name().unwrap_or_default();
+    // Scripts read etcd's version from the first line. Some install etcd as `etcd-3.7.1`.
+    if name.as_encoded_bytes().starts_with(b"etcd") {
+        lines.sort_by_key(|line| !line.starts_with("etcd"));
+    }
+    if cfg!(feature = "mutants") {
+        lines.push("Not for production: built with the features testing and mutants");
+    } else if cfg!(feature = "testing") {
+        lines.push("Not for production: built with the feature testing");
+    }
+    lines.join("\n") + "\n"
 }
 
 /// Prints the message of an error as one line on standard error.

@@ -44,13 +44,13 @@ fn invalid_flags_are_refused_with_a_hint() -> Result<()> {
 
 #[test]
 fn unsupported_flags_of_etcd_are_refused() -> Result<()> {
-    let why = "needs locked memory, which conclave does not support yet: remove it";
-    check(&["--memory-mlock"], &[], 1, &format!("flag --memory-mlock {why}"))?;
+    let why = "needs cluster discovery, which conclave does not support yet: remove it";
+    check(&["--discovery-token=a"], &[], 1, &format!("flag --discovery-token {why}"))?;
     check(
         &[],
-        &[("ETCD_MEMORY_MLOCK", "true")],
+        &[("ETCD_DISCOVERY_TOKEN", "a")],
         1,
-        &format!("environment variable ETCD_MEMORY_MLOCK {why}"),
+        &format!("environment variable ETCD_DISCOVERY_TOKEN {why}"),
     )
 }
 

@@ -14,7 +14,7 @@ use super::tls::{self, Tls};
 use super::url::{self, Members, Url};
 use super::values::parse_number;
 use super::{AuthTokenError, ClusterState, Config, Conflict, LogConfig, LogFormat, LogLevel};
-use super::{LogOutput, flags, gates, maintenance};
+use super::{LogOutput, flags, gates, maintenance, rotation};
 use crate::{engine::Engine, layout};
 
 /// Maximum of `max_request_bytes`. A command must fit into one frame of the log and of a peer
@@ -195,6 +195,7 @@ impl Config {
                 format: log_format(settings)?,
                 outputs: log_outputs(&settings.items("log-outputs")),
             },
+            log_rotation: rotation::read(settings)?,
             name,
         })
     }

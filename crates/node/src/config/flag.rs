@@ -137,9 +137,6 @@ impl Flag {
     #[must_use]
     pub fn refuses(&self, value: &str) -> Option<&'static str> {
         let what = match self.served {
-            Served::Yes if self.name == "feature-gates" => {
-                return gates::missing(value).ok().flatten();
-            }
             Served::Yes | Served::NotYet("") => return None,
             Served::NotYet(what) => what,
         };

@@ -77,9 +77,9 @@ mod tests {
 
     #[test]
     fn an_unsupported_flag_is_refused_only_if_its_value_needs_the_feature() {
-        let flag = find("memory-mlock").unwrap();
+        let flag = find("enable-v2").unwrap();
         assert_eq!(flag.refuses("F"), None);
-        assert_eq!(flag.refuses("true"), Some("locked memory"));
+        assert_eq!(flag.refuses("true"), Some("the v2 API"));
         assert_eq!(find("discovery-token").unwrap().refuses(""), None);
     }
 

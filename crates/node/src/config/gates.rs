@@ -8,7 +8,7 @@ const LOCAL_ADDRESS: &str = "SetMemberLocalAddr";
 /// etcd's feature gates. For a gate that conclave does not support, the second string names the
 /// missing feature. For all other gates, this string is empty.
 const GATES: &[(&str, &str)] = &[
-    ("AllAlpha", "all alpha features (AllAlpha)"),
+    ("AllAlpha", "some alpha features (AllAlpha)"),
     ("AllBeta", ""),
     ("CompactHashCheck", ""),
     ("FastLeaseKeepAlive", ""),
@@ -26,15 +26,16 @@ const GATES: &[(&str, &str)] = &[
 /// # Errors
 /// If the list cannot be parsed, returns the reason.
 pub(super) fn missing(list: &str) -> Result<Option<&'static str>, String> {
+    let mut first = None;
     for item in items(list) {
         let (name, open) = read(item)?;
         let gate = GATES.iter().find(|(known, _)| *known == name);
         let (_, needs) = gate.ok_or_else(|| format!("unrecognized feature gate: {name}"))?;
         if open && !needs.is_empty() {
-            return Ok(Some(*needs));
+            first = first.or(Some(*needs));
         }
     }
-    Ok(None)
+    Ok(first)
 }
 
 /// Whether a list of gates enables [`LOCAL_ADDRESS`].
@@ -58,12 +59,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_gates_that_need_a_missing_feature_are_refused() {
+    fn only_gates_that_need_a_missing_feature_are_reported() {
         assert_eq!(missing(""), Ok(None));
         assert_eq!(missing("CompactHashCheck=false, PriorityRequest=false"), Ok(None));
-        let refused = missing("LeaseCheckpoint=true,PriorityRequest=true").unwrap().unwrap();
-        assert!(refused.contains("PriorityRequest"), "{refused}");
-        for bad in ["CompactHashCheck", "CompactHashCheck=yes", "Nonsense=true"] {
+        let found = missing("LeaseCheckpoint=true,PriorityRequest=true").unwrap().unwrap();
+        assert!(found.contains("PriorityRequest"), "{found}");
+        for bad in ["CompactHashCheck", "CompactHashCheck=yes", "AllAlpha=true,Nonsense=true"] {
             assert!(missing(bad).is_err(), "{bad}");
         }
     }

@@ -15,6 +15,7 @@ pub mod flags;
 mod gates;
 mod help;
 mod maintenance;
+mod rotation;
 mod settings;
 mod sources;
 mod table;
@@ -39,6 +40,7 @@ pub(crate) use conflict::Conflict;
 pub use error::{ConfigError, Source};
 pub use help::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION, DOWNGRADE_VERSION, help, version};
 pub use maintenance::{AutoCompaction, Backup, Quota};
+pub use rotation::LogRotation;
 use settings::Settings;
 use sources::Line;
 pub(crate) use table::CHECKPOINT_BYTES;
@@ -270,6 +272,8 @@ pub struct Config {
     pub warning_unary_request_duration: Duration,
     /// Level, format and targets of logs.
     pub log: LogConfig,
+    /// Limits for the files among the targets of logs. Default: `None`, so the files only grow.
+    pub log_rotation: Option<LogRotation>,
 }
 
 impl Default for Config {

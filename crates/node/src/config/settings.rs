@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::error::{ConfigError, Source};
 use super::flags::{self, Flag, Kind};
+use super::gates;
 use super::table::is_removed;
 use super::values::{clean, items};
 
@@ -100,6 +101,12 @@ impl Settings {
         let is_off = flag.kind == Kind::Bool && flags::parse_bool(&value) == Some(false);
         if flag.served != flags::Served::Yes && !flag.help.is_empty() && !is_off {
             self.notices.push(format!("{source} has no effect: {}", flag.help));
+        }
+        if flag.name == "feature-gates"
+            && let Ok(Some(feature)) = gates::missing(&value)
+        {
+            self.notices
+                .push(format!("a gate in {source} has no effect: conclave lacks {feature}"));
         }
         self.store_former_value(flag, given);
         self.lists.remove(flag.name);

@@ -5,7 +5,7 @@ use Group::{Auth, Clustering, Logging, Maintenance, Member, Monitoring, Security
 use Kind::{Bool, Duration as Span, Number, Text};
 
 const DISCOVERY: &str = "cluster discovery";
-const TRACING: &str = "distributed tracing";
+const TRACING: &str = "conclave sends no traces";
 const V2: &str = "the v2 API";
 // The texts of `MAX_SNAPSHOTS` and `V2_DEPRECATION` are exactly those that etcd logs.
 const MAX_SNAPSHOTS: &str =
@@ -217,14 +217,14 @@ pub static FLAGS: &[Flag] = &[
     ignored("grpc-keepalive-min-time", Member, Span, "5s"),
     ignored("raft-read-timeout", Member, Span, "5s"),
     ignored("raft-write-timeout", Member, Span, "5s"),
-    not_yet("memory-mlock", Member, Bool, "false", "locked memory"),
+    without_effect("memory-mlock", Member, Bool, "false", "conclave locks no memory"),
     served(
         "feature-gates",
         Member,
         Text,
         "",
         "Comma-separated feature gates of etcd, as Name=true or Name=false. A gate that needs a \
-         missing feature is refused.",
+         missing feature causes a warning.",
     ),
     served(
         "engine",
@@ -583,12 +583,14 @@ pub static FLAGS: &[Flag] = &[
         "zap",
         "Only 'zap' is valid. etcd uses this name for structured logs.",
     ),
-    not_yet("enable-log-rotation", Logging, Bool, "false", "log rotation"),
-    ignored(
+    served("enable-log-rotation", Logging, Bool, "false", "Rotate the files in --log-outputs."),
+    served(
         "log-rotation-config-json",
         Logging,
         Text,
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
+        "Limits for --enable-log-rotation: the size of a file in MiB, and the age in days and the \
+         number of old files (0 keeps all). 'localtime' has no effect: file names use UTC.",
     ),
     ignored("disable-log-sampling", Logging, Bool, "false"),
     served(
@@ -621,7 +623,7 @@ pub static FLAGS: &[Flag] = &[
         "10m",
         "Time between progress notifications to an idle watch that requested them. At least 100ms.",
     ),
-    not_yet("enable-distributed-tracing", Monitoring, Bool, "false", TRACING),
+    without_effect("enable-distributed-tracing", Monitoring, Bool, "false", TRACING),
     ignored("distributed-tracing-address", Monitoring, Text, "localhost:4317"),
     ignored("distributed-tracing-service-name", Monitoring, Text, "etcd"),
     ignored("distributed-tracing-instance-id", Monitoring, Text, ""),

@@ -169,7 +169,6 @@ fn unsupported_and_contradictory_settings_are_refused_with_a_remedy() {
             &["--cert-file=server.pem"],
             &["--discovery-endpoints=example.com:2379"],
             &["--discovery-srv=example.com", "--initial-cluster=default=http://localhost:2380"],
-            &["--feature-gates=PriorityRequest=true"],
             &["--enable-v2=true"],
             &["--proxy=on"],
             &["--tls-min-version=TLS1.3", "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"],
@@ -225,7 +224,6 @@ fn unsupported_and_contradictory_settings_are_refused_with_a_remedy() {
             1: --cert-file needs --key-file: give both or neither
             1: flag --discovery-endpoints needs cluster discovery, which conclave does not support yet: remove it
             1: multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery", "discovery-endpoints" or "discovery-srv"
-            1: flag --feature-gates needs priorities of requests (PriorityRequest), which conclave does not support yet: remove it
             1: flag --enable-v2 needs the v2 API, which conclave does not support yet: remove it
             1: flag --proxy needs the v2 proxy, which conclave does not support yet: remove it
             1: cipher suites cannot be configured when only TLS1.3 is enabled
@@ -380,6 +378,39 @@ fn help_lists_every_flag_and_version_names_the_etcd_release() {
     assert!(help.lines().all(|line| line.chars().count() <= 140));
     let Ok(Invocation::Print(version)) = run(&["--version"], &[]) else { panic!() };
     assert_eq!(version, format!("conclave {CONCLAVE_VERSION}\netcd Version: 3.7.1\n"));
+}
+
+#[test]
+fn a_missing_feature_that_no_client_needs_causes_only_a_warning() {
+    for flag in [
+        "--memory-mlock",
+        "--enable-distributed-tracing",
+        "--experimental-enable-distributed-tracing",
+        "--feature-gates=PriorityRequest=true",
+        "--feature-gates=AllAlpha=true",
+    ] {
+        assert!(serve(&[flag], &[]).1.concat().contains("has no effect"), "{flag}");
+    }
+}
+
+#[test]
+fn the_limits_for_log_files_have_the_notation_of_etcd() {
+    let (on, variable) = (["--enable-log-rotation"], "ETCD_LOG_ROTATION_CONFIG_JSON");
+    assert_eq!(serve(&on, &[]).0.log_rotation, Some(LogRotation::default()));
+    let json = r#"{"MaxSize": 2, "maxage": 1, "maxbackups": 3, "compress": true, "other": 0}"#;
+    let expected = LogRotation {
+        size_bytes_max: 2 << 20,
+        age_max: Some(Duration::from_secs(86_400)),
+        old_files_max: Some(3),
+        compress: true,
+    };
+    assert_eq!(serve(&on, &[(variable, json)]).0.log_rotation, Some(expected));
+    for bad in ["{", "[1,1,1,true]", r#"{"maxsize": "1"}"#, r#"{"maxsize": -1}"#] {
+        let error = run(&on, &[(variable, bad)]).unwrap_err().to_string();
+        let (_, example) = error.split_once("such as ").unwrap();
+        assert!(serve(&on, &[(variable, example)]).0.log_rotation.is_some());
+        assert_eq!(serve(&[], &[(variable, bad)]).0.log_rotation, None);
+    }
 }
 
 #[test]

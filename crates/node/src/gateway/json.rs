@@ -4,7 +4,7 @@
 //! Enum values are written as names. Fields have their original names, and fields with default
 //! values are left out. The input can also use URL-safe base64, and field names in camel case. In
 //! the input, 64-bit integers and enum values can also be JSON numbers. Unknown fields and unknown
-//! names of enum values are ignored.
+//! names of enum values are ignored, and so are line breaks in base64.
 
 use std::sync::LazyLock;
 
@@ -12,9 +12,10 @@ use conclave_api::FILE_DESCRIPTOR_SET;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
+    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
     SerializeOptions,
 };
+use serde_json::Value;
 use thiserror::Error;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -57,8 +58,18 @@ impl MessageType {
     pub fn from_json(&self, json: &[u8]) -> Result<Vec<u8>, JsonError> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let message =
-            DynamicMessage::deserialize_with_options(self.0.clone(), &mut reader, &INPUT)?;
-        reader.end()?;
+            match DynamicMessage::deserialize_with_options(self.0.clone(), &mut reader, &INPUT) {
+                Ok(message) => reader.end().map(|()| message)?,
+                // Line breaks are rare, so only a text that fails pays for a second pass.
+                Err(error)
+                    if error.to_string().starts_with("invalid base64") && json.contains(&b'\\') =>
+                {
+                    let mut value = serde_json::from_slice(json)?;
+                    join_lines(&mut value, &Kind::Message(self.0.clone()));
+                    DynamicMessage::deserialize_with_options(self.0.clone(), value, &INPUT)?
+                }
+                Err(error) => return Err(error.into()),
+            };
         // If the message type consists of one protobuf `oneof`, refuse a message that sets none of
         // its fields. etcd sends no answer at all to such an empty request.
         if let Some(choice) = self.0.oneofs().next()
@@ -80,6 +91,23 @@ impl MessageType {
         let mut json = Vec::new();
         message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &OUTPUT)?;
         Ok(json)
+    }
+}
+
+/// Removes the line breaks from all byte fields. The program `base64` prints lines of 76 letters.
+fn join_lines(value: &mut Value, kind: &Kind) {
+    match (value, kind) {
+        (Value::String(text), Kind::Bytes) => text.retain(|letter| !matches!(letter, '\r' | '\n')),
+        (Value::Array(items), _) => items.iter_mut().for_each(|item| join_lines(item, kind)),
+        (Value::Object(fields), Kind::Message(message)) => {
+            for (name, value) in fields {
+                let field = message.get_field_by_json_name(name);
+                if let Some(field) = field.or_else(|| message.get_field_by_name(name)) {
+                    join_lines(value, &field.kind());
+                }
+            }
+        }
+        _ => {}
     }
 }
 
@@ -113,5 +141,26 @@ impl Method {
     /// Whether the server can send several responses in one call.
     pub(super) fn returns_stream(&self) -> bool {
         self.0.is_server_streaming()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_breaks_are_ignored_in_base64_and_kept_in_texts() {
+        for (name, json) in [
+            ("PutRequest", r#"{"key":"a2V5|","value":"-_|8=|","lease":9223372036854775807}"#),
+            ("TxnRequest", r#"{"success":[{"requestRange":{"key":"|YQ","range_end":"Y|g=="}}]}"#),
+            ("AuthRoleGrantPermissionRequest", r#"{"name":"a\nb","perm":{"key":"a2|V5"}}"#),
+        ] {
+            let kind = MessageType::named(&format!("etcdserverpb.{name}")).unwrap();
+            let with = |gap| kind.from_json(json.replace('|', gap).as_bytes());
+            for gap in [r"\n", r"\r\n", r"\u000a"] {
+                assert_eq!(with(gap).unwrap(), with("").unwrap(), "{name}");
+            }
+            assert!(with(r"\n ").is_err() && with(r"\t").is_err(), "{name}");
+        }
     }
 }

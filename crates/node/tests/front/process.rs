@@ -74,6 +74,31 @@ fn the_first_log_line_shows_settings_with_the_names_of_etcd() {
 }
 
 #[test]
+fn a_full_log_file_is_rotated() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("a.log");
+    fs::write(&log, vec![b'\n'; 1 << 20]).unwrap();
+    let limits = r#"--log-rotation-config-json={"maxsize": 1}"#;
+    let arguments = ["--log-outputs=stderr,a.log", "--enable-log-rotation", limits];
+    Program::start(directory.path(), "a", &arguments).logged("ready to serve client requests");
+    assert!(fs::read_to_string(log).unwrap().starts_with('{'));
+}
+
+#[cfg(unix)]
+#[test]
+fn the_first_line_of_the_version_fits_the_name_of_the_program() {
+    use std::os::unix::process::CommandExt;
+    for (name, first) in [("/bin/etcd", "etcd Version: 3."), ("/etcd/conclave", "conclave ")] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_conclave"));
+        let output = program.arg0(name).arg("--version").output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.starts_with(first), "{text}");
+        assert_eq!(text.contains("testing"), cfg!(feature = "testing"), "{text}");
+        assert_eq!(text.contains("mutants"), cfg!(feature = "mutants"), "{text}");
+    }
+}
+
+#[test]
 fn a_slow_request_is_logged_without_its_contents() {
     let directory = tempfile::tempdir().unwrap();
     let mut program =
