@@ -4,6 +4,10 @@
 //! A member checks each file before it gives the file its final name. So every file with a final
 //! name is complete. Members can share a directory, because each one deletes only its own files.
 
+pub(crate) mod list;
+pub(crate) mod names;
+mod room;
+
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,11 +17,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
-use serde::Serialize;
+use conclave_storage::DiskSpace;
 use thiserror::Error;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use self::list::List;
+use self::names::{DATA, Kind, LIST, STORES};
+pub(crate) use self::room::Room;
 use crate::config::Backup;
 use crate::group::Group;
 use crate::layout;
@@ -30,10 +37,9 @@ pub(crate) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Maximum time that a back-up waits for this member to apply all acknowledged writes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
-/// The suffix of a finished back-up's name.
-const SAVED: &str = ".db";
-/// The suffix of a finished file that contains the list of stores.
-const SAVED_LIST: &str = ".json";
+/// Follows the time in the name of a file that may lack acknowledged writes. An older file of
+/// another member can have newer data.
+const UNCONFIRMED: &str = "-unconfirmed";
 /// The additional suffix of an unfinished file's name, as in `.db.part`.
 const UNFINISHED: &str = ".part";
 
@@ -74,9 +80,23 @@ pub(crate) enum BackupError {
     Stopped,
 }
 
+impl BackupError {
+    /// Whether the volume, or the user's quota on it, has no space left.
+    fn is_full(&self) -> bool {
+        let cause = match self {
+            Self::Directory { source, .. }
+            | Self::File(SnapshotFileError::Write { source, .. })
+            | Self::Export(ExportError::Scratch(source))
+            | Self::Export(ExportError::File(conclave_bolt::Error::Io(source))) => source,
+            _ => return false,
+        };
+        matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    }
+}
+
 impl Backups {
     pub(crate) fn new(settings: Backup, member_id: u64) -> Self {
-        let files = Files::of_store(settings.dir, member_id, settings.keep);
+        let files = Files::new(&settings, member_id, settings.dir.clone(), DATA);
         Self { interval: settings.interval, files, counts: BackupCounts::default() }
     }
 
@@ -97,12 +117,19 @@ impl Backups {
             // Apply all acknowledged writes first. After a restart, this member's state can lack
             // writes that its last back-up contains. Catching up can take too long, for example if
             // there is no leader. In that case, save the current state anyway.
-            let _ = timeout(CATCH_UP_MAX, group.read_barrier()).await;
-            match save(self.files.clone(), &group).await {
+            let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
+            let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
+            match save(Files { mark, ..self.files.clone() }, &group).await {
                 Ok((file, size_bytes)) => {
                     self.counts.saved_at.store(began_at, Relaxed);
                     let (file, took) = (file.display(), began.elapsed());
                     tracing::info!(%file, size_bytes, ?took, "saved a back-up");
+                    let files = self.files.clone();
+                    let _ = spawn_blocking(move || {
+                        let space = DiskSpace::of(&files.directory);
+                        space.map(|space| files.room.leave_for_others(space.free_bytes))
+                    })
+                    .await;
                 }
                 Err(error) => {
                     self.counts.failed.increment();
@@ -143,19 +170,27 @@ pub(crate) struct Files {
     prefix: String,
     /// The suffix of the file names.
     ending: &'static str,
+    /// The text between the time and `ending` in the name of a new file.
+    mark: &'static str,
     keep: u32,
+    room: Room,
 }
 
 impl Files {
-    pub(crate) fn of_store(directory: PathBuf, member_id: u64, keep: u32) -> Self {
-        let prefix = format!("backup-{member_id:016x}-");
-        Self { directory, prefix, ending: SAVED, keep }
+    fn new(settings: &Backup, member_id: u64, directory: PathBuf, kind: Kind) -> Self {
+        let room = Room::new(&settings.dir, member_id);
+        let prefix = format!("{}{}-", kind.prefix, room.member);
+        Self { directory, prefix, ending: kind.ending, mark: "", keep: settings.keep, room }
+    }
+
+    /// This member's back-ups of a store other than `default`.
+    pub(crate) fn of_store(settings: &Backup, member_id: u64, name: &str, id: u64) -> Self {
+        Self::new(settings, member_id, settings.dir.join(STORES).join(format!("{name}.{id}")), DATA)
     }
 
     /// This member's back-ups of the catalog. Each file contains a list of all stores.
-    pub(crate) fn of_list(directory: PathBuf, member_id: u64, keep: u32) -> Self {
-        let prefix = format!("catalog-{member_id:016x}-");
-        Self { directory, prefix, ending: SAVED_LIST, keep }
+    pub(crate) fn of_list(settings: &Backup, member_id: u64) -> Self {
+        Self::new(settings, member_id, settings.dir.join(STORES), LIST)
     }
 
     /// The time at which the newest file was saved or [renewed](Self::renew). `None` if there is no
@@ -184,8 +219,11 @@ impl Files {
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if name.starts_with(&self.prefix) && name.ends_with(ending) {
-                let saved_at = entry.metadata().and_then(|metadata| metadata.modified());
-                files.push((saved_at.map_err(directory)?, entry.path()));
+                match entry.metadata().and_then(|metadata| metadata.modified()) {
+                    // The back-up of another store has deleted the file, to make room.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    saved_at => files.push((saved_at.map_err(directory)?, entry.path())),
+                }
             }
         }
         files.sort();
@@ -201,32 +239,52 @@ impl Files {
         })
     }
 
+    /// Keeps this member's newest list for good if another cluster than that of `current` may have
+    /// written it, and returns whether it did. The members of a restored cluster have the ids of
+    /// the lost members, and would delete the list that the restore still needs. The file gets the
+    /// id 0, which no member has.
+    pub(crate) fn preserve_list_of_other_cluster(
+        &self,
+        current: &List,
+    ) -> Result<bool, BackupError> {
+        let lists = names::files(&self.directory, LIST).unwrap_or_default();
+        let is_other = |file: &names::Named| {
+            List::read(&file.path).is_ok_and(|list| !list.origin.is_same(&current.origin))
+        };
+        let newest = lists.into_iter().rfind(|file| file.member == self.room.member);
+        let Some(file) = newest.filter(is_other) else { return Ok(false) };
+        let name = format!("{}{}-{}{}", LIST.prefix, names::id(0), file.time, LIST.ending);
+        let renamed = fs::rename(&file.path, self.directory.join(name));
+        renamed.map(|()| true).map_err(|source| BackupError::Directory { path: file.path, source })
+    }
+
     /// Saves a list of stores to a new file, and deletes old files.
-    pub(crate) fn save_list(&self, list: &impl Serialize) -> Result<PathBuf, BackupError> {
+    pub(crate) fn save_list(&self, list: &List) -> Result<PathBuf, BackupError> {
         let saved = self.save(|file| {
             let mut unfinished = file.as_os_str().to_owned();
             unfinished.push(UNFINISHED);
             layout::replace(Path::new(&unfinished), file, list)
+                .and_then(|()| File::open(&self.directory)?.sync_all())
                 .map_err(|source| BackupError::Directory { path: file.to_owned(), source })
         });
         saved.map(|(file, ())| file)
     }
 
     /// Calls `write` to create a new file, and then deletes old files. Returns the path of the new
-    /// file, and the result of `write`.
+    /// file, and the result of `write`. If the volume is full, [makes room](room) and tries again.
     fn save<T>(
         &self,
-        write: impl FnOnce(&Path) -> Result<T, BackupError>,
+        write: impl Fn(&Path) -> Result<T, BackupError>,
     ) -> Result<(PathBuf, T), BackupError> {
-        // Remove the unfinished files of interrupted back-ups.
-        for (_, unfinished) in self.find(&format!("{}{UNFINISHED}", self.ending))? {
-            remove(&unfinished)?;
-        }
-        let now = utc::now();
-        // Some file systems do not allow colons in file names.
-        let time = utc::timestamp(now.as_secs(), now.subsec_micros()).replace(':', "-");
-        let file = self.directory.join(format!("{}{time}{}", self.prefix, self.ending));
-        let written = write(&file)?;
+        let name = format!("{}{}{}{}", self.prefix, names::now(), self.mark, self.ending);
+        let file = self.directory.join(name);
+        let written = self.room.write(|| {
+            // Remove the unfinished files of interrupted back-ups.
+            for (_, unfinished) in self.find(&format!("{}{UNFINISHED}", self.ending))? {
+                remove(&unfinished)?;
+            }
+            write(&file)
+        })?;
         let mut older = self.find(self.ending)?;
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
@@ -279,7 +337,7 @@ mod tests {
             .map(|_| one.files.save_store(&reader(), LogPosition::default()).unwrap().0)
             .collect();
         let left: Vec<_> =
-            one.files.find(SAVED).unwrap().into_iter().map(|(_, file)| file).collect();
+            one.files.find(DATA.ending).unwrap().into_iter().map(|(_, file)| file).collect();
         assert_eq!(left, saved[2..]);
         assert!(!interrupted.exists());
         assert!(others.exists() && path.join("notes.txt").exists());
@@ -301,8 +359,38 @@ mod tests {
         assert_eq!(backups.pause().unwrap(), backups.interval);
         let save = || backups.files.save_store(&reader(), LogPosition::default()).unwrap().0;
         let saved = [save(), save()];
-        let left = backups.files.find(SAVED).unwrap().into_iter().map(|(_, file)| file);
+        let left = backups.files.find(DATA.ending).unwrap().into_iter().map(|(_, file)| file);
         assert!(left.eq(saved), "the files from before the clock was set back are left");
+    }
+
+    #[test]
+    fn a_full_volume_loses_the_oldest_files_but_never_the_newest_good_one_of_a_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Backup { dir: dir.path().to_owned(), interval: Duration::MAX, keep: 24 };
+        let three = |member, store| {
+            let files = Files::of_store(&settings, member, store, 16);
+            [(); 3].map(|()| files.save_store(&reader(), LogPosition::default()).unwrap().0)
+        };
+        let left = |files: &[PathBuf; 3]| files.each_ref().map(|file| file.exists());
+        let (others, a, b) = (three(2, "a"), three(1, "a"), three(1, "b"));
+        fs::write(&b[2], "damaged").unwrap();
+        let new = Files::of_store(&settings, 1, "new", 17);
+        let fail = |kind: io::ErrorKind| {
+            Err::<(), _>(BackupError::Export(ExportError::Scratch(kind.into())))
+        };
+        new.save(|_| fail(io::ErrorKind::PermissionDenied)).unwrap_err();
+        assert_eq!(left(&a), [true; 3]);
+        let full = || fail(io::ErrorKind::StorageFull);
+        new.save(|_| if a[0].exists() { full() } else { Ok(()) }).unwrap();
+        assert_eq!((left(&a), left(&b)), ([false, true, true], [true; 3]));
+        new.save(|_| full()).unwrap_err();
+        assert_eq!((left(&a), left(&b)), ([false, false, true], [false, true, true]));
+
+        // The other member makes the room that this member cannot make.
+        Room::new(dir.path(), 2).leave_for_others(1 << 30);
+        assert_eq!(left(&others), [true; 3]);
+        Room::new(dir.path(), 2).leave_for_others(0);
+        assert_eq!(left(&others), [false, false, true]);
     }
 
     #[test]

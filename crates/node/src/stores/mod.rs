@@ -29,6 +29,7 @@ mod comparing;
 mod deletions;
 mod importing;
 mod leading;
+mod listing;
 mod members;
 mod moving;
 mod nodes;

@@ -95,7 +95,10 @@ impl NodeStores {
     /// store no longer exists.
     async fn change_entry(&self, name: &str, command: Command) -> Result<Store, StoreError> {
         match self.change(command).await {
-            Ok(Some(store)) => Ok(store),
+            Ok(Some(store)) => {
+                self.save_list_before_answer().await;
+                Ok(store)
+            }
             Ok(None) | Err(StoreError::Refused(Refusal::NotFound)) => {
                 Err(StoreError::NotFound(name.to_owned()))
             }

@@ -1,13 +1,5 @@
 //! Backs up the stores of this node, and the list of all stores, at regular intervals. The store
-//! `default` [saves itself](crate::backups::Backups). The directory for back-ups gets these files:
-//!
-//! ```text
-//! stores/catalog-MEMBER-TIME.json         the list of all stores except `default`
-//! stores/NAME.ID/backup-MEMBER-TIME.db    the data of one store
-//! ```
-//!
-//! `NAME.ID` is unambiguous, because the name of a store has no dots. The id distinguishes stores
-//! that had the same name at different times.
+//! `default` [saves itself](crate::backups::Backups).
 //!
 //! The node saves one store at a time, and pauses after each one. Each store has its own offset
 //! within the interval, to spread the load. If a store has not changed since its last back-up, the
@@ -19,14 +11,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, SystemTime},
 };
 
-use conclave_catalog::{CATALOG, State};
+use conclave_catalog::CATALOG;
 use conclave_consensus::{GroupId, Slot};
-use serde::Serialize;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -34,22 +24,21 @@ use tokio::{
 
 use super::{NodeStores, catalog::catch_up};
 use crate::{
-    backups::{BackupError, Files, RETRY_PAUSE_MAX, save},
+    backups::{BackupError, Files, RETRY_PAUSE_MAX, Room, save},
     config::Backup,
-    engine::Engine,
     group::Group,
     utc,
 };
 
-/// The subdirectory of `--backup-dir` for the back-ups of all stores except `default`.
-const DIRECTORY: &str = "stores";
+/// The text that log lines show for the list of stores, in place of a store's name.
+pub(super) const THE_LIST: &str = "the list of stores";
 /// Maximum time that a back-up waits until this member has applied all acknowledged writes of a
 /// store. The member saves no other store while it waits. If the time runs out, the back-up fails,
 /// and the member tries again later.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// Duration of the pause after each back-up, as a multiple of the back-up's duration. With the
 /// value 9, back-ups take at most a tenth of the time.
-const REST: u32 = 9;
+pub(super) const REST: u32 = 9;
 /// Maximum pause before the node checks again which stores are due.
 const TICK_MAX: Duration = Duration::from_secs(10);
 
@@ -92,25 +81,8 @@ fn next(
     due.min_by_key(|(_, saved)| saved.until.max(saved.tried)).map(|(group, _)| *group)
 }
 
-/// The list of all stores except `default`. `conclave store restore` reads it.
-#[derive(Debug, Serialize)]
-struct StoreList {
-    domain: Option<String>,
-    stores: Vec<ListedStore>,
-}
-
-#[derive(Debug, Serialize)]
-struct ListedStore {
-    id: u64,
-    name: String,
-    engine: &'static str,
-    quota_bytes: u64,
-    client_names: Vec<String>,
-    replica_count: u32,
-}
-
 /// Waits until this member has applied all acknowledged changes of a group.
-async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
+pub(super) async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
     let is_current = timeout(CATCH_UP_MAX, catch_up(group)).await.unwrap_or(false);
     if is_current { Ok(()) } else { Err(BackupError::Behind) }
 }
@@ -126,6 +98,14 @@ impl NodeStores {
     pub(super) async fn save_stores(self: Arc<Self>) {
         let Some(settings) = &self.node.config.backup else { return };
         self.catalog().await;
+        let room = Room::new(&settings.dir, self.place.node);
+        let _ = spawn_blocking(move || room.remove_unfinished()).await;
+        // This attempt finds out whose files the directory has. `save_lists` reports an error.
+        let _ = self.save_list(settings).await;
+        tokio::join!(self.save_lists(settings), self.save_in_turn(settings));
+    }
+
+    async fn save_in_turn(&self, settings: &Backup) {
         let (member, interval) = (self.place.node, settings.interval);
         let mut saved: BTreeMap<GroupId, Saved> = BTreeMap::new();
         loop {
@@ -137,8 +117,13 @@ impl NodeStores {
                 .collect();
             saved.retain(|group, _| stores.contains(group));
             let new = stores.into_iter().filter(|group| !saved.contains_key(group));
-            let new = new.filter_map(|group| Some((group, self.files(settings, group)?))).collect();
-            saved.extend(find_saved(new).await);
+            let new: Vec<_> =
+                new.filter_map(|group| Some((group, self.files(settings, group)?))).collect();
+            if self.upkeep.list.lock().await.follows_other_cluster {
+                saved.extend(new.into_iter().map(|(group, _)| (group, Saved::default())));
+            } else {
+                saved.extend(find_saved(new).await);
+            }
             let now = utc::now();
             for saved in saved.values_mut() {
                 // If the clock was set back, these times can be in the future. In this case,
@@ -166,13 +151,11 @@ impl NodeStores {
 
     /// The back-up files of a store, or of the list of all stores.
     fn files(&self, settings: &Backup, group: GroupId) -> Option<Files> {
-        let (directory, member) = (settings.dir.join(DIRECTORY), self.place.node);
         if group == CATALOG {
-            return Some(Files::of_list(directory, member, settings.keep));
+            return Some(Files::of_list(settings, self.place.node));
         }
         let store = self.catalog.get()?.reader.store(group)?;
-        let directory = directory.join(format!("{}.{}", store.name, store.group));
-        Some(Files::of_store(directory, member, settings.keep))
+        Some(Files::of_store(settings, self.place.node, &store.name, store.group))
     }
 
     /// Saves a store or the list of all stores. Returns false after an error.
@@ -188,20 +171,19 @@ impl NodeStores {
             return true;
         };
         if last.end != Some(end) || !renew(files.clone()).await {
-            match self.save_current(files, group).await {
-                Ok(file) => {
-                    tracing::debug!(store = name, file = %file.display(), "saved a back-up");
-                }
-                Err(error) => {
-                    self.upkeep.backups.failed.increment();
-                    let error = &error as &dyn std::error::Error;
-                    tracing::error!(store = name, error, "cannot save a back-up");
-                    return false;
-                }
+            if let Err(error) = self.save_current(settings, files, group).await {
+                self.report_failed_backup(&name, &error);
+                return false;
             }
+            tracing::debug!(store = name, "saved a back-up");
         }
         (last.until, last.end) = (now, Some(end));
         true
+    }
+
+    pub(super) fn report_failed_backup(&self, store: &str, error: &BackupError) {
+        self.upkeep.backups.failed.increment();
+        tracing::error!(store, error = error as &dyn std::error::Error, "cannot save a back-up");
     }
 
     /// Returns the name and the last log position of a store, or of the catalog. Returns `None` if
@@ -209,41 +191,33 @@ impl NodeStores {
     fn end(&self, id: GroupId) -> Option<(String, Slot)> {
         let catalog = self.catalog.get()?;
         if id == CATALOG {
-            return Some(("the list of stores".to_owned(), catalog.committed()));
+            return Some((THE_LIST.to_owned(), catalog.committed()));
         }
         let end = self.hosted.read().get(&id)?.group.committed();
         Some((catalog.reader.store(id)?.name.clone(), end))
     }
 
-    /// Saves the current state of a store or of the list of all stores. Returns the path of the new
-    /// file.
-    async fn save_current(&self, files: Files, id: GroupId) -> Result<PathBuf, BackupError> {
-        if id != CATALOG {
-            let group = self.hosted.read().get(&id).map(|hosted| hosted.group.clone());
-            let group = group.ok_or(BackupError::Stopped)?;
-            apply_all(&group).await?;
-            return Ok(save(files, &group).await?.0);
+    /// Saves the current state of a store or of the list of all stores.
+    async fn save_current(
+        &self,
+        settings: &Backup,
+        files: Files,
+        id: GroupId,
+    ) -> Result<(), BackupError> {
+        if id == CATALOG {
+            self.upkeep.list.lock().await.list = None;
+            return self.save_list(settings).await;
         }
-        let catalog = self.catalog().await;
-        apply_all(catalog).await?;
-        let stores = catalog.reader.stores();
-        let list = StoreList {
-            domain: catalog.reader.domain().map(|domain| domain.to_string()),
-            stores: stores
-                .iter()
-                .filter(|store| store.state() == State::Active)
-                .map(|store| ListedStore {
-                    id: store.group,
-                    name: store.name.clone(),
-                    engine: Engine::from(store.engine()).name(),
-                    quota_bytes: store.quota_bytes,
-                    client_names: store.client_names.clone(),
-                    replica_count: store.replica_count,
-                })
-                .collect(),
-        };
-        let saving = spawn_blocking(move || files.save_list(&list));
-        saving.await.unwrap_or(Err(BackupError::Stopped))
+        // The list comes first, so that no data is newer than the list of its clients. But a store
+        // also works while the catalog has no quorum, and needs back-ups then.
+        match self.save_list(settings).await {
+            Ok(()) | Err(BackupError::Behind) => {}
+            Err(error) => return Err(error),
+        }
+        let group = self.hosted.read().get(&id).map(|hosted| hosted.group.clone());
+        let group = group.ok_or(BackupError::Stopped)?;
+        apply_all(&group).await?;
+        save(files, &group).await.map(drop)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::{NodeStores, comparing::Comparisons, usage::Usage};
+use super::{NodeStores, comparing::Comparisons, listing::SavedList, usage::Usage};
 use crate::backups::BackupCounts;
 
 /// The data that the tasks of this module keep between two passes.
@@ -16,6 +16,7 @@ pub(super) struct Upkeep {
     pub(super) usage: Mutex<Usage>,
     pub(super) comparisons: Comparisons,
     pub(super) backups: BackupCounts,
+    pub(super) list: Arc<tokio::sync::Mutex<SavedList>>,
 }
 
 impl NodeStores {

@@ -10,10 +10,12 @@ use conclave_client::Client;
 use conclave_kv::snapshot_file::summarize;
 use conclave_node::Config;
 use conclave_node::config::Backup;
+use conclave_node::config::url::Url;
 use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
 use serde_json::json;
 
-use crate::cluster::{Cluster, LIMIT, conclave};
+use crate::cluster::{Cluster, LIMIT, Outcome, conclave};
+use crate::ports::free_port;
 use crate::store::shown;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
@@ -154,5 +156,125 @@ async fn a_lost_cluster_gets_its_stores_back() {
     let late = conclave(&late).await;
     assert_eq!(late.code, 1, "{late:?}");
     assert!(late.errors.contains("is not empty"), "{late:?}");
+    new.stop().await;
+}
+
+/// Runs a command at the first member, and checks its exit code.
+async fn expect(cluster: &Cluster, code: i32, line: &str) -> Outcome {
+    let outcome = conclave(&format!("{line} --endpoints={}", cluster.endpoint(0))).await;
+    assert_eq!(outcome.code, code, "{line}: {outcome:?}");
+    outcome
+}
+
+/// Starts members that save their back-ups in a subdirectory of `root` each.
+async fn saving_to(root: &Path, members: usize, interval: Duration) -> Cluster {
+    Cluster::start(members, |config| {
+        config.backup = Some(Backup { dir: root.join(&config.name), interval, keep: 1 });
+    })
+    .await
+}
+
+async fn clients(cluster: &Cluster, store: &str) -> serde_json::Value {
+    let line = format!("store show {store} --json");
+    shown(&expect(cluster, 0, &line).await)["client_cert_names"].take()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_never_comes_back_more_open_than_it_was() {
+    let root = tempfile::tempdir().unwrap();
+    let (stores, interval) = (root.path().join("n0/stores"), Duration::from_secs(60));
+    let lost = saving_to(root.path(), 1, interval).await;
+    expect(&lost, 0, "store create changed").await;
+    expect(&lost, 0, "store create reused").await;
+    saved(&stores.join("changed.16"), 0).await;
+    saved(&stores.join("reused.17"), 0).await;
+    expect(&lost, 0, "store delete reused").await;
+    expect(&lost, 0, "store create reused --client-cert-name=b").await;
+    let file = saved(&stores.join("reused.18"), 0).await;
+    expect(&lost, 0, "store set changed --client-cert-name=a").await;
+    lost.stop().await;
+    // Older versions leave files of stores that no list has.
+    fs::create_dir(stores.join("late.19")).unwrap();
+    fs::copy(file, stores.join("late.19/backup-0000000000000001-2999.db")).unwrap();
+
+    let new = Cluster::start(1, |_| {}).await;
+    let restore = format!("store restore {}/n0", root.path().display());
+    let refused = expect(&new, 1, &restore).await.output;
+    assert_eq!(clients(&new, "changed").await, json!(["a"]));
+    assert_eq!(clients(&new, "reused").await, json!(["b"]));
+    let advice = refused.split('`').nth(1).unwrap().strip_prefix("conclave ").unwrap();
+    expect(&new, 0, &advice.replace("NAMES", "c")).await;
+    expect(&new, 0, &restore).await;
+    assert_eq!(clients(&new, "late").await, json!(["c"]));
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_has_moved_gets_its_newest_file() {
+    let (root, interval) = (tempfile::tempdir().unwrap(), Duration::from_secs(1));
+    let t = |cluster: &Cluster| {
+        Client::connect([cluster.endpoint(0)]).unwrap().with_timeout(LIMIT).in_store("t").unwrap()
+    };
+    let lost = saving_to(root.path(), 2, interval).await;
+    let created = shown(&expect(&lost, 0, "store create t --replicas=1 --json").await);
+    let first = created["replicas"][0]["node"].as_str().unwrap();
+    let second = if first == "n0" { "n1" } else { "n0" };
+    let stores = |member: &str| root.path().join(member).join("stores");
+    t(&lost).put("k", "old").await.unwrap();
+    saved(&stores(first).join("t.16"), 2).await;
+    let holders = || {
+        let list = fs::read(newest(&stores(first), "catalog-")?).ok()?;
+        let list: serde_json::Value = serde_json::from_slice(&list).ok()?;
+        list["stores"][0]["members"].as_array().cloned()
+    };
+    let former = format!("{:0>16}", created["replicas"][0]["node_id"].as_str().unwrap());
+    expect(&lost, 0, &format!("node drain {first}")).await;
+    let moved = async {
+        while holders().is_none_or(|holders| holders.contains(&json!(former))) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, moved).await.expect("the list records the move");
+    t(&lost).put("k", "new").await.unwrap();
+    saved(&stores(second).join("t.16"), 3).await;
+    lost.stop().await;
+
+    let restore = format!("store restore {}", root.path().display());
+    let new = Cluster::start(1, |_| {}).await;
+    let refused = expect(&new, 1, &format!("{restore}/{first}")).await;
+    assert!(refused.output.contains(&format!("has moved to {second}")), "{refused:?}");
+    assert!(refused.errors.contains(&format!("member {second} are missing")), "{refused:?}");
+    expect(&new, 0, &format!("{restore}/{first} --allow-stale")).await;
+    assert_eq!(t(&new).get("k").await.unwrap().unwrap().value, "old");
+    expect(&new, 0, "store delete t").await;
+    expect(&new, 0, &restore).await;
+    assert_eq!(t(&new).get("k").await.unwrap().unwrap().value, "new");
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
+    let root = tempfile::tempdir().unwrap();
+    // With the same address, the new member and its cluster get the same ids.
+    let urls = vec![Url::new("127.0.0.1", free_port())];
+    let same = |config: &mut Config| {
+        let (dir, interval) = (root.path().to_owned(), Duration::from_secs(1));
+        config.backup = Some(Backup { dir, interval, keep: 1 });
+        config.listen_peer_urls = urls.clone();
+        config.initial_advertise_peer_urls = urls.clone();
+        config.initial_cluster = [(config.name.clone(), urls.clone())].into_iter().collect();
+    };
+    let lost = Cluster::start(1, same).await;
+    expect(&lost, 0, "store create old --client-cert-name=a").await;
+    saved(&root.path().join("stores/old.16"), 0).await;
+    lost.stop().await;
+    let new = Cluster::start(1, same).await;
+    expect(&new, 0, "store create new").await;
+    saved(&root.path().join("stores/new.16"), 0).await;
+    let restore = format!("store restore {}", root.path().display());
+    let refused = expect(&new, 1, &restore).await.output;
+    let advice = refused.split_whitespace().find(|word| word.starts_with("--list=")).unwrap();
+    expect(&new, 0, &format!("{restore} {advice}")).await;
+    assert_eq!(clients(&new, "old").await, json!(["a"]));
     new.stop().await;
 }

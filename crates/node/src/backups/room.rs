@@ -1,0 +1,127 @@
+//! Makes room on a full volume for back-ups.
+//!
+//! A member deletes its own oldest files, whichever store they belong to. It deletes a file only
+//! after it has checked that it has a newer, intact file of the same store.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::BackupError;
+use super::list::List;
+use super::names::{self, DATA, Kind, LIST, Named, STORES, UNFINISHED_DATA};
+use crate::layout;
+use crate::snapshot_file::{HashCheck, SnapshotFile};
+
+/// One member's part of a `--backup-dir`.
+#[derive(Clone, Debug)]
+pub(crate) struct Room {
+    root: PathBuf,
+    pub(super) member: String,
+}
+
+impl Room {
+    pub(crate) fn new(root: &Path, member_id: u64) -> Self {
+        Self { root: root.to_owned(), member: names::id(member_id) }
+    }
+
+    /// Calls `write` until it no longer fails for lack of space, or until no file can be deleted.
+    /// Each round deletes as many bytes as all rounds before it, so there are few rounds.
+    pub(super) fn write<T>(
+        &self,
+        mut write: impl FnMut() -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
+        let mut freed_bytes = 0;
+        loop {
+            match write() {
+                Err(error) if error.is_full() => match self.free(freed_bytes.max(1)) {
+                    0 => return Err(error),
+                    bytes => freed_bytes += bytes,
+                },
+                written => return written,
+            }
+        }
+    }
+
+    /// Leaves room for two of the largest files, if several members use the directory. Otherwise
+    /// this member's old files could stop the back-ups of a member that has nothing to delete.
+    pub(super) fn leave_for_others(&self, free_bytes: u64) {
+        let series = self.series();
+        if series.iter().flat_map(|(_, files)| files).any(|file| file.member != self.member) {
+            let largest = series.iter().filter_map(|(_, files)| files.last()).map(size).max();
+            self.free((2 * largest.unwrap_or(0)).saturating_sub(free_bytes));
+        }
+    }
+
+    /// Removes the unfinished files that a crash has left in the directories of stores. This member
+    /// may never save these stores again. No back-up of such a store may run during the call.
+    pub(crate) fn remove_unfinished(&self) {
+        for directory in self.stores() {
+            let files = names::files(&directory, UNFINISHED_DATA).unwrap_or_default();
+            for file in files.iter().filter(|file| file.member == self.member) {
+                // The next back-up reports it if the directory is not writable.
+                let _ = layout::remove(&file.path);
+            }
+        }
+    }
+
+    fn stores(&self) -> impl Iterator<Item = PathBuf> {
+        let stores = names::stores(&self.root.join(STORES)).unwrap_or_default();
+        stores.into_iter().map(|(_, _, path)| path)
+    }
+
+    /// All members' files of each store, and of the list. Unreadable directories count as empty.
+    fn series(&self) -> Vec<(Kind, Vec<Named>)> {
+        let fixed = [(DATA, self.root.clone()), (LIST, self.root.join(STORES))];
+        let all = self.stores().map(|path| (DATA, path)).chain(fixed);
+        all.map(|(kind, path)| (kind, names::files(&path, kind).unwrap_or_default())).collect()
+    }
+
+    /// Deletes old files until their total size reaches `wanted_bytes`. Returns this total.
+    fn free(&self, wanted_bytes: u64) -> u64 {
+        if wanted_bytes == 0 {
+            return 0;
+        }
+        let (mut series, mut old) = (self.series(), Vec::new());
+        for (at, (_, files)) in series.iter_mut().enumerate() {
+            files.retain(|file| file.member == self.member);
+            old.extend(files.iter().rev().skip(1).map(|file| (file.clone(), at)));
+        }
+        old.sort();
+        let (mut checked, mut freed_bytes, mut deleted) = (BTreeMap::new(), 0, 0);
+        for (file, at) in old {
+            if freed_bytes >= wanted_bytes {
+                break;
+            }
+            let (kind, files) = &series[at];
+            let spare = checked.entry(at).or_insert_with(|| spare(*kind, files));
+            let size_bytes = size(&file);
+            if spare.contains(&&file) && layout::remove(&file.path).is_ok() {
+                freed_bytes += size_bytes;
+                deleted += 1;
+            }
+        }
+        if deleted > 0 {
+            let directory = self.root.display();
+            tracing::warn!(%directory, deleted, freed_bytes, "deleted old back-ups to make room");
+        }
+        freed_bytes
+    }
+}
+
+fn size(file: &Named) -> u64 {
+    fs::metadata(&file.path).map_or(0, |metadata| metadata.len())
+}
+
+/// The files of one store that are older than its newest intact file. After the clock was set back,
+/// the last file with a future time or the last file with a past time can be the newest. Both stay.
+fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
+    let is_intact = |file: &Named| match kind == LIST {
+        true => List::read(&file.path).is_ok(),
+        false => SnapshotFile::open(&file.path, HashCheck::Required).is_ok(),
+    };
+    let now = names::now();
+    let (past, future) = files.split_at(files.partition_point(|file| file.time <= now));
+    let both = [past, future].into_iter();
+    both.flat_map(|files| &files[..files.iter().rposition(is_intact).unwrap_or(0)]).collect()
+}
