@@ -1,0 +1,51 @@
+//! Finds the code blocks of the manual, and checks that a test runs each of them.
+
+use std::fs;
+
+use anyhow::{Context, Result, bail, ensure};
+use xtask::workspace;
+
+use crate::procedures;
+
+/// The blocks that no test runs. Docker needs a daemon and a registry.
+const NOT_RUN: &[&str] = &["docker build"];
+
+/// Reads a file. `path` is relative to the root of the repository.
+pub(crate) fn read(path: &str) -> Result<String> {
+    fs::read_to_string(workspace::root().join(path)).with_context(|| path.to_owned())
+}
+
+/// All fenced blocks, whatever their language, without the indentation of a list.
+fn all() -> Result<Vec<String>> {
+    let manual = read("docs/operations.md")?;
+    let is_fence = |line: &&str| ["```", "~~~"].iter().any(|fence| line.trim().starts_with(fence));
+    let (mut lines, mut blocks) = (manual.lines(), Vec::new());
+    while let Some(fence) = lines.find(is_fence) {
+        let indent = fence.len() - fence.trim_start().len();
+        let block = lines.by_ref().take_while(|line| !is_fence(line));
+        let block: Vec<_> = block.map(|line| line.get(indent..).unwrap_or_default()).collect();
+        blocks.push(block.join("\n"));
+    }
+    Ok(blocks)
+}
+
+/// The only block that contains `words`.
+pub(crate) fn with(words: &str) -> Result<String> {
+    // The line break lets `words` match the beginning of the first line too.
+    let found = all()?.into_iter().filter(|block| format!("\n{block}").contains(words));
+    match &found.collect::<Vec<_>>()[..] {
+        [block] => Ok(block.clone()),
+        found => bail!("{} blocks of the manual contain {words:?}", found.len()),
+    }
+}
+
+/// Each test fails at its end if it has not run all blocks of its list.
+#[test]
+fn each_block_is_in_the_list_of_a_test() -> Result<()> {
+    let listed = procedures::LISTS.into_iter().chain([NOT_RUN]).flatten();
+    let listed = listed.map(|words| with(words)).collect::<Result<Vec<_>>>()?;
+    for block in all()? {
+        ensure!(listed.contains(&block), "no test in procedures.rs runs this block:\n{block}");
+    }
+    Ok(())
+}

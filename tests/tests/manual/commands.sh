@@ -1,0 +1,40 @@
+# Comes before each block of the manual, and replaces the programs that would change this machine.
+# ROOT is the directory of the manual's machine. ACCOUNT is the "uid:gid" of the user conclave.
+set -eu
+
+# The operator's variables stay from one block to the next.
+[ ! -e variables ] || . ./variables
+trap 'export -p | grep " ETCDCTL_" > variables.$$; mv variables.$$ variables' EXIT
+
+sudo() (unset "${!ETCDCTL_@}" && "$@")
+
+# The program is built already.
+cargo() {
+  [ "$1" = install ] && [ -f "$CHECKOUT/${!#}/src/main.rs" ] &&
+    ln -sf "$PROGRAM" ~/.cargo/bin/conclave
+}
+
+useradd() { echo "${!#}" >> "$ROOT/etc/passwd"; }
+
+with_account() {
+  local word words=()
+  for word; do
+    case $word in
+      --owner=conclave) words+=("--owner=${ACCOUNT%:*}") ;;
+      --group=conclave) words+=("--group=${ACCOUNT#*:}") ;;
+      conclave:conclave) words+=("$ACCOUNT") ;;
+      *) words+=("$word"); continue ;;
+    esac
+    grep -qx conclave "$ROOT/etc/passwd" || return
+  done
+  command "${words[@]}"
+}
+install() { with_account install "$@"; }
+chown() { with_account chown "$@"; }
+
+# The test carries out the request, and then removes the file.
+systemctl() {
+  echo "$@" > "$ROOT/request.new"
+  mv "$ROOT/request.new" "$ROOT/request"
+  while [ -e "$ROOT/request" ]; do sleep 0.02; done
+}

@@ -1,0 +1,12 @@
+//! Runs the shell blocks of `docs/operations.md`, as an operator would.
+//!
+//! Each machine of the manual is a directory, and each address is a free port on the loopback
+//! interface. Apart from hosts, ports and the root of paths, the blocks run as they are printed.
+//! `commands.sh` replaces the programs that would change the real machine.
+
+mod blocks;
+mod machine;
+mod names;
+mod procedures;
+mod site;
+mod systemd;

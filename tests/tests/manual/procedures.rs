@@ -1,0 +1,265 @@
+//! Follows the procedures of the manual, and checks their results with `etcdctl`. A test names a
+//! block by some words that only this block contains.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::machine::Process;
+use crate::site::Site;
+use crate::systemd::Service;
+
+const BUILD: &str = "cargo install";
+const INSTALL: &str = "useradd";
+const START: &str = "\nsudo systemctl enable --now --no-block";
+const START_BY_HAND: &str = "--initial-cluster n1=http:";
+const START_BY_HAND_WITH_TLS: &str = "--initial-cluster n1=https:";
+const INSTALL_CERTIFICATES: &str = "CONCLAVE_CERT_FILE";
+const USE_CERTIFICATE: &str = "export ETCDCTL_CACERT";
+const ADD_USERS: &str = "role add app";
+const USE_ROOT: &str = "export ETCDCTL_USER";
+const ADD_STORE: &str = "store create tenant-7";
+const CHOOSE_CLIENTS: &str = "store set tenant-7";
+const ADD_USERS_OF_STORE: &str = "store domain";
+const ADD_STORE_FROM_SNAPSHOT: &str = "store create tenant-8";
+const TOP: &str = "conclave top";
+const COMPACT: &str = "etcdctl compact";
+const ADD_MEMBER: &str = "member add";
+const REMOVE_MEMBER: &str = "member remove";
+const REJOIN: &str = "CONCLAVE_REJOIN";
+const SAVE: &str = "snapshot status";
+const SAVE_STORE: &str = "--store=tenant-7";
+const SET_DATA_ASIDE: &str = "/var/lib/conclave/data-";
+const RESTORE: &str = "conclave snapshot restore backup.db";
+const SAVE_ETCD: &str = "etcdctl snapshot save";
+const RESTORE_TO_ETCD: &str = "--name=e1";
+const SAVE_REGULARLY: &str = "CONCLAVE_BACKUP_DIR";
+const COLLECT_BACKUPS: &str = "mkdir -p lost";
+const CHOOSE_BACKUP: &str = "newest=";
+const RESTORE_STORES: &str = "store restore";
+const IMPORT: &str = "conclave import";
+const MOVE_LOG: &str = "CONCLAVE_WAL_DIR";
+const UPGRADE: &str = "daemon-reload";
+const WAIT_UNTIL_READY: &str = "/readyz";
+
+/// The blocks that each test must run.
+pub(crate) const LISTS: [&[&str]; 5] = [BY_HAND, SET_UP, UPKEEP, LOSS, ETCD];
+const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
+const SET_UP: &[&str] = &[
+    INSTALL,
+    INSTALL_CERTIFICATES,
+    START,
+    WAIT_UNTIL_READY,
+    ADD_USERS,
+    USE_ROOT,
+    ADD_STORE,
+    CHOOSE_CLIENTS,
+    ADD_USERS_OF_STORE,
+];
+const UPKEEP: &[&str] =
+    &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
+const LOSS: &[&str] =
+    &[SAVE_REGULARLY, SET_DATA_ASIDE, COLLECT_BACKUPS, CHOOSE_BACKUP, RESTORE, RESTORE_STORES];
+const ETCD: &[&str] = &[SAVE_ETCD, ADD_STORE_FROM_SNAPSHOT, IMPORT, SAVE, RESTORE_TO_ETCD];
+
+const FOUNDERS: [usize; 3] = [1, 2, 3];
+/// The machine of etcd.
+const OLD: usize = 9;
+const SERVES: &str = "ready to serve client requests";
+
+// Variables for `etcdctl`. Each address leads to the machine on which the command runs.
+const IN_DEFAULT: &str = "ETCDCTL_ENDPOINTS=https://10.0.0.1:2379";
+const IN_7: &str = "ETCDCTL_ENDPOINTS=https://tenant-7.stores.example:2379";
+const IN_8: &str = "ETCDCTL_ENDPOINTS=https://tenant-8.stores.example:2379";
+const AS_APP: &str = "ETCDCTL_USER=app ETCDCTL_PASSWORD=a";
+const AS_TENANT: &str = "ETCDCTL_CERT=tenant-7.pem ETCDCTL_KEY=tenant-7.key ETCDCTL_PASSWORD=t";
+
+fn on_founders(site: &mut Site, block: &str) -> Result<()> {
+    FOUNDERS.into_iter().try_for_each(|on| site.follow(on, block).map(drop))
+}
+
+/// Installs the service with TLS, but does not start it.
+fn install(site: &mut Site, on: usize) -> Result<()> {
+    site.follow(on, BUILD)?;
+    site.follow(on, INSTALL)?;
+    // The operator sets the name and the addresses.
+    let machine = &site.machines[on];
+    let settings = machine.path("/etc/conclave/conclave.env");
+    fs::write(&settings, machine.adapt(&fs::read_to_string(&settings)?)?)?;
+    site.follow(on, INSTALL_CERTIFICATES).map(drop)
+}
+
+/// Starts three members with TLS and the store `tenant-7`. Both stores have users and a key.
+fn set_up(site: &mut Site) -> Result<()> {
+    FOUNDERS.into_iter().try_for_each(|on| install(site, on))?;
+    on_founders(site, START)?;
+    on_founders(site, WAIT_UNTIL_READY)?;
+    for block in
+        [USE_CERTIFICATE, ADD_USERS, USE_ROOT, ADD_STORE, CHOOSE_CLIENTS, ADD_USERS_OF_STORE]
+    {
+        site.follow(1, block)?;
+    }
+    site.run(1, &format!("{AS_APP} etcdctl put /app/k of-default"))?;
+    site.run(1, &format!("{IN_7} {AS_TENANT} etcdctl put k of-tenant")).map(drop)
+}
+
+/// Checks that a member serves the keys of both stores.
+fn check_data(site: &mut Site, on: usize) -> Result<()> {
+    site.expect(on, &format!("{IN_DEFAULT} {AS_APP} etcdctl get /app/k"), "of-default")?;
+    site.expect(on, &format!("{IN_7} {AS_TENANT} etcdctl get k"), "of-tenant")
+}
+
+/// Checks that the users of both stores and the list of clients keep others out.
+fn check_refusals(site: &mut Site, on: usize) -> Result<()> {
+    for variables in [
+        format!("{IN_DEFAULT} {AS_APP}"),
+        format!("{IN_DEFAULT} {AS_TENANT} ETCDCTL_PASSWORD=r"),
+        format!("{IN_7} ETCDCTL_PASSWORD=t"),
+        format!("{IN_7} {AS_TENANT} ETCDCTL_USER= ETCDCTL_PASSWORD="),
+    ] {
+        site.expect(on, &format!("! {variables} etcdctl get k"), "PermissionDenied")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn three_nodes_start_without_systemd() -> Result<()> {
+    Site::test(BY_HAND, |site| {
+        site.follow(1, BUILD)?;
+        for words in [START_BY_HAND, START_BY_HAND_WITH_TLS] {
+            let block = format!("exec {}", site.block(words)?);
+            let nodes = FOUNDERS.into_iter().map(|on| site.start(on, &block));
+            let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
+            nodes.iter_mut().try_for_each(|node| node.prints(SERVES))?;
+            if words == START_BY_HAND_WITH_TLS {
+                site.follow(1, USE_CERTIFICATE)?;
+            }
+            site.until(1, "conclave status --endpoints=10.0.0.1:2379")?;
+            drop(nodes);
+            for on in FOUNDERS {
+                fs::remove_dir_all(site.machines[on].path("/var/lib/conclave"))?;
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_secured_cluster_is_upgraded_and_its_members_are_replaced() -> Result<()> {
+    Site::test(&[SET_UP, UPKEEP].concat(), |site| {
+        set_up(site)?;
+        site.follow(1, COMPACT)?;
+        site.expect(1, "! etcdctl get k --rev=1", "has been compacted")?;
+
+        // From here on, one of the four members has no replica of the store.
+        install(site, 4)?;
+        site.follow(4, ADD_MEMBER)?;
+        site.follow(4, WAIT_UNTIL_READY)?;
+        check_refusals(site, 4)?;
+        site.follow(4, SAVE_STORE)?;
+        site.run(4, "etcdutl snapshot status tenant-7.db && grep -q of-tenant tenant-7.db")?;
+
+        site.follow(1, MOVE_LOG)?;
+        site.follow(1, WAIT_UNTIL_READY)?;
+        for on in 1..=4 {
+            site.follow(on, UPGRADE)?;
+            site.follow(on, WAIT_UNTIL_READY)?;
+            check_data(site, on)?;
+        }
+
+        site.services[2] = Service::default();
+        fs::remove_dir_all(site.machines[2].path("/var/lib/conclave"))?;
+        site.follow(2, REJOIN)?;
+        site.follow(2, WAIT_UNTIL_READY)?;
+        check_data(site, 2)?;
+
+        site.follow(1, REMOVE_MEMBER)?;
+        let mut removed = site.services[3].process.take().context("n3 has no service")?;
+        removed.prints("removed from the cluster")?;
+        site.until(1, "conclave status --endpoints=10.0.0.1:2379")?;
+        let view = site.follow(1, TOP)?;
+        ensure!(view.contains("n4") && !view.contains("n3"), "{view}");
+
+        // The two new members form a quorum, and have all data.
+        site.run(1, "systemctl stop conclave")?;
+        check_data(site, 4)
+    })
+}
+
+#[test]
+fn a_lost_cluster_comes_back_with_its_users_and_its_lists_of_clients() -> Result<()> {
+    Site::test(LOSS, |site| {
+        set_up(site)?;
+        site.run(1, "conclave store set tenant-7 --client-cert-name=tenant-7,former")?;
+        for on in FOUNDERS {
+            site.follow(on, SAVE_REGULARLY)?;
+            site.follow(on, WAIT_UNTIL_READY)?;
+        }
+        site.until(1, "ls /backup/*.db /backup/stores/tenant-7.*/*.db")?;
+        // The next back-up is due in an hour, but the restore must know this change.
+        site.follow(1, CHOOSE_CLIENTS)?;
+        site.services.fill_with(Service::default);
+
+        on_founders(site, SET_DATA_ASIDE)?;
+        on_founders(site, COLLECT_BACKUPS)?;
+        site.follow(1, CHOOSE_BACKUP)?;
+        on_founders(site, RESTORE)?;
+        on_founders(site, WAIT_UNTIL_READY)?;
+        site.follow(1, RESTORE_STORES)?;
+        let store = site.run(1, "conclave store show tenant-7 --json")?;
+        ensure!(store.contains("1073741824") && !store.contains("former"), "{store}");
+        FOUNDERS.into_iter().try_for_each(|on| check_data(site, on))?;
+        check_refusals(site, 2)
+    })
+}
+
+fn start_etcd(site: &mut Site) -> Result<Process> {
+    let script = "exec etcd --name=e1 --data-dir=/var/lib/etcd \
+        --listen-client-urls=https://10.0.0.9:2379 --advertise-client-urls=https://10.0.0.9:2379 \
+        --cert-file=server.pem --key-file=server.key --client-cert-auth --trusted-ca-file=ca.pem \
+        --listen-peer-urls=https://10.0.0.9:2380 --peer-auto-tls \
+        --initial-advertise-peer-urls=https://10.0.0.9:2380 \
+        --initial-cluster=e1=https://10.0.0.9:2380";
+    let mut etcd = site.start(OLD, script)?;
+    etcd.prints(SERVES)?;
+    Ok(etcd)
+}
+
+#[test]
+fn data_and_users_move_from_etcd_and_back() -> Result<()> {
+    Site::test(ETCD, |site| {
+        let etcd = start_etcd(site)?;
+        site.follow(OLD, USE_CERTIFICATE)?;
+        site.run(OLD, &format!("export {IN_DEFAULT}"))?;
+        site.follow(OLD, ADD_USERS)?;
+        site.follow(OLD, USE_ROOT)?;
+        site.run(OLD, "etcdctl put /app/k of-etcd")?;
+
+        site.follow(1, USE_CERTIFICATE)?;
+        site.follow(1, SAVE_ETCD)?;
+        FOUNDERS.into_iter().try_for_each(|on| install(site, on))?;
+        on_founders(site, RESTORE)?;
+        on_founders(site, WAIT_UNTIL_READY)?;
+        site.expect(1, &format!("{AS_APP} etcdctl get /app/k"), "of-etcd")?;
+
+        // A named store takes over from the running etcd, with the same revisions.
+        site.run(1, "conclave store domain stores.example")?;
+        site.follow(1, ADD_STORE_FROM_SNAPSHOT)?;
+        site.run(OLD, &format!("{IN_DEFAULT} etcdctl put /app/k later"))?;
+        let import = site.block(IMPORT)?;
+        let mut import = site.start(1, &format!("trap : INT\n{import}"))?;
+        import.prints("lag 0")?;
+        import.end("INT")?;
+        site.expect(2, &format!("{IN_8} {AS_APP} etcdctl get /app/k --rev=3"), "later")?;
+        site.expect(2, &format!("! {IN_8} {AS_APP} etcdctl get k"), "PermissionDenied")?;
+
+        drop(etcd);
+        fs::remove_dir_all(site.machines[OLD].path("/var/lib/etcd"))?;
+        site.run(1, &format!("{IN_DEFAULT} etcdctl put /app/k of-conclave"))?;
+        site.follow(1, SAVE)?;
+        site.follow(OLD, RESTORE_TO_ETCD)?;
+        let _etcd = start_etcd(site)?;
+        site.expect(OLD, &format!("{IN_DEFAULT} {AS_APP} etcdctl get /app/k"), "of-conclave")?;
+        site.expect(OLD, &format!("! {IN_DEFAULT} {AS_APP} etcdctl get k"), "PermissionDenied")
+    })
+}
