@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use conclave_catalog::{State, Step, Store, must_change, next_step};
 use conclave_consensus::ChangeError;
-use conclave_kv::{command, stores::Seal};
+use conclave_kv::stores::Seal;
 use conclave_replica::ReconfigureError;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::{NodeStores, PAUSE, catalog::propose, replicas::Hosted};
+use super::{NodeStores, PAUSE, leaving, replicas::Hosted, sealing};
 use crate::group::Group;
 
 /// Maximum time for each step of [`lead`](NodeStores::lead). An unfinished step continues in the
@@ -52,15 +52,15 @@ impl NodeStores {
         let group = &hosted.group;
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group.id()));
         let Some(store) = entry else { return };
-        if let Some(seal) = needed_seal(&store, group.reader.seal()) {
-            let deadline = Instant::now() + STEP_MAX;
-            if let Err(error) = propose(group, command::seal(seal), deadline).await {
-                tracing::debug!(store = store.name, %error, "the seal is unchanged");
-            }
+        if let Some(seal) = needed_seal(&store, group.reader.seal())
+            && let Err(error) = sealing::write(group, seal).await
+        {
+            tracing::debug!(store = store.name, %error, "the seal is unchanged");
         }
         let must_change = must_change(&store, &group.membership.borrow());
         if must_change && self.knows_replicas(group) {
-            let _ = timeout(STEP_MAX, self.change_membership(&store, hosted)).await;
+            let _ =
+                timeout(STEP_MAX + leaving::WAIT_MAX, self.change_membership(&store, hosted)).await;
         }
     }
 
@@ -74,6 +74,7 @@ impl NodeStores {
     /// must wait for another replica.
     async fn change_membership(&self, store: &Store, hosted: &Hosted) {
         let (group, mut has_changed) = (&hosted.group, false);
+        let mut announced = Vec::new();
         loop {
             // Find out whether a change can begin now. To do so, request an empty change, which the
             // engine always refuses. The error is `Nothing` only if this node leads the group and
@@ -90,7 +91,16 @@ impl NodeStores {
             let outcome = match next_step(store, &status) {
                 None => return,
                 Some(Step::AddLearner { replica, node }) => group.add_learner(replica, node).await,
-                Some(Step::Change(changes)) => group.reconfigure(&changes).await,
+                Some(Step::Change(changes)) => {
+                    let leaving = leaving::nodes(&status, &changes);
+                    if leaving != announced {
+                        self.announce_removal(group.id(), &leaving).await;
+                        announced = leaving;
+                        // Decide again, because replicas may have failed during the wait.
+                        continue;
+                    }
+                    group.reconfigure(&changes).await
+                }
                 Some(Step::Report(command)) => {
                     if let Err(error) = self.change(command).await {
                         tracing::debug!(store = store.name, %error, "the catalog is unchanged");
