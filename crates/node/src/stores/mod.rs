@@ -31,6 +31,7 @@ mod deletions;
 mod importing;
 mod leading;
 mod leaving;
+mod listing;
 mod members;
 mod moving;
 mod nodes;
