@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod decoders;
 pub mod load;
 pub mod proxy;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use conclave_api::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
@@ -23,9 +23,11 @@ use conclave_sim::history::{
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tonic::{
-    Status,
+    Code, Status,
     transport::{Channel, Endpoint},
 };
+
+use crate::access::{Login, NAMELESS, Target, USER, asks_for_login, is_unsent};
 
 /// Number of keys that the clients share. With fewer keys, the history of each key would be too
 /// long to check. With more keys, the clients would rarely conflict.
@@ -36,20 +38,24 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// A client's connection to one node.
 pub type Client = KvClient<Channel>;
 
-/// Records the operations of all clients and their results.
+/// Records the operations of all clients of one store, and their results.
 #[derive(Debug)]
 pub struct Recorder {
     began: Instant,
     history: Mutex<History>,
     values: AtomicU64,
     acknowledged: AtomicU64,
+    /// The errors that a program with etcd's client for Go would get.
+    failures: Mutex<Vec<String>>,
+    /// A node whose errors do not count as failures.
+    excused: Mutex<Option<usize>>,
     stop: AtomicBool,
 }
 
 /// Clients that are running.
 #[derive(Debug)]
 pub struct Load {
-    recorder: Arc<Recorder>,
+    recorders: Vec<(String, Arc<Recorder>)>,
     clients: Vec<JoinHandle<()>>,
 }
 
@@ -66,85 +72,119 @@ pub fn connect(endpoint: &str) -> Result<Client> {
 }
 
 impl Load {
-    /// Starts `clients` clients, spread over the endpoints.
+    /// Starts `clients` clients, spread over the stores and their targets. Half of the clients log
+    /// in with a password. Their certificates identify the others.
     ///
     /// # Errors
-    /// Fails if an endpoint is not a valid URL.
-    pub fn start(endpoints: &[String], clients: u32, seed: u64) -> Result<Self> {
-        let recorder = Arc::new(Recorder {
-            began: Instant::now(),
-            history: Mutex::default(),
-            values: AtomicU64::new(1),
-            acknowledged: AtomicU64::new(0),
-            stop: AtomicBool::new(false),
-        });
-        let mut tasks = Vec::new();
-        for client in 0..clients {
-            let nodes: Vec<Client> = endpoints.iter().map(|e| connect(e)).collect::<Result<_>>()?;
-            tasks.push(tokio::spawn(work(Arc::clone(&recorder), client, nodes, seed)));
+    /// Fails if a certificate cannot be read.
+    pub fn start(stores: &[Vec<Target>], clients: u32, seed: u64) -> Result<Self> {
+        let mut load = Self { recorders: Vec::new(), clients: Vec::new() };
+        let each = clients / u32::try_from(stores.len())?;
+        for targets in stores {
+            let recorder = Arc::new(Recorder {
+                began: Instant::now(),
+                history: Mutex::default(),
+                values: AtomicU64::new(1),
+                acknowledged: AtomicU64::new(0),
+                failures: Mutex::default(),
+                excused: Mutex::default(),
+                stop: AtomicBool::new(false),
+            });
+            for client in 0..each {
+                let certificate = if client < each / 2 { USER } else { NAMELESS };
+                let nodes = targets.iter().map(|target| target.channel_with(certificate, PATIENCE));
+                let nodes = nodes.collect::<Result<_>>()?;
+                load.clients.push(tokio::spawn(work(Arc::clone(&recorder), client, nodes, seed)));
+            }
+            load.recorders.push((targets[0].store.clone(), recorder));
         }
-        Ok(Self { recorder, clients: tasks })
+        Ok(load)
     }
 
-    /// Number of acknowledged writes so far.
+    /// Number of acknowledged writes so far, in the store with the fewest.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
-        self.recorder.acknowledged.load(Ordering::Relaxed)
+        let counts = self.recorders.iter().map(|(_, of)| of.acknowledged.load(Ordering::Relaxed));
+        counts.min().unwrap_or(0)
     }
 
-    /// Waits until a new write is acknowledged. Writes that began before this call do not count.
-    /// Returns the time since the call.
+    /// Allows failures at a node from now on, because the node is about to stop.
+    pub fn excuse(&self, node: usize) {
+        for (_, recorder) in &self.recorders {
+            *recorder.excused.lock() = Some(node);
+        }
+    }
+
+    /// Checks that no request has failed so far, except requests that etcd's client for Go repeats.
+    ///
+    /// # Errors
+    /// The error lists the failures.
+    pub fn check_undisturbed(&self) -> Result<()> {
+        for (store, recorder) in &self.recorders {
+            let failures = recorder.failures.lock();
+            ensure!(failures.is_empty(), "requests to {store} have failed: {:#?}", *failures);
+        }
+        Ok(())
+    }
+
+    /// Waits until each store has acknowledged a new write. Writes that began before this call do
+    /// not count. Returns the time since the call.
     ///
     /// # Errors
     /// Fails if no such write is acknowledged within `limit`.
     pub async fn next_write(&self, limit: Duration) -> Result<Duration> {
         let began = Instant::now();
-        let since = self.recorder.now();
-        while began.elapsed() < limit {
-            let found = self.recorder.history.lock().operations().iter().rev().take(4_096).any(
-                |operation| {
-                    operation.called >= since
-                        && operation.action.is_proposal()
-                        && operation.answer().is_some()
-                },
-            );
-            if found {
-                return Ok(began.elapsed());
+        let times: Vec<u64> = self.recorders.iter().map(|(_, of)| of.now()).collect();
+        for ((store, recorder), since) in self.recorders.iter().zip(times) {
+            while !recorder.has_write(since) {
+                ensure!(began.elapsed() < limit, "{store} acknowledged no write within {limit:?}");
+                tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        anyhow::bail!("no write was acknowledged within {limit:?}")
+        Ok(began.elapsed())
     }
 
-    /// Stops the clients. Then reads every key on every node with linearizable reads. Returns the
-    /// history and the last revision.
-    ///
-    /// # Errors
-    /// Fails if a node does not answer.
-    pub async fn finish(self, endpoints: &[String]) -> Result<(History, i64)> {
-        self.recorder.stop.store(true, Ordering::Relaxed);
+    /// Stops the clients. Returns the name and the records of each store.
+    pub(crate) async fn stop(self) -> Result<Vec<(String, Arc<Recorder>)>> {
+        for (_, recorder) in &self.recorders {
+            recorder.stop.store(true, Ordering::Relaxed);
+        }
         for client in self.clients {
             client.await?;
         }
-        let mut last = 0;
-        for (node, endpoint) in endpoints.iter().enumerate() {
-            let mut client = connect(endpoint)?;
-            for key in 0..KEYS {
-                let read = Action::Read { from: key, to: key + 1 };
-                let operation = self.recorder.call(u32::MAX, node as u64, read.clone());
-                let answer = ask(&mut client, &read)
-                    .await
-                    .with_context(|| format!("reading at {endpoint} in the end"))?;
-                last = last.max(answer.revision);
-                self.recorder.end(operation, Ok(answer));
-            }
-        }
-        let recorder = Arc::into_inner(self.recorder).context("all clients have ended")?;
-        Ok((recorder.history.into_inner(), last))
+        Ok(self.recorders)
     }
 }
 
 impl Recorder {
+    /// Reads every key on every node with linearizable reads. Returns the history and the last
+    /// revision.
+    pub(crate) async fn finish(&self, targets: &[Target]) -> Result<(History, i64)> {
+        let mut last = 0;
+        for (node, target) in targets.iter().enumerate() {
+            let mut client = KvClient::new(target.channel(PATIENCE)?);
+            for key in 0..KEYS {
+                let read = Action::Read { from: key, to: key + 1 };
+                let operation = self.call(u32::MAX, node as u64, read.clone());
+                let answer =
+                    ask(&mut client, &Login::default(), &read).await.with_context(|| {
+                        format!("reading {} at node {node} in the end", target.store)
+                    })?;
+                last = last.max(answer.revision);
+                self.end(operation, Ok(answer));
+            }
+        }
+        Ok((std::mem::take(&mut *self.history.lock()), last))
+    }
+
+    fn has_write(&self, since: u64) -> bool {
+        self.history.lock().operations().iter().rev().take(4_096).any(|operation| {
+            operation.called >= since
+                && operation.action.is_proposal()
+                && operation.answer().is_some()
+        })
+    }
+
     fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -170,10 +210,11 @@ impl Recorder {
 }
 
 /// Runs one client.
-async fn work(recorder: Arc<Recorder>, client: u32, mut nodes: Vec<Client>, seed: u64) {
+async fn work(recorder: Arc<Recorder>, client: u32, nodes: Vec<Channel>, seed: u64) {
     let mut random =
         conclave_sim::rng::Rng::new(seed ^ u64::from(client).wrapping_mul(0x9e37_79b9));
-    let mut node = client as usize % nodes.len();
+    let home = client as usize % nodes.len();
+    let (mut node, mut has_sent, mut login) = (home, false, Login::default());
     let mut known = vec![None; KEYS as usize];
     while !recorder.stop.load(Ordering::Relaxed) {
         let key = Key::try_from(random.below(u64::from(KEYS))).unwrap_or(0);
@@ -185,10 +226,22 @@ async fn work(recorder: Arc<Recorder>, client: u32, mut nodes: Vec<Client>, seed
             _ => Action::Read { from: key, to: key + 1 },
         };
         let operation = recorder.call(client, node as u64, action.clone());
-        let result = tokio::time::timeout(PATIENCE, ask(&mut nodes[node], &action)).await;
+        let result =
+            tokio::time::timeout(PATIENCE, ask_as_user(&nodes[node], &mut login, &action)).await;
         let result =
             result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the client stopped waiting")));
         let failed = result.is_err();
+        let was_sent = !result.as_ref().is_err_and(is_unsent);
+        has_sent |= was_sent;
+        if let Err(status) = &result
+            && was_sent
+            && *recorder.excused.lock() != Some(node)
+            && (action.is_proposal() || status.code() != Code::Unavailable)
+        {
+            let (at, code, text) = (recorder.began.elapsed(), status.code(), status.message());
+            let failure = format!("{action:?} at node {node} after {at:.2?}: {code:?}: {text}");
+            recorder.failures.lock().push(failure);
+        }
         if let Ok(answer) = &result {
             known[key as usize] = match &action {
                 Action::Put { value, .. } => Some(*value),
@@ -202,7 +255,18 @@ async fn work(recorder: Arc<Recorder>, client: u32, mut nodes: Vec<Client>, seed
             // After a failure, the client pauses and then uses the next node. Without this pause,
             // there would be too many operations with unknown results.
             tokio::time::sleep(Duration::from_millis(100)).await;
-            node = (node + 1) % nodes.len();
+            // The client of a node that has not started yet waits for this node.
+            node = if has_sent { (node + 1) % nodes.len() } else { home };
+        }
+    }
+}
+
+/// Sends an operation, and logs in if the node asks for it. The caller limits the time.
+async fn ask_as_user(node: &Channel, login: &mut Login, action: &Action) -> Result<Answer, Status> {
+    loop {
+        match ask(&mut KvClient::new(node.clone()), login, action).await {
+            Err(status) if asks_for_login(&status) => *login = Login::at(node).await?,
+            result => return result,
         }
     }
 }
@@ -211,7 +275,7 @@ async fn work(recorder: Arc<Recorder>, client: u32, mut nodes: Vec<Client>, seed
 ///
 /// # Errors
 /// Returns the error of the node or the network.
-pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status> {
+async fn ask(client: &mut Client, login: &Login, action: &Action) -> Result<Answer, Status> {
     let one = |key: Key| RangeRequest { key: key_bytes(key).into(), ..RangeRequest::default() };
     match action {
         Action::Put { key, value } => {
@@ -220,7 +284,7 @@ pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status>
                 value: value_bytes(*value).into(),
                 ..PutRequest::default()
             };
-            let response = client.put(put).await?.into_inner();
+            let response = client.put(login.sign(put)).await?.into_inner();
             answer(response.header, true, &[])
         }
         Action::Delete { from, .. } => {
@@ -229,7 +293,7 @@ pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status>
                 prev_kv: true,
                 ..DeleteRangeRequest::default()
             };
-            let response = client.delete_range(delete).await?.into_inner();
+            let response = client.delete_range(login.sign(delete)).await?.into_inner();
             answer(response.header, true, &response.prev_kvs)
         }
         Action::Swap { key, expect, value } => {
@@ -260,7 +324,7 @@ pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status>
                     request: Some(request_op::Request::RequestRange(one(*key))),
                 }],
             };
-            let response = client.txn(request).await?.into_inner();
+            let response = client.txn(login.sign(request)).await?.into_inner();
             let found = match response.responses.first() {
                 Some(ResponseOp {
                     response: Some(response_op::Response::ResponseRange(range)),
@@ -270,7 +334,7 @@ pub async fn ask(client: &mut Client, action: &Action) -> Result<Answer, Status>
             answer(response.header, response.succeeded, &found)
         }
         Action::Read { from, .. } => {
-            let response = client.range(one(*from)).await?.into_inner();
+            let response = client.range(login.sign(one(*from))).await?.into_inner();
             answer(response.header, true, &response.kvs)
         }
         _ => Err(Status::unimplemented("not part of this load")),

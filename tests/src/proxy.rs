@@ -4,7 +4,8 @@
 //! Each node advertises the address of its proxy, so the other nodes connect to the proxy. The
 //! proxy reads the id of the connecting node from the first bytes of a connection. From this id, it
 //! knows which link the connection uses. While a link is cut, the proxy closes the connections of
-//! this link and does not answer new connections.
+//! this link and does not answer new connections. To read the id, the proxy decrypts the
+//! connection with the certificate of the nodes.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -16,6 +17,8 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
 };
+
+use crate::access::{Certificates, SERVER};
 
 /// One direction of a link: the id of the connecting node, and the index of the target node.
 type Link = (u64, usize);
@@ -43,7 +46,7 @@ impl Proxies {
     ///
     /// # Errors
     /// Fails if a socket cannot be bound.
-    pub async fn start(targets: &[u16]) -> Result<Self> {
+    pub async fn start(targets: &[u16], certificates: &Certificates) -> Result<Self> {
         let cut = Arc::new(watch::Sender::new(BTreeSet::new()));
         let seen = Arc::new(Mutex::new(BTreeSet::new()));
         let mut ports = Vec::new();
@@ -51,14 +54,15 @@ impl Proxies {
             let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
             ports.push(listener.local_addr()?.port());
             let (cut, seen) = (Arc::clone(&cut), Arc::clone(&seen));
+            let certificates = certificates.clone();
             tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     let cut = cut.subscribe();
-                    let seen = Arc::clone(&seen);
+                    let (seen, certificates) = (Arc::clone(&seen), certificates.clone());
                     // Ignore errors, because connections can also fail on a real network.
-                    tokio::spawn(
-                        async move { drop(carry(stream, index, target, cut, &seen).await) },
-                    );
+                    tokio::spawn(async move {
+                        drop(carry(stream, index, target, cut, &seen, &certificates).await)
+                    });
                 }
             });
         }
@@ -89,12 +93,15 @@ impl Proxies {
 }
 
 async fn carry(
-    mut from: TcpStream,
+    from: TcpStream,
     index: usize,
     target: u16,
     mut cut: watch::Receiver<BTreeSet<Link>>,
     seen: &Mutex<BTreeSet<u64>>,
+    certificates: &Certificates,
 ) -> Result<()> {
+    from.set_nodelay(true)?;
+    let mut from = certificates.acceptor()?.accept(from).await?;
     let mut word = vec![0; PREFIX_BYTES];
     from.read_exact(&mut word).await?;
     let (_, length) = word.split_last_chunk::<4>().context("a prefix")?;
@@ -110,10 +117,9 @@ async fn carry(
         tokio::time::sleep(Duration::from_millis(300)).await;
         return Ok(());
     }
-    let mut to = TcpStream::connect(("127.0.0.1", target)).await?;
-    from.set_nodelay(true)?;
-    to.set_nodelay(true)?;
+    let mut to = certificates.connect(SERVER, target).await?;
     to.write_all(&word).await?;
+    to.flush().await?;
     tokio::select! {
         ended = tokio::io::copy_bidirectional(&mut from, &mut to) => { ended?; }
         _ = cut.wait_for(|cut| cut.contains(&link)) => {}

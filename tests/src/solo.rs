@@ -40,7 +40,7 @@ pub struct Limits {
 /// A node that is the only member of its cluster.
 #[derive(Debug)]
 pub struct Solo {
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     dir: PathBuf,
     ports: Ports,
 }
@@ -69,8 +69,11 @@ impl Solo {
     /// # Errors
     /// Fails if the node cannot be started.
     pub fn launch_at(dir: &Path, ports: Ports, flags: &[String]) -> Result<Self> {
-        let cluster = Launch { flags, ..Launch::new(&program()?, dir, &[ports]) }.start()?;
-        Ok(Self { cluster, dir: dir.to_owned(), ports })
+        Self::of(&Launch { flags, ..Launch::new(&program()?, dir, &[ports]) })
+    }
+
+    pub(crate) fn of(launch: &Launch<'_>) -> Result<Self> {
+        Ok(Self { cluster: launch.start()?, dir: launch.dir.to_owned(), ports: launch.ports[0] })
     }
 
     /// Starts a node with these limits, and waits until it is ready.

@@ -1,5 +1,9 @@
 //! Runs a client that watches all keys. If a stream ends, the client continues from the same
 //! position in a new stream.
+//!
+//! The client follows the rules of etcd's client for Go. It logs in before each stream, and it ends
+//! after an error other than `Unavailable` and `Internal`. That client also ends after "no leader".
+//! This client only counts that error, because a failure of nodes can justify it.
 
 use std::{
     collections::BTreeMap,
@@ -8,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
     watch_request::RequestUnion,
@@ -15,11 +20,12 @@ use conclave_api::etcdserverpb::{
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tonic::{
-    Streaming,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
+use crate::access::{Login, NAMELESS, Target, is_answer};
+
+/// Maximum time to log in and open a stream.
+const OPEN_MAX: Duration = Duration::from_secs(3);
 /// Pause between two attempts to open a stream.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -34,6 +40,8 @@ pub struct Seen {
     pub changes: Vec<(i64, Vec<Told>)>,
     /// Number of opened streams.
     pub streams: usize,
+    /// How often a node has answered "no leader".
+    pub leaderless: usize,
 }
 
 /// A running watcher.
@@ -44,20 +52,14 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Starts to watch all keys at the first endpoint, beginning with the revision `from`. When a
-    /// stream ends, the watcher continues at the next endpoint.
+    /// Starts to watch all keys at the first target, beginning with the revision `from`. When a
+    /// stream ends, the watcher continues at the next target.
     ///
     /// # Errors
-    /// Fails if an endpoint is not a valid URL.
-    pub fn start(endpoints: &[String], from: i64) -> Result<Self> {
-        let channels: Vec<Channel> = endpoints
-            .iter()
-            .map(|endpoint| {
-                let endpoint = Endpoint::from_shared(endpoint.clone())?
-                    .connect_timeout(Duration::from_secs(1));
-                Ok(endpoint.connect_lazy())
-            })
-            .collect::<Result<_>>()?;
+    /// Fails if the certificate cannot be read.
+    pub fn start(targets: &[Target], from: i64) -> Result<Self> {
+        let channels = targets.iter().map(|target| target.channel_with(NAMELESS, OPEN_MAX));
+        let channels = channels.collect::<Result<_>>()?;
         let seen = Arc::new(Mutex::new(Seen::default()));
         let task = tokio::spawn(watch(channels, from, Arc::clone(&seen)));
         Ok(Self { seen, task })
@@ -67,6 +69,18 @@ impl Watcher {
     #[must_use]
     pub fn seen(&self) -> Seen {
         self.seen.lock().clone()
+    }
+
+    /// Checks that etcd's client for Go would still watch, even with `WithRequireLeader`.
+    ///
+    /// # Errors
+    /// The error says why the watch has ended.
+    pub async fn check_undisturbed(&mut self) -> Result<()> {
+        if self.task.is_finished() {
+            (&mut self.task).await??;
+        }
+        ensure!(self.seen.lock().leaderless == 0, "a watch has ended with \"no leader\"");
+        Ok(())
     }
 
     /// Waits until the watcher has seen a revision, and then stops the watcher.
@@ -95,20 +109,41 @@ impl Watcher {
 }
 
 async fn watch(channels: Vec<Channel>, from: i64, seen: Arc<Mutex<Seen>>) -> Result<()> {
+    // The first token comes from another node, because a fresh token is valid at every node.
+    let mut issuer = channels.last();
     for channel in channels.iter().cycle() {
         let next = seen.lock().changes.last().map_or(from, |(revision, _)| revision + 1);
-        if let Ok(mut stream) = open(channel.clone(), next).await {
-            seen.lock().streams += 1;
-            while let Ok(Some(response)) = stream.message().await {
-                take(&response, &mut seen.lock())?;
+        let opening = open(issuer.take().unwrap_or(channel), channel.clone(), next);
+        let error = match tokio::time::timeout(OPEN_MAX, opening).await {
+            Ok(Ok(mut stream)) => {
+                seen.lock().streams += 1;
+                loop {
+                    match stream.message().await {
+                        Ok(Some(response)) => take(&response, &mut seen.lock())?,
+                        Ok(None) => bail!("a watch has ended without an error"),
+                        Err(status) => break Some(status),
+                    }
+                }
             }
+            Ok(Err(status)) => Some(status),
+            Err(_) => None,
+        };
+        if let Some(status) = error.filter(is_answer) {
+            let goes_on = matches!(status.code(), Code::Unavailable | Code::Internal);
+            ensure!(goes_on, "a watch has ended: {status}");
+            seen.lock().leaderless += usize::from(status.message() == EtcdError::NoLeader.text());
         }
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
 }
 
-async fn open(channel: Channel, start_revision: i64) -> Result<Streaming<WatchResponse>> {
+async fn open(
+    issuer: &Channel,
+    channel: Channel,
+    start_revision: i64,
+) -> Result<Streaming<WatchResponse>, Status> {
+    let login = Login::at(issuer).await?;
     let create = WatchCreateRequest {
         key: b"\0".as_slice().into(),
         range_end: b"\0".as_slice().into(),
@@ -120,10 +155,9 @@ async fn open(channel: Channel, start_revision: i64) -> Result<Streaming<WatchRe
     // Keep the request stream open. A watch must also continue if its client ends the request
     // stream, but another test covers that case.
     let requests = stream::once(async { request }).chain(stream::pending());
-    let mut request = tonic::Request::new(requests);
-    request.metadata_mut().insert("hasleader", "true".parse()?);
-    let mut client = WatchClient::new(channel);
-    Ok(tokio::time::timeout(Duration::from_secs(3), client.watch(request)).await??.into_inner())
+    let mut request = login.sign(requests);
+    request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+    Ok(WatchClient::new(channel).watch(request).await?.into_inner())
 }
 
 /// Records a response. Each revision must arrive exactly once, complete and in order.
@@ -232,7 +266,7 @@ mod tests {
             (6, told("guarded/door", Some("3"), 2)),
         ];
         let writes = |changes: &[(i64, Vec<Told>)]| {
-            fenced_writes(&Seen { changes: changes.to_vec(), streams: 1 }, "door")
+            fenced_writes(&Seen { changes: changes.to_vec(), ..Seen::default() }, "door")
         };
         assert_eq!(writes(&changes).unwrap(), 2);
         changes.push((7, told("guarded/door", Some("2"), 3)));

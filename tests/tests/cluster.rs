@@ -1,6 +1,7 @@
 //! Tests a cluster of real processes that fail under load. After each failure, the history must be
 //! linearizable, all acknowledged writes must still exist, and all members must have the same hash
-//! of their data.
+//! of their data. The clusters have the [production set-up](conclave_tests::trial), and clients use
+//! both `default` and the named store.
 //!
 //! `cargo xtask cluster` builds the node and runs the tests one after the other. Two tests
 //! switch on a known bug and require that the checks detect it.
@@ -27,12 +28,13 @@ mod transfers;
 mod upgrading;
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::Path,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{
@@ -41,12 +43,14 @@ use conclave_api::{
     },
 };
 use conclave_tests::{
-    load::{Client, Load, connect},
+    access::{DEFAULT, STORE, Target},
+    load::{Client, Load},
     solo::{Solo, Written},
     trial::{ELECTION, Setup, Trial, engine},
     watcher::{self, Seen, Watcher},
 };
-use tonic::Status;
+use futures::future::try_join_all;
+use tonic::{Status, transport::Channel};
 use xtask::{engine::Engine, server::Ports, workspace};
 
 const CLIENTS: u32 = 16;
@@ -56,7 +60,60 @@ async fn pause(seconds: f64) {
 }
 
 fn start_load(trial: &Trial, seed: u64) -> Result<Load> {
-    Load::start(&trial.endpoints(), CLIENTS, seed)
+    trial.load(CLIENTS, seed)
+}
+
+/// Connects to the store `default`, which serves the calls that affect the whole cluster.
+fn administer(trial: &Trial, node: usize) -> Result<Channel> {
+    trial.target(node, DEFAULT).channel(10 * ELECTION)
+}
+
+fn connect(target: &Target) -> Result<Client> {
+    Ok(Client::new(target.channel(3 * ELECTION)?))
+}
+
+/// Cuts all links of a node.
+async fn disconnect(trial: &Trial, node: usize) -> Result<()> {
+    let proxies = trial.proxies.as_ref().context("the setup asks for proxies")?;
+    ensure!(proxies.dialed().len() == trial.nodes().len(), "links do not lead through the proxies");
+    let ids = try_join_all(trial.nodes().map(|node| trial.member_id(node))).await?;
+    for other in trial.nodes().filter(|other| *other != node) {
+        proxies.cut(ids[node], other);
+        proxies.cut(ids[other], node);
+    }
+    Ok(())
+}
+
+/// Waits until a member that has just stopped answering needs a snapshot of each store.
+async fn leave_behind(load: &Load) {
+    // Wait until the other members consider the member inactive. Until then, they keep the log
+    // entries that the member lacks. Afterwards, they keep only a few of the entries that are older
+    // than the latest checkpoint.
+    tokio::time::sleep(3 * ELECTION).await;
+    let before = load.acknowledged();
+    while load.acknowledged() < before + 1_500 {
+        pause(0.1).await;
+    }
+}
+
+/// Checks that this part of a node's log reports a snapshot of each store.
+fn check_snapshots(trial: &Trial, log: &str) -> Result<()> {
+    let mut groups = BTreeSet::new();
+    for line in log.lines().filter(|line| line.contains("snapshot installed")) {
+        groups.insert(serde_json::from_str::<serde_json::Value>(line)?["group"].to_string());
+    }
+    ensure!(
+        groups.len() >= trial.stores().len(),
+        "only the groups {groups:?} needed a snapshot, so the trial proves too little"
+    );
+    Ok(())
+}
+
+/// Waits until `count` new members have become voters.
+async fn voting(trial: &Trial, count: usize) -> Result<()> {
+    let promoted =
+        |node| trial.log_text(node).matches("a new member has caught up and votes").count();
+    until("the new member votes", || trial.nodes().map(promoted).sum::<usize>() >= count).await
 }
 
 /// Flags for frequent checkpoints. After each checkpoint, the log keeps only a few older entries.
@@ -76,11 +133,11 @@ async fn kill_leader(setup: &Setup) -> Result<()> {
     let load = start_load(&trial, 1)?;
     pause(1.5).await;
     let leader = trial.leader().await?;
-    let term = trial.status(leader).await?.raft_term;
+    let terms = trial.terms().await?;
     trial.cluster.servers_mut()[leader].kill()?;
     let took = load.next_write(10 * ELECTION).await?;
     println!("first new write {took:?} after the leader was killed");
-    let split_votes = trial.split_votes_since(term).await?;
+    let split_votes = trial.split_votes_since(&terms).await?.into_iter().max().unwrap_or(0);
     ensure!(
         split_votes <= 1 && took <= failover_max(split_votes),
         "the first new write took {took:?}, after {split_votes} split votes"
@@ -113,7 +170,7 @@ async fn kill_all(setup: &Setup) -> Result<()> {
 /// failure, which can lose all state changes after that checkpoint. `kill -9` alone would lose
 /// nothing, because the page cache survives.
 fn put_state_back(trial: &mut Trial) -> Result<()> {
-    for node in 0..3 {
+    for node in trial.nodes() {
         let state = trial.state_dir(node);
         let copy = state.with_extension("copy");
         loop {
@@ -184,22 +241,12 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let leader = trial.leader().await?;
     let away = (leader + 1) % 3;
     trial.cluster.servers_mut()[away].kill()?;
-    // Wait until the other members consider the killed member inactive. Until then, they keep the
-    // log entries that the killed member lacks. Afterwards, they keep only a few of the entries
-    // that are older than the latest checkpoint.
-    tokio::time::sleep(3 * ELECTION).await;
-    let before = load.acknowledged();
-    while load.acknowledged() < before + 3_000 {
-        pause(0.1).await;
-    }
+    let before = trial.log_text(away).len();
+    leave_behind(&load).await;
     trial.restart_ended()?;
     pause(1.5).await;
     trial.check(load).await?;
-    ensure!(
-        trial.log_text(away).contains("snapshot installed"),
-        "the follower caught up without a snapshot, so the trial proves nothing"
-    );
-    Ok(())
+    check_snapshots(&trial, &trial.log_text(away)[before..])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,55 +269,37 @@ async fn two_links_cut() -> Result<()> {
     let load = start_load(&trial, 5)?;
     pause(1.0).await;
     let leader = trial.leader().await?;
-    let mut ids = Vec::new();
-    for node in 0..3 {
-        ids.push(trial.member_id(node).await?);
-    }
-    {
-        let proxies = trial.proxies.as_ref().expect("the setup asks for proxies");
-        ensure!(proxies.dialed().len() == 3, "links do not lead through the proxies");
-        for other in (0..3).filter(|node| *node != leader) {
-            proxies.cut(ids[leader], other);
-            proxies.cut(ids[other], leader);
-        }
-    }
+    let id = trial.member_id(leader).await?;
+    disconnect(&trial, leader).await?;
     load.next_write(10 * ELECTION).await?;
     pause(3.0).await;
-    ensure!(
-        trial.leader().await? != leader || trial.status(leader).await?.leader != ids[leader],
-        "a disconnected member still leads"
-    );
+    for store in trial.stores() {
+        let status = trial.status_of(leader, store).await?;
+        ensure!(status.leader != id, "a disconnected member still leads {store}");
+    }
     trial.proxies.as_ref().expect("the setup asks for proxies").heal();
     pause(2.0).await;
     trial.check(load).await
 }
 
-/// Waits until a log contains this text.
-async fn logged(what: &str, log: impl Fn() -> String) -> Result<()> {
-    let until = Instant::now() + 20 * ELECTION;
-    while !log().contains(what) {
-        ensure!(Instant::now() < until, "no member logged {what:?}");
-        pause(0.05).await;
-    }
-    Ok(())
-}
-
 /// With the quorum sizes of this test, an election needs all three voters, and a write needs only
-/// one.
+/// one. These sizes apply only to the store `default`, so the clients use this store.
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let flags = ["--elect-quorum=3", "--commit-quorum=1"].map(str::to_owned).to_vec();
-    let setup = Setup { engine: Some(Engine::Paxos), flags, ..Setup::default() };
+    let setup = Setup { engine: Some(Engine::Paxos), flags, nodes: Some(3), ..Setup::default() };
     let mut trial = Trial::start(&setup).await?;
-    let load = start_load(&trial, 8)?;
+    let load = Load::start(&[trial.targets(DEFAULT)], CLIENTS, 8)?;
     pause(1.0).await;
     let others_than = |leader: usize| [(leader + 1) % 3, (leader + 2) % 3];
-    let others = others_than(trial.leader().await?);
-    let mut asked = ClusterClient::new(trial.channel(others[0], 10 * ELECTION)?);
+    let others = others_than(trial.leader_of(DEFAULT).await?);
+    let mut asked = ClusterClient::new(administer(&trial, others[0])?);
     let doubt = "--elect-quorum and --commit-quorum of this cluster do not fit the number of \
                  voters it would have";
-    let add =
-        MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()], is_learner: false };
+    let add = MemberAddRequest {
+        peer_ur_ls: vec![trial.peer_url(Ports::free(1)?[0])],
+        is_learner: false,
+    };
     let refused = asked.member_add(add.clone()).await.unwrap_err();
     ensure!(
         refused.message().ends_with(doubt),
@@ -289,7 +318,7 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     asked.member_remove(MemberRemoveRequest { id }).await?;
     // Find the leader again. Under Multi-Paxos, a membership change ends with an election.
     load.next_write(10 * ELECTION).await?;
-    let leader = trial.leader().await?;
+    let leader = trial.leader_of(DEFAULT).await?;
     let others = others_than(leader);
     for node in others {
         trial.cluster.servers_mut()[node].kill()?;
@@ -314,45 +343,79 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     trial.check(load).await
 }
 
+/// Checks that no write has failed and no watch has ended.
+async fn undisturbed(load: &Load, watchers: &mut [Watcher]) -> Result<()> {
+    load.next_write(10 * ELECTION).await?;
+    load.check_undisturbed()?;
+    for watcher in watchers {
+        watcher.check_undisturbed().await?;
+    }
+    Ok(())
+}
+
+/// Clients must not notice planned work. Some of them wait for the new member, and use it from its
+/// first moment.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_joins_leads_and_is_removed() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
-    let load = start_load(&trial, 6)?;
+    let ports = Ports::free(1)?[0];
+    let peer_url = trial.peer_url(ports);
+    let (mut targets, mut watchers, mut at_new) = (Vec::new(), Vec::new(), Vec::new());
+    for store in trial.stores() {
+        let new = vec![trial.target_at(ports, store)];
+        watchers.push(start_watchers(&trial, store)?);
+        at_new.push(Watcher::start(&new, 2)?);
+        targets.push([trial.targets(store), new].concat());
+    }
+    let load = Load::start(&targets, CLIENTS, 6)?;
     pause(1.0).await;
-    let (directory, ports) = (tempfile::tempdir()?, Ports::free(1)?[0]);
-    let peer_url = Trial::peer_url(ports);
     let leader = trial.leader().await?;
     // The request goes to a follower, and the leader executes it.
-    let mut asked = ClusterClient::new(trial.channel((leader + 1) % 3, 10 * ELECTION)?);
+    let mut asked = ClusterClient::new(administer(&trial, (leader + 1) % 3)?);
     let request = MemberAddRequest { peer_ur_ls: vec![peer_url.clone()], is_learner: false };
     let added = asked.member_add(request.clone()).await?.into_inner();
     let id = added.member.as_ref().map(|member| member.id).unwrap_or_default();
     ensure!(
-        added.members.len() == 4 && added.members.iter().all(|member| !member.is_learner),
+        added.members.len() == 5 && added.members.iter().all(|member| !member.is_learner),
         "{added:?}"
     );
     let again = asked.member_add(request).await.unwrap_err();
     ensure!(again.message() == "etcdserver: Peer URLs already exists", "{again}");
-    let members = format!("{},n4={peer_url}", trial.members());
-    let mut joined = Solo::join(directory.path(), "n4", ports, &members, trial.engine)?;
-    logged("a new member has caught up and votes", || {
-        (0..3).map(|node| trial.log_text(node)).collect()
-    })
-    .await?;
+    let mut joined = trial.join("n5", ports, &format!("{},n5={peer_url}", trial.members())).await?;
+    voting(&trial, 1).await?;
+    undisturbed(&load, &mut at_new).await.context("a member has joined")?;
+    // The replica that leads the named store moves to the new member.
+    trial.wait_for_moves().await?;
+    let drained = format!("n{}", trial.leader_of(STORE).await? + 1);
+    trial.conclave(&["node", "drain", &drained])?;
+    trial.wait_for_moves().await?;
+    ensure!(trial.replicas(STORE).await?.len() == 2, "the new member has no replica");
+    undisturbed(&load, &mut at_new).await.context("a node was drained")?;
     // Find the leader again. Under Multi-Paxos, a membership change ends with an election.
-    let leader = trial.leader().await?;
-    let mut maintenance = MaintenanceClient::new(trial.channel(leader, 10 * ELECTION)?);
+    let leader = trial.leader_of(DEFAULT).await?;
+    let mut maintenance = MaintenanceClient::new(administer(&trial, leader)?);
     maintenance.move_leader(MoveLeaderRequest { target_id: id }).await?;
-    load.next_write(10 * ELECTION).await?;
-    // The new member is now the leader, and must commit its own removal.
+    undisturbed(&load, &mut at_new).await.context("the leader has moved")?;
+    // The new member is now the leader, and must commit its own removal. Before that, its replica
+    // moves to the node that has only forwarded calls so far.
+    trial.conclave(&["node", "undrain", "n4"])?;
+    load.excuse(trial.nodes().len());
     asked.member_remove(MemberRemoveRequest { id }).await?;
-    load.next_write(10 * ELECTION).await?;
     let refusal = joined.ended(0)?;
     ensure!(refusal.line.contains("this member was removed from the cluster"), "{refusal:?}");
     let listed = asked.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
-    ensure!(listed.members.len() == 3, "{listed:?}");
+    ensure!(listed.members.len() == 4, "{listed:?}");
     pause(1.0).await;
-    trial.check(load).await
+    for watchers in &mut watchers {
+        undisturbed(&load, watchers).await.context("a member was removed")?;
+    }
+    check_watchers(&mut trial, load, watchers).await
+}
+
+/// The peer URL of a node without TLS. The scenarios about founders have no production set-up,
+/// because they test the start of a cluster, which has no users or stores at that time.
+fn plain_url(ports: Ports) -> String {
+    format!("http://127.0.0.1:{}", ports.peer)
 }
 
 /// A cluster that was created by one node. Two other nodes have joined this cluster.
@@ -366,14 +429,14 @@ impl Grown {
         let engine = engine()?;
         let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
         let first = Solo::launch(directories[0].path(), &[engine.flag()])?.ready()?;
-        let mut members = format!("n1={}", Trial::peer_url(first.ports()));
+        let mut members = format!("n1={}", plain_url(first.ports()));
         let mut others = Vec::new();
         for (at, directory) in directories.iter().enumerate().skip(1) {
             let (name, ports) = (format!("n{}", at + 1), Ports::free(1)?[0]);
             let request =
-                MemberAddRequest { peer_ur_ls: vec![Trial::peer_url(ports)], is_learner: false };
+                MemberAddRequest { peer_ur_ls: vec![plain_url(ports)], is_learner: false };
             ClusterClient::new(first.channel(10 * ELECTION)?).member_add(request).await?;
-            members = format!("{members},{name}={}", Trial::peer_url(ports));
+            members = format!("{members},{name}={}", plain_url(ports));
             others.push(Solo::join(directory.path(), &name, ports, &members, engine)?);
             let voting =
                 || first.log_text().matches("a new member has caught up and votes").count();
@@ -427,6 +490,21 @@ async fn keeps(client: &mut Client, written: &Written) -> Result<()> {
         pause(0.1).await;
     }
     written.check(client).await
+}
+
+/// Writes `count` keys to each store, at the node with these ports.
+async fn fill_stores(trial: &Trial, at: Ports, count: u64) -> Result<Vec<Written>> {
+    let fill =
+        async |store: &&str| Written::keys(&mut connect(&trial.target_at(at, store))?, count).await;
+    try_join_all(trial.stores().iter().map(fill)).await
+}
+
+/// Checks that the node with these ports [keeps] the keys of [`fill_stores`].
+async fn keeps_stores(trial: &Trial, at: Ports, written: &[Written]) -> Result<()> {
+    for (store, written) in trial.stores().iter().zip(written) {
+        keeps(&mut connect(&trial.target_at(at, store))?, written).await.context(*store)?;
+    }
+    Ok(())
 }
 
 const REPLACED: &str = "has another data directory than before";
@@ -490,7 +568,7 @@ fn founders() -> Result<Vec<Ports>> {
 }
 
 fn founding(ports: &[Ports]) -> String {
-    let member = |(at, ports): (usize, &Ports)| format!("n{}={}", at + 1, Trial::peer_url(*ports));
+    let member = |(at, ports): (usize, &Ports)| format!("n{}={}", at + 1, plain_url(*ports));
     ports.iter().enumerate().map(member).collect::<Vec<_>>().join(",")
 }
 
@@ -522,25 +600,23 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
     let mut trial = Trial::start(&Setup { flags, ..Setup::default() }).await?;
     let leader = trial.leader().await?;
     let away = (leader + 1) % 3;
-    let ids = [trial.member_id(0).await?, trial.member_id(1).await?, trial.member_id(2).await?];
+    let ids = try_join_all(trial.nodes().map(|node| trial.member_id(node))).await?;
     trial.cluster.servers_mut()[away].kill()?;
-    let mut asked = ClusterClient::new(trial.channel(leader, 10 * ELECTION)?);
+    let mut asked = ClusterClient::new(administer(&trial, leader)?);
     let mut members = trial.members();
-    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let mut joined = Vec::new();
-    for (at, directory) in directories.iter().enumerate() {
-        let (name, ports) = (format!("n{}", at + 4), Ports::free(1)?[0]);
+    for name in ["n5", "n6"] {
+        let ports = Ports::free(1)?[0];
         let request =
-            MemberAddRequest { peer_ur_ls: vec![Trial::peer_url(ports)], is_learner: false };
+            MemberAddRequest { peer_ur_ls: vec![trial.peer_url(ports)], is_learner: false };
         asked.member_add(request).await?;
-        members = format!("{members},{name}={}", Trial::peer_url(ports));
-        joined.push(Solo::join(directory.path(), &name, ports, &members, trial.engine)?);
-        let voting =
-            || trial.log_text(leader).matches("a new member has caught up and votes").count();
-        until("the new member votes", || voting() > at).await?;
+        members = format!("{members},{name}={}", trial.peer_url(ports));
+        joined.push(trial.join(name, ports, &members).await?);
+        voting(&trial, joined.len()).await?;
     }
-    let mut asked = ClusterClient::new(joined[0].channel(10 * ELECTION)?);
-    for id in (0..3).filter(|node| *node != away).map(|node| ids[node]) {
+    let new = joined[0].ports();
+    let mut asked = ClusterClient::new(trial.target_at(new, DEFAULT).channel(10 * ELECTION)?);
+    for id in trial.nodes().filter(|node| *node != away).map(|node| ids[node]) {
         let until = Instant::now() + 20 * ELECTION;
         // A new leader might not know yet that the other members have started.
         while let Err(refused) = asked.member_remove(MemberRemoveRequest { id }).await {
@@ -548,33 +624,35 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
             pause(0.05).await;
         }
     }
-    for node in (0..3).filter(|node| *node != away) {
+    for node in trial.nodes().filter(|node| *node != away) {
         until("the removed member stops", || trial.cluster.servers_mut()[node].ended().is_some())
             .await?;
     }
-    let written = Written::keys(&mut joined[0].client()?, 50).await?;
+    let written = fill_stores(&trial, new, 50).await?;
     trial.cluster.servers_mut()[away].restart()?;
     // All peers that the restarted member knows have been replaced. It must find the new members
     // and serve all keys.
-    let mut client = connect(&trial.endpoints()[away])?;
-    keeps(&mut client, &written).await
+    keeps_stores(&trial, trial.ports()[away], &written).await
 }
 
-/// Stops the clients of `load`, and checks their results and the results of the watchers.
-async fn check_watchers(trial: &mut Trial, load: Load, watchers: Vec<Watcher>) -> Result<()> {
+/// Stops the clients of `load`, and checks their results and the results of each store's watchers.
+async fn check_watchers(trial: &mut Trial, load: Load, watchers: Vec<Vec<Watcher>>) -> Result<()> {
     trial.check(load).await?;
-    finish_watchers(trial, watchers).await.map(|_| ())
+    for (store, watchers) in trial.stores().iter().zip(watchers) {
+        finish_watchers(trial, store, watchers).await?;
+    }
+    Ok(())
 }
 
 /// Stops the watchers, and starts another watcher that reads all changes from the history. All
 /// watchers must have received the same changes. Returns these changes.
-async fn finish_watchers(trial: &Trial, watchers: Vec<Watcher>) -> Result<Seen> {
-    let endpoints = trial.endpoints();
+async fn finish_watchers(trial: &Trial, store: &str, watchers: Vec<Watcher>) -> Result<Seen> {
+    let targets = trial.targets(store);
     let put = PutRequest { key: "the end".into(), ..PutRequest::default() };
-    let header = connect(&endpoints[0])?.put(put).await?.into_inner().header;
+    let header = connect(&targets[0])?.put(put).await?.into_inner().header;
     let revision = header.map_or(0, |header| header.revision);
     let mut seen = Vec::new();
-    for watcher in watchers.into_iter().chain([Watcher::start(&endpoints, 2)?]) {
+    for watcher in watchers.into_iter().chain([Watcher::start(&targets, 2)?]) {
         seen.push(watcher.finish(revision, 30 * ELECTION).await?);
     }
     ensure!(
@@ -588,14 +666,14 @@ async fn finish_watchers(trial: &Trial, watchers: Vec<Watcher>) -> Result<Seen> 
 }
 
 /// Starts a watcher on each member. If the member fails, its watcher continues at another member.
-fn watchers(trial: &Trial) -> Result<Vec<Watcher>> {
-    let endpoints = trial.endpoints();
+fn start_watchers(trial: &Trial, store: &str) -> Result<Vec<Watcher>> {
+    let targets = trial.targets(store);
     let from = |first: usize| {
-        let mut endpoints = endpoints.clone();
-        endpoints.rotate_left(first);
-        Watcher::start(&endpoints, 2)
+        let mut targets = targets.clone();
+        targets.rotate_left(first);
+        Watcher::start(&targets, 2)
     };
-    (0..endpoints.len()).map(from).collect()
+    (0..targets.len()).map(from).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -605,26 +683,20 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     let away = (trial.leader().await? + 1) % 3;
     // Add a watcher that uses only the member `away`. So the watcher's stream is open when this
     // member installs a snapshot.
-    let mut watchers = watchers(&trial)?;
-    watchers.push(Watcher::start(&trial.endpoints()[away..=away], 2)?);
+    let mut watchers = Vec::new();
+    for store in trial.stores() {
+        let mut of_store = start_watchers(&trial, store)?;
+        of_store.push(Watcher::start(&[trial.target(away, store)], 2)?);
+        watchers.push(of_store);
+    }
     pause(1.0).await;
     trial.cluster.servers()[away].pause()?;
-    // Wait until the other members consider the paused member inactive. Until then, they keep the
-    // log entries that the paused member lacks. Afterwards, they keep just a few of the entries
-    // that are older than the latest checkpoint.
-    tokio::time::sleep(3 * ELECTION).await;
-    let before = load.acknowledged();
-    while load.acknowledged() < before + 3_000 {
-        pause(0.1).await;
-    }
+    let before = trial.log_text(away).len();
+    leave_behind(&load).await;
     trial.cluster.servers()[away].resume()?;
     pause(2.0).await;
     check_watchers(&mut trial, load, watchers).await?;
-    ensure!(
-        trial.log_text(away).contains("snapshot installed"),
-        "it caught up without a snapshot, so the trial proves nothing"
-    );
-    Ok(())
+    check_snapshots(&trial, &trial.log_text(away)[before..])
 }
 
 #[tokio::test(flavor = "multi_thread")]

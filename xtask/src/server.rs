@@ -204,6 +204,13 @@ impl Server {
         Ok(())
     }
 
+    /// Asks the process to end (SIGTERM), without waiting for it.
+    pub fn terminate(&self) {
+        if self.ended.is_none() {
+            command::terminate(&self.child);
+        }
+    }
+
     /// Pauses the process (SIGSTOP).
     ///
     /// # Errors
@@ -456,11 +463,7 @@ impl Cluster {
     /// # Errors
     /// If a server had to be killed. The message names the server.
     pub fn stop(mut self) -> Result<()> {
-        for server in &mut self.servers {
-            if server.ended().is_none() {
-                command::terminate(&server.child);
-            }
-        }
+        self.servers.iter().for_each(Server::terminate);
         let started = Instant::now();
         while started.elapsed() < GRACE {
             if self.servers.iter_mut().all(|s| s.ended().is_some()) {

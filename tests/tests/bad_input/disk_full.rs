@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use conclave_tests::{
-    load::{Client, connect},
+    load::Client,
     solo::{Refusal, Solo, Written},
     trial::{Setup, Trial},
 };
@@ -199,8 +199,8 @@ async fn a_node_without_a_quota_waits_for_space() -> Result<()> {
     Ok(())
 }
 
-/// Two of three members have full disks, so no quorum can store new data. The third member must
-/// refuse new data too, instead of letting its clients wait.
+/// Two members have full disks, so neither store has a quorum that can store new data. The other
+/// members must refuse new data too, instead of letting their clients wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_full_disks_on_most_members_waits_for_space() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
@@ -213,38 +213,49 @@ async fn a_cluster_with_full_disks_on_most_members_waits_for_space() -> Result<(
         disks.push(disk);
         trial.restart_ended()?;
     }
-    let clients: Result<Vec<Client>> = trial.endpoints().iter().map(|it| connect(it)).collect();
-    let mut clients = clients?;
-    put(&mut clients[0], "before").await?;
-    let (written, why) = Written::until_refused(&mut clients[0], 8, VALUE_BYTES).await;
-    ensure!(why.is_none(), "{why:?}");
+    let mut stores = Vec::new();
+    for store in trial.stores() {
+        let connect =
+            |node| trial.target(node, store).channel(Duration::from_secs(3)).map(Client::new);
+        let mut clients: Vec<Client> = trial.nodes().map(connect).collect::<Result<_>>()?;
+        put(&mut clients[0], "before").await?;
+        let (written, why) = Written::until_refused(&mut clients[0], 4, VALUE_BYTES).await;
+        ensure!(why.is_none(), "{why:?}");
+        stores.push((clients, written));
+    }
     for disk in &disks {
         disk.occupy()?;
     }
-    for (node, disks) in ["the disks of other members", "the member's disk", "the member's disk"]
-        .into_iter()
-        .enumerate()
-    {
-        let until = Instant::now() + PATIENCE;
-        let refused = loop {
-            match put(&mut clients[node], "filler").await {
-                Ok(()) => ensure!(Instant::now() < until, "node {node} still accepts data"),
-                Err(refused) => break refused,
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        };
-        ensure!(is_refusal(&refused) && refused.message().ends_with(disks), "{node}: {refused:?}");
-        written.check(&mut clients[node]).await?;
+    // The last node can forward its calls to any replica.
+    let causes = ["the disks of other members", "the member's disk", "the member's disk", ""];
+    for (clients, written) in &mut stores {
+        for (node, disks) in causes.into_iter().enumerate() {
+            let until = Instant::now() + PATIENCE;
+            let refused = loop {
+                match put(&mut clients[node], "filler").await {
+                    Ok(()) => ensure!(Instant::now() < until, "node {node} still accepts data"),
+                    Err(refused) => break refused,
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            };
+            ensure!(
+                is_refusal(&refused) && refused.message().ends_with(disks),
+                "{node}: {refused:?}"
+            );
+            written.check(&mut clients[node]).await?;
+        }
+        let deletion = DeleteRangeRequest { key: "before".into(), ..DeleteRangeRequest::default() };
+        ensure!(clients[0].delete_range(deletion).await?.into_inner().deleted == 1);
     }
-    let deletion = DeleteRangeRequest { key: "before".into(), ..DeleteRangeRequest::default() };
-    ensure!(clients[0].delete_range(deletion).await?.into_inner().deleted == 1);
 
     for disk in &disks {
         disk.enlarge(1024)?;
     }
-    for kv in &mut clients {
-        put_when_there_is_room(kv).await?;
-        written.check(kv).await?;
+    for (clients, written) in &mut stores {
+        for kv in clients {
+            put_when_there_is_room(kv).await?;
+            written.check(kv).await?;
+        }
     }
     trial.cluster.check_alive()
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
-    load::Load,
+    access::SERVER,
     solo::{Solo, Written},
     trial::{Setup, Trial, program},
 };
 use prost::bytes::{Buf, BufMut};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     time::{sleep, timeout},
 };
@@ -20,7 +20,7 @@ use tonic::{
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     codegen::http::uri::PathAndQuery,
-    transport::Endpoint,
+    transport::Channel,
 };
 use xtask::server::{Launch, Ports};
 
@@ -87,12 +87,24 @@ fn client_garbage() -> Vec<Vec<u8>> {
     all
 }
 
+/// Sends each input to a port twice: instead of a TLS handshake, and after one. Returns the
+/// connections that stay open.
+async fn throw(trial: &Trial, port: u16, all: &[Vec<u8>]) -> Result<impl Sized + use<>> {
+    let plain = throw_with(port, all, async || Ok(TcpStream::connect(("127.0.0.1", port)).await?));
+    let secure = throw_with(port, all, async || trial.certificates()?.connect(SERVER, port).await);
+    tokio::try_join!(plain, secure)
+}
+
 /// Sends each input to a port on a separate connection. The test leaves some connections open, but
 /// sends nothing more on them.
-async fn throw(port: u16, all: &[Vec<u8>]) -> Result<Vec<TcpStream>> {
+async fn throw_with<S: AsyncRead + AsyncWrite + Unpin>(
+    port: u16,
+    all: &[Vec<u8>],
+    connect: impl AsyncFn() -> Result<S>,
+) -> Result<Vec<S>> {
     let mut silent = Vec::new();
     for (number, bytes) in all.iter().enumerate() {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+        let mut stream = connect().await?;
         // Ignore errors, because the server may close the connection before all data is written.
         let _ = stream.write_all(bytes).await;
         if number % 3 == 0 {
@@ -111,7 +123,7 @@ async fn throw(port: u16, all: &[Vec<u8>]) -> Result<Vec<TcpStream>> {
 }
 
 fn check_logs(trial: &Trial) -> Result<()> {
-    for node in 0..3 {
+    for node in trial.nodes() {
         let log = trial.log_text(node);
         ensure!(!log.contains("panicked"), "a panic:\n{log}");
         ensure!(
@@ -126,11 +138,11 @@ fn check_logs(trial: &Trial) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
-    let load = Load::start(&trial.endpoints(), CLIENTS, 11)?;
+    let load = trial.load(CLIENTS, 11)?;
     let terms = trial.status(0).await?.raft_term;
     let mut silent = Vec::new();
     for ports in trial.ports() {
-        silent.extend(throw(ports.peer, &peer_garbage()).await?);
+        silent.push(throw(&trial, ports.peer, &peer_garbage()).await?);
     }
     sleep(Duration::from_millis(500)).await;
     trial.check(load).await?;
@@ -145,13 +157,13 @@ async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_on_the_client_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
-    let load = Load::start(&trial.endpoints(), CLIENTS, 12)?;
+    let load = trial.load(CLIENTS, 12)?;
     let mut silent = Vec::new();
     for ports in trial.ports() {
-        silent.extend(throw(ports.client, &client_garbage()).await?);
+        silent.push(throw(&trial, ports.client, &client_garbage()).await?);
     }
-    for endpoint in trial.endpoints() {
-        for (what, status) in malformed_calls(&endpoint).await? {
+    for target in trial.stores().iter().flat_map(|store| trial.targets(store)) {
+        for (what, status) in malformed_calls(&target.channel(Duration::from_secs(5))?).await? {
             let said = status.message();
             ensure!(
                 status.code() == Code::Internal
@@ -198,7 +210,7 @@ async fn a_node_of_another_cluster_is_refused() -> Result<()> {
 }
 
 /// Sends calls whose messages cannot be decoded.
-async fn malformed_calls(endpoint: &str) -> Result<Vec<(&'static str, Status)>> {
+async fn malformed_calls(channel: &Channel) -> Result<Vec<(&'static str, Status)>> {
     let mut told = Vec::new();
     for (what, message) in [
         ("a key of a wrong type", vec![0x08, 0x01]),
@@ -207,11 +219,7 @@ async fn malformed_calls(endpoint: &str) -> Result<Vec<(&'static str, Status)>> 
         ("an endless varint", vec![0xff; 32]),
         ("noise", noise(5000)),
     ] {
-        let channel = Endpoint::from_shared(endpoint.to_owned())?
-            .timeout(Duration::from_secs(5))
-            .connect()
-            .await?;
-        let mut grpc = Grpc::new(channel);
+        let mut grpc = Grpc::new(channel.clone());
         grpc.ready().await?;
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
         let status = match grpc.unary(Request::new(message), path, Raw).await {

@@ -39,10 +39,14 @@ fn a_cluster_of_one_cannot_rejoin() -> Result<()> {
 async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let leader = trial.leader().await?;
-    let (members, engine) = (trial.members(), [trial.engine.flag()]);
+    let (members, mut flags) = (trial.members(), vec![trial.engine.flag()]);
+    flags.push("--listen-peer-urls=https://127.0.0.1:0".to_owned());
+    for (flag, file) in [("cert", "server.pem"), ("key", "server.key"), ("trusted-ca", "ca.pem")] {
+        flags.push(format!("--peer-{flag}-file={}", trial.certificates()?.path(file).display()));
+    }
     let lost = (leader + 1) % 3;
-    let (name, url) = (format!("n{}", lost + 1), Trial::peer_url(trial.ports()[lost]));
-    let (renamed, unknown_url) = (members.replace(&name, "n9"), "http://127.0.0.1:9");
+    let (name, url) = (format!("n{}", lost + 1), trial.peer_url(trial.ports()[lost]));
+    let (renamed, unknown_url) = (members.replace(&name, "n9"), "https://127.0.0.1:9");
     let refusals = [
         (
             name.as_str(),
@@ -67,16 +71,16 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     ];
     std::thread::scope(|scope| {
         let checks = refusals.each_ref().map(|(name, url, members, line)| {
-            scope.spawn(|| check(name, url, members, &engine, line))
+            scope.spawn(|| check(name, url, members, &flags, line))
         });
         checks.into_iter().try_for_each(|check| check.join().ok().context("no panic")?)
     })?;
     trial.cluster.check_alive()?;
-    for node in (0..3).filter(|node| *node != leader) {
+    for node in trial.nodes().filter(|node| *node != leader) {
         trial.cluster.servers_mut()[node].kill()?;
     }
     // Use a short election timeout, because the member gives up after ten election timeouts.
-    let flags = [engine[0].clone(), "--election-timeout=500".to_owned()];
+    flags.push("--election-timeout=500".to_owned());
     check(
         &name,
         &url,

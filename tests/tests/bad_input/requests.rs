@@ -1,13 +1,16 @@
 //! Sends invalid requests to every member. Each request must get etcd's error code and text, and
 //! have no effect.
 
-use anyhow::{Result, ensure};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, request_op::Request,
 };
 use conclave_tests::{
-    load::{Client, connect},
+    access::Target,
+    load::Client,
     trial::{Setup, Trial},
 };
 use prost::Message;
@@ -200,29 +203,36 @@ async fn revision(kv: &mut Client) -> Result<i64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_refuses_invalid_requests_like_etcd() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
-    trial.leader().await?;
-    let mut kv = connect(&trial.endpoints()[0])?;
+    for store in trial.stores() {
+        check_store(&trial, store).await.context(*store)?;
+    }
+    trial.cluster.check_alive()
+}
+
+async fn check_store(trial: &Trial, store: &str) -> Result<()> {
+    let connect = |target: &Target| target.channel(Duration::from_secs(3)).map(Client::new);
+    let mut kv = connect(&trial.target(0, store))?;
     for value in ["1", "2", "3", "4"] {
         kv.put(put("k", value)).await?;
     }
     // Requests exactly at the limits must succeed on every member. Followers forward these
     // requests.
-    for endpoint in trial.endpoints() {
-        let mut kv = connect(&endpoint)?;
+    for node in trial.nodes() {
+        let mut kv = connect(&trial.target(node, store))?;
         let at_the_bounds = [
             ("largest request", told(kv.put(put_of(REQUEST_BYTES_MAX)).await)),
             ("most operations", told(kv.txn(then(many(OPS_MAX))).await)),
             ("most nested operations", told(kv.txn(then(vec![nested(many(OPS_MAX - 1))])).await)),
         ];
         for (what, told) in at_the_bounds {
-            ensure!(told == "accepted", "the {what} at {endpoint}: {told}");
+            ensure!(told == "accepted", "the {what} at node {node}: {told}");
         }
     }
     let compacted = 4;
     kv.compact(compact(compacted)).await?;
     let last = revision(&mut kv).await?;
-    for endpoint in trial.endpoints() {
-        let mut kv = connect(&endpoint)?;
+    for node in trial.nodes() {
+        let mut kv = connect(&trial.target(node, store))?;
         ensure!(revision(&mut kv).await? == last, "a linearizable read misses a write");
         let mut all = requests_without_sense(&mut kv).await;
         all.extend(requests_too_large(&mut kv).await);
@@ -231,13 +241,13 @@ async fn every_member_refuses_invalid_requests_like_etcd() -> Result<()> {
         all.extend(revisions_out_of_range(&mut kv, last, compacted).await);
         all.extend(streams_beyond_their_limits(&mut kv).await);
         for (number, (told, expected)) in all.iter().enumerate() {
-            ensure!(told == expected, "request {number} at {endpoint}: {told}, not {expected}");
+            ensure!(told == expected, "request {number} at node {node}: {told}, not {expected}");
         }
         ensure!(revision(&mut kv).await? == last, "a refused request had an effect");
     }
-    let hashes = trial.hashes(last).await?;
+    let hashes = trial.hashes(store, last).await?;
     ensure!(hashes.iter().all(|(_, hash)| *hash == hashes[0].1), "the members differ: {hashes:?}");
     let value = kv.range(get("k")).await?.into_inner().kvs.remove(0).value;
     ensure!(value == "4", "k has another value: {value:?}");
-    trial.cluster.check_alive()
+    Ok(())
 }

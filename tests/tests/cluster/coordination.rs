@@ -25,14 +25,14 @@ use conclave_api::{
 };
 use conclave_tests::{
     trial::{ELECTION, Setup, Trial},
-    watcher::fenced_writes,
+    watcher::{Watcher, fenced_writes},
 };
 use tonic::transport::Channel;
 
 use super::{
-    finish_watchers,
+    disconnect, finish_watchers,
     leases::{channels, insist},
-    pause, small_steps, watchers,
+    pause, small_steps, start_watchers,
 };
 
 /// Time to live of a session. If an owner loses its connection to the cluster, another client can
@@ -154,14 +154,9 @@ async fn disturb(trial: &mut Trial) -> Result<()> {
     pause(1.5).await;
 
     let leader = trial.leader().await?;
-    let ids = [trial.member_id(0).await?, trial.member_id(1).await?, trial.member_id(2).await?];
-    let proxies = trial.proxies.as_ref().context("the setup asks for proxies")?;
-    for other in (0..3).filter(|node| *node != leader) {
-        proxies.cut(ids[leader], other);
-        proxies.cut(ids[other], leader);
-    }
+    disconnect(trial, leader).await?;
     pause(4.0).await;
-    proxies.heal();
+    trial.proxies.as_ref().context("the setup asks for proxies")?.heal();
     pause(1.5).await;
     Ok(())
 }
@@ -170,19 +165,29 @@ async fn disturb(trial: &mut Trial) -> Result<()> {
 async fn only_owners_write_and_watchers_see_it_all_whatever_happens_to_members() -> Result<()> {
     let mut trial =
         Trial::start(&Setup { proxied: true, flags: small_steps(), ..Setup::default() }).await?;
-    let (channels, watchers) = (channels(&trial)?, watchers(&trial)?);
     let stop = Arc::new(AtomicBool::new(false));
-    let clients: Vec<_> = (1..=9)
-        .map(|client| {
+    let (mut clients, mut watchers) = (Vec::new(), Vec::new());
+    for store in trial.stores() {
+        let channels = channels(&trial, store)?;
+        watchers.push(start_watchers(&trial, store)?);
+        clients.extend((1..=9).map(|client| {
             let service = if client % 3 == 0 { Service::Election } else { Service::Lock };
             tokio::spawn(contend(channels.clone(), service, client, Arc::clone(&stop)))
-        })
-        .collect();
+        }));
+    }
     disturb(&mut trial).await?;
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await?;
     }
+    for (store, watchers) in trial.stores().iter().zip(watchers) {
+        check(&trial, store, watchers).await.context(*store)?;
+    }
+    Ok(())
+}
+
+async fn check(trial: &Trial, store: &str, watchers: Vec<Watcher>) -> Result<()> {
+    let channels = channels(trial, store)?;
     // After the end of all sessions, the queues must be empty.
     let until = Instant::now() + TTL + 5 * ELECTION;
     for service in [Service::Lock, Service::Election] {
@@ -199,7 +204,7 @@ async fn only_owners_write_and_watchers_see_it_all_whatever_happens_to_members()
             pause(0.1).await;
         }
     }
-    let seen = finish_watchers(&trial, watchers).await?;
+    let seen = finish_watchers(trial, store, watchers).await?;
     let (locks, offices) = (fenced_writes(&seen, "lock")?, fenced_writes(&seen, "office")?);
     println!("owners wrote {locks} times with a lock, {offices} times as elected leaders");
     ensure!(locks > 50 && offices > 50, "too few writes to prove anything");

@@ -1,4 +1,7 @@
 //! Tests writes that are in progress on followers when the leader fails.
+//!
+//! No writer uses the node without a replica. That node may forward a write to the leader itself,
+//! and the outcome of such a write is unknown.
 
 use std::{
     sync::{
@@ -16,10 +19,10 @@ use tonic::transport::Channel;
 use super::{failover_max, pause};
 
 const KILLS: usize = 10;
-/// Maximum number of elections without a winner in the whole test. Such elections must be rare.
+/// Maximum number of elections without a winner in each store. Such elections must be rare.
 const SPLIT_VOTES_MAX: u32 = 2;
-/// Number of writers on each follower.
-const WRITERS: usize = 16;
+/// Number of writers of each store on each follower.
+const WRITERS: usize = 8;
 const PREFIX: &[u8] = b"forwarded/";
 const PREFIX_END: &[u8] = b"forwarded0";
 
@@ -50,20 +53,19 @@ async fn write(way: Channel, name: String, ends: Arc<AtomicBool>) -> Vec<Written
 async fn writes_at_followers_outlive_their_leader() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let (mut longest, mut under_way, mut answered) = (Duration::ZERO, 0, 0);
-    let mut all_split_votes = 0;
+    let mut all_split_votes = vec![0; trial.stores().len()];
     for kill in 0..KILLS {
         let leader = trial.leader().await?;
-        let term = trial.status(leader).await?.raft_term;
+        let terms = trial.terms().await?;
         let ends = Arc::new(AtomicBool::new(false));
         let mut writers = Vec::new();
         for follower in (0..3).filter(|node| *node != leader) {
-            for writer in 0..WRITERS {
-                let way = trial.channel(follower, 20 * ELECTION)?;
-                writers.push(tokio::spawn(write(
-                    way,
-                    format!("{kill}/{follower}/{writer}"),
-                    ends.clone(),
-                )));
+            for store in trial.stores() {
+                let way = trial.target(follower, store).channel(20 * ELECTION)?;
+                for writer in 0..WRITERS {
+                    let name = format!("{kill}/{follower}/{writer}");
+                    writers.push(tokio::spawn(write(way.clone(), name, ends.clone())));
+                }
             }
         }
         pause(0.3).await;
@@ -86,13 +88,14 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
                 }
             }
         }
-        let split_votes = trial.split_votes_since(term).await?;
+        let of_stores = trial.split_votes_since(&terms).await?;
+        let split_votes = of_stores.iter().copied().max().unwrap_or(0);
         ensure!(
             took <= failover_max(split_votes),
             "a write was answered only {took:?} after the kill and {split_votes} split votes"
         );
         longest = longest.max(took);
-        all_split_votes += split_votes;
+        all_split_votes.iter_mut().zip(of_stores).for_each(|(all, more)| *all += more);
         trial.restart_ended()?;
     }
     println!(
@@ -100,16 +103,22 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
          the kill"
     );
     ensure!(under_way > KILLS, "hardly any write was in progress, so the trial proves nothing");
-    ensure!(all_split_votes <= SPLIT_VOTES_MAX, "{all_split_votes} elections had no winner");
+    ensure!(
+        all_split_votes.iter().all(|all| *all <= SPLIT_VOTES_MAX),
+        "{all_split_votes:?} elections had no winner"
+    );
     // If a put was applied twice, its key has version 2.
-    let mut kv = KvClient::new(trial.channel(0, 20 * ELECTION)?);
     let all = RangeRequest {
         key: PREFIX.into(),
         range_end: PREFIX_END.into(),
         keys_only: true,
         ..RangeRequest::default()
     };
-    let found = kv.range(all).await?.into_inner().kvs;
+    let mut found = Vec::new();
+    for store in trial.stores() {
+        let mut kv = KvClient::new(trial.target(0, store).channel(20 * ELECTION)?);
+        found.extend(kv.range(all.clone()).await?.into_inner().kvs);
+    }
     ensure!(found.len() == answered, "{answered} writes were answered, {} are there", found.len());
     ensure!(found.iter().all(|kv| kv.version == 1), "a write was applied twice");
     Ok(())

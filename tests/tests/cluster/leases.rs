@@ -15,10 +15,14 @@ use conclave_api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, kv_client::KvClient,
     lease_client::LeaseClient,
 };
-use conclave_tests::trial::{ELECTION, Setup, Trial};
+use conclave_tests::{
+    access::USER,
+    trial::{ELECTION, Setup, Trial},
+};
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::pause;
 
@@ -26,13 +30,8 @@ use super::pause;
 const KEPT: i64 = 12;
 const TTL: Duration = Duration::from_secs(3);
 
-pub(super) fn channels(trial: &Trial) -> Result<Vec<Channel>> {
-    let connect = |endpoint: String| {
-        let endpoint =
-            Endpoint::from_shared(endpoint)?.connect_timeout(ELECTION).timeout(3 * ELECTION);
-        Ok(endpoint.connect_lazy())
-    };
-    trial.endpoints().into_iter().map(connect).collect()
+pub(super) fn channels(trial: &Trial, store: &str) -> Result<Vec<Channel>> {
+    trial.targets(store).iter().map(|target| target.channel_with(USER, 3 * ELECTION)).collect()
 }
 
 fn key(lease: i64) -> String {
@@ -117,7 +116,7 @@ fn keep(
                 }
                 promises.promise(id, asked);
             }
-            pause(0.3).await;
+            tokio::time::sleep_until((asked + TTL / 10).into()).await;
         }
         unreachable!("there are members")
     })
@@ -174,19 +173,62 @@ async fn keys_left(channels: &[Channel]) -> Result<usize> {
     .await
 }
 
+/// The clients that renew and read the leases of one store.
+struct Holders {
+    channels: Vec<Channel>,
+    promises: Promises,
+    keepers: Vec<JoinHandle<Result<()>>>,
+    stop: Arc<AtomicBool>,
+    watching: JoinHandle<Result<u64>>,
+    stop_watching: Arc<AtomicBool>,
+}
+
+impl Holders {
+    async fn start(trial: &Trial, store: &str) -> Result<Self> {
+        let channels = channels(trial, store)?;
+        let (promises, stop, stop_watching) = (Promises::default(), Arc::default(), Arc::default());
+        for id in 1..=KEPT {
+            let asked = begin_lease(&channels, id).await?;
+            promises.promise(id, asked);
+        }
+        let keepers: Vec<_> = (1..=KEPT)
+            .map(|id| keep(channels.clone(), id, promises.clone(), Arc::clone(&stop)))
+            .collect();
+        let watching = watch(channels.clone(), promises.clone(), Arc::clone(&stop_watching));
+        Ok(Self { channels, promises, keepers, stop, watching, stop_watching })
+    }
+
+    /// Checks that all leases exist, and that they end without renewals.
+    async fn check(self) -> Result<()> {
+        let Self { channels, promises, keepers, stop, watching, stop_watching } = self;
+        let left = keys_left(&channels).await?;
+        ensure!(
+            left == usize::try_from(KEPT)?,
+            "{left} of {KEPT} leases are left although they were renewed"
+        );
+        stop.store(true, Ordering::Relaxed);
+        for keeper in keepers {
+            keeper.await??;
+        }
+        let promised = promises.0.lock().values().max().copied().context("leases were kept")?;
+        while keys_left(&channels).await? > 0 {
+            ensure!(promised.elapsed() < 3 * ELECTION, "leases without renewals do not end");
+            pause(0.01).await;
+        }
+        println!("all leases had ended {:?} after their guaranteed time", promised.elapsed());
+        stop_watching.store(true, Ordering::Relaxed);
+        let looks = watching.await??;
+        println!("{looks} reads found no lease that ended early");
+        ensure!(looks > 100, "too few reads to prove anything");
+        Ok(())
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
-    let channels = channels(&trial)?;
-    let (promises, stop, stop_watching) = (Promises::default(), Arc::default(), Arc::default());
-    for id in 1..=KEPT {
-        let asked = begin_lease(&channels, id).await?;
-        promises.promise(id, asked);
-    }
-    let keepers: Vec<_> = (1..=KEPT)
-        .map(|id| keep(channels.clone(), id, promises.clone(), Arc::clone(&stop)))
-        .collect();
-    let watching = watch(channels.clone(), promises.clone(), Arc::clone(&stop_watching));
+    let holders =
+        try_join_all(trial.stores().iter().map(|store| Holders::start(&trial, store))).await?;
     pause(2.0).await;
     let leader = trial.leader().await?;
     trial.cluster.servers_mut()[leader].kill()?;
@@ -200,24 +242,5 @@ async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     pause(6.0).await;
     trial.cluster.servers()[leader].resume()?;
     pause(2.0).await;
-    let left = keys_left(&channels).await?;
-    ensure!(
-        left == usize::try_from(KEPT)?,
-        "{left} of {KEPT} leases are left although they were renewed"
-    );
-    stop.store(true, Ordering::Relaxed);
-    for keeper in keepers {
-        keeper.await??;
-    }
-    let promised = promises.0.lock().values().max().copied().context("leases were kept")?;
-    while keys_left(&channels).await? > 0 {
-        ensure!(promised.elapsed() < 3 * ELECTION, "leases without renewals do not end");
-        pause(0.01).await;
-    }
-    println!("all leases had ended {:?} after their guaranteed time", promised.elapsed());
-    stop_watching.store(true, Ordering::Relaxed);
-    let looks = watching.await??;
-    println!("{looks} reads found no lease that ended early");
-    ensure!(looks > 100, "too few reads to prove anything");
-    Ok(())
+    try_join_all(holders.into_iter().map(Holders::check)).await.map(drop)
 }

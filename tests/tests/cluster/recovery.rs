@@ -9,23 +9,27 @@ use conclave_api::etcdserverpb::{
     cluster_client::ClusterClient, lease_client::LeaseClient,
 };
 use conclave_tests::{
-    load::connect,
-    solo::{Solo, Written},
+    solo::Written,
     trial::{ELECTION, Setup, Trial},
 };
 
-use super::{is_not_started, keeps, pause, small_steps, until};
+use super::{
+    administer, connect, fill_stores, is_not_started, keeps_stores, pause, small_steps, until,
+    voting,
+};
 
 const FORCE: &str = "--force-new-cluster";
+/// All nodes except the survivor.
+const OTHERS: [usize; 3] = [0, 1, 3];
 
-/// Starts three members, writes keys and kills all members. The third member, which will be the
+/// Starts a cluster, writes keys and kills all members. The third member, which will be the
 /// survivor, has all keys.
-async fn lost() -> Result<(Trial, Written, u64)> {
+async fn lost() -> Result<(Trial, Vec<Written>, u64)> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
-    let written = Written::keys(&mut connect(&trial.endpoints()[0])?, 1_000).await?;
-    // A write is acknowledged as soon as two of the three logs contain it, so the survivor may
+    let written = fill_stores(&trial, trial.ports()[3], 600).await?;
+    // A write is acknowledged as soon as most of the logs contain it, so the survivor may
     // still lack some writes. This read ensures that the survivor's log contains all writes.
-    written.check(&mut connect(&trial.endpoints()[2])?).await?;
+    keeps_stores(&trial, trial.ports()[2], &written).await?;
     let cluster = trial.status(2).await?.header.context("a header")?.cluster_id;
     for server in trial.cluster.servers_mut() {
         server.kill()?;
@@ -34,62 +38,64 @@ async fn lost() -> Result<(Trial, Written, u64)> {
 }
 
 /// Starts the survivor and waits until it serves all written keys.
-async fn survives(trial: &mut Trial, written: &Written) -> Result<()> {
+async fn survives(trial: &mut Trial, written: &[Written]) -> Result<()> {
     trial.cluster.servers_mut()[2].restart()?;
-    keeps(&mut connect(&trial.endpoints()[2])?, written).await
+    keeps_stores(trial, trial.ports()[2], written).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_survivor_of_a_lost_quorum_serves_all_and_grows_back_to_three() -> Result<()> {
     let (mut trial, written, former) = lost().await?;
-    let dead = [0, 1].map(|node| trial.data_dir(node));
+    let dead = OTHERS.map(|node| trial.data_dir(node));
     dead.iter().try_for_each(fs::remove_dir_all)?;
     trial.cluster.servers_mut()[2].add_flag(FORCE);
     survives(&mut trial, &written).await?;
     let header = trial.status(2).await?.header.context("a header")?;
     ensure!(header.cluster_id != former, "the new cluster has the id of the old one");
-    let channel = || trial.channel(2, 10 * ELECTION);
-    let mut leases = LeaseClient::new(channel()?);
-    let lease = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await?.into_inner().id;
-    let put = PutRequest { key: "leased".into(), lease, ..PutRequest::default() };
-    connect(&trial.endpoints()[2])?.put(put).await?;
+    let lease = 7;
+    for store in trial.stores() {
+        let target = trial.target(2, store);
+        let mut leases = LeaseClient::new(target.channel(10 * ELECTION)?);
+        leases.lease_grant(LeaseGrantRequest { ttl: 600, id: lease }).await?;
+        let put = PutRequest { key: "leased".into(), lease, ..PutRequest::default() };
+        connect(&target)?.put(put).await?;
+    }
 
-    let mut members = format!("n3={}", Trial::peer_url(trial.ports()[2]));
-    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let mut members = format!("n3={}", trial.peer_url(trial.ports()[2]));
+    let mut asked = ClusterClient::new(administer(&trial, 2)?);
     let mut joined = Vec::new();
-    for (at, directory) in directories.iter().enumerate() {
+    for at in 0..2 {
         let (name, ports) = (format!("n{}", at + 1), trial.ports()[at]);
         let request =
-            MemberAddRequest { peer_ur_ls: vec![Trial::peer_url(ports)], is_learner: false };
+            MemberAddRequest { peer_ur_ls: vec![trial.peer_url(ports)], is_learner: false };
         let limit = Instant::now() + 20 * ELECTION;
         // Retry, because the survivor refuses to add a member until the previously added member has
         // reported its name.
-        while let Err(refused) = ClusterClient::new(channel()?).member_add(request.clone()).await {
+        while let Err(refused) = asked.member_add(request.clone()).await {
             ensure!(is_not_started(&refused) && Instant::now() < limit, "{refused}");
             pause(0.1).await;
         }
-        members = format!("{members},{name}={}", Trial::peer_url(ports));
-        joined.push(Solo::join(directory.path(), &name, ports, &members, trial.engine)?);
-        let voting = || trial.log_text(2).matches("a new member has caught up and votes").count();
-        until("the new member votes", || voting() > at).await?;
+        members = format!("{members},{name}={}", trial.peer_url(ports));
+        joined.push(trial.join(&name, ports, &members).await?);
+        voting(&trial, joined.len()).await?;
     }
 
     // The survivor restarts with `--force-new-cluster` still set. The flag must not take effect
     // again.
     trial.cluster.servers_mut()[2].kill()?;
-    keeps(&mut joined[0].client()?, &written).await?;
+    keeps_stores(&trial, joined[0].ports(), &written).await?;
     survives(&mut trial, &written).await?;
-    let listed = ClusterClient::new(trial.channel(2, 10 * ELECTION)?)
+    let listed = ClusterClient::new(administer(&trial, 2)?)
         .member_list(MemberListRequest { linearizable: true })
         .await?
         .into_inner();
     ensure!(listed.members.len() == 3, "{listed:?}");
-    let left = LeaseTimeToLiveRequest { id: lease, keys: true };
-    let left = LeaseClient::new(trial.channel(2, 10 * ELECTION)?)
-        .lease_time_to_live(left)
-        .await?
-        .into_inner();
-    ensure!(left.ttl > 0 && left.keys.len() == 1, "{left:?}");
+    for store in trial.stores() {
+        let mut leases = LeaseClient::new(trial.target(2, store).channel(10 * ELECTION)?);
+        let left = LeaseTimeToLiveRequest { id: lease, keys: true };
+        let left = leases.lease_time_to_live(left).await?.into_inner();
+        ensure!(left.ttl > 0 && left.keys.len() == 1, "{store}: {left:?}");
+    }
     Ok(())
 }
 
@@ -98,10 +104,10 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
     let (mut trial, written, _) = lost().await?;
     trial.cluster.servers_mut()[2].add_flag(FORCE);
     survives(&mut trial, &written).await?;
-    for node in [0, 1] {
+    for node in OTHERS {
         trial.cluster.servers_mut()[node].restart()?;
     }
-    for node in [0, 1] {
+    for node in OTHERS {
         until("it ends", || trial.cluster.servers_mut()[node].ended().is_some()).await?;
         let log = trial.log_text(node);
         ensure!(
@@ -110,8 +116,8 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
         );
         ensure!(trial.data_dir(node).join("IDENTITY").exists());
     }
-    let next = Written::keys(&mut connect(&trial.endpoints()[2])?, 10).await?;
-    next.check(&mut connect(&trial.endpoints()[2])?).await
+    let next = fill_stores(&trial, trial.ports()[2], 10).await?;
+    keeps_stores(&trial, trial.ports()[2], &next).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,9 +129,9 @@ async fn a_recovery_that_was_killed_halfway_ends_at_the_next_start() -> Result<(
     let identity = trial.data_dir(2).join("IDENTITY");
     let text = fs::read_to_string(&identity)?;
     let (before, next) = (format!("\"cluster_id\": \"{former:x}\""), "\"cluster_id\": \"abc\"");
-    ensure!(text.contains(&before) && text.contains("\"format\": 2"), "{text}");
+    ensure!(text.contains(&before), "{text}");
     let begun = format!("\"former_clusters\": [\"{former:x}\"], \"forced\": \"begun\", {next}");
-    fs::write(&identity, text.replace(&before, &begun).replace("\"format\": 2", "\"format\": 3"))?;
+    fs::write(&identity, text.replace(&before, &begun))?;
     for _ in 0..2 {
         survives(&mut trial, &written).await?;
         let header = trial.status(2).await?.header.context("a header")?;

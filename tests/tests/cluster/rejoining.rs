@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use conclave_tests::trial::{ELECTION, Setup, Trial};
 
-use super::{pause, small_steps, start_load, until};
+use super::{pause, small_steps, start_load, until, voting};
 
 /// Kills a node and swaps its data directory. Saves the current directory under the name `out`.
 /// Then restores the directory that was saved under the name `into`. If `into` is `None`, the node
@@ -29,13 +29,6 @@ pub(super) async fn ends_with(trial: &mut Trial, node: usize, line: &str) -> Res
     let said = trial.log_text(node).split_off(before);
     ensure!(said.lines().last().is_some_and(|last| last.contains(line)), "it ended with {said}");
     Ok(())
-}
-
-/// Waits until `count` new members have become voters.
-async fn voting(trial: &Trial, count: usize) -> Result<()> {
-    let promoted =
-        |node| trial.log_text(node).matches("a new member has caught up and votes").count();
-    until("the new replica votes", || (0..3).map(promoted).sum::<usize>() >= count).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

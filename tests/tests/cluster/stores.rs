@@ -5,7 +5,6 @@
 use std::{
     collections::BTreeMap,
     fmt::Debug,
-    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -16,17 +15,19 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use conclave_api::{
-    conclave::v1::{
-        CreateRequest, ListNodesRequest, ListRequest, SetNodeRequest, nodes_client::NodesClient,
-        stores_client::StoresClient,
-    },
-    etcdserverpb::{RangeRequest, kv_client::KvClient},
+    conclave::v1::{CreateRequest, ListRequest, stores_client::StoresClient},
+    etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
 };
 use conclave_client::{Client, Error, KeyValue, Keys, Revision, Watch, WatchError};
-use conclave_tests::trial::{Setup, Trial, engine, program};
+use conclave_tests::{
+    access::{DEFAULT, NAMELESS, PASSWORD, STORE, USER},
+    trial::{Setup, Trial},
+    watcher::Watcher,
+};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::{task::JoinHandle, time::timeout};
-use tonic::Code;
+use tonic::{Code, transport::Channel};
 use xtask::engine::Engine;
 
 use super::{pause, small_steps, until};
@@ -50,6 +51,9 @@ const END: &str = "the end";
 const REBORN: &str = "reborn";
 
 type Pair = (Bytes, Bytes);
+/// While this holds a connection, a writer sends each write there. Like etcd's client for Go, the
+/// writer then repeats no write.
+type Strict = Arc<Mutex<Option<Channel>>>;
 
 /// A store with its writer and a watcher.
 struct Store {
@@ -59,24 +63,38 @@ struct Store {
     value: Bytes,
     acknowledged: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
-    writer: JoinHandle<Result<Vec<Pair>, Error>>,
+    strict: Strict,
+    writer: JoinHandle<Result<Vec<Pair>>>,
     watcher: JoinHandle<Result<Vec<KeyValue>>>,
 }
 
 impl Store {
     fn start(client: &Client, name: &str, value: &str) -> Result<Self> {
-        let (client, value) = (client.in_store(name)?, Bytes::from(value.to_owned()));
+        let (client, value) =
+            (client.in_store(name)?.as_user(USER, PASSWORD), Bytes::from(value.to_owned()));
         let (acknowledged, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
         let (count, ends) = (Arc::clone(&acknowledged), Arc::clone(&stop));
-        let writer = tokio::spawn(write(client.clone(), value.clone(), count, ends));
+        let strict = Strict::default();
+        let writer =
+            tokio::spawn(write(client.clone(), value.clone(), count, ends, strict.clone()));
         let watcher = tokio::spawn(watch(client.clone()));
-        Ok(Self { name: name.to_owned(), client, value, acknowledged, stop, writer, watcher })
+        Ok(Self {
+            name: name.to_owned(),
+            client,
+            value,
+            acknowledged,
+            stop,
+            strict,
+            writer,
+            watcher,
+        })
     }
 
     /// Checks that the clients of a deleted store get an error and end.
     async fn wait_for_deletion(self) -> Result<()> {
         let end = timeout(PATIENCE, self.writer).await.context("the writer has not ended")??;
-        let is_refused = matches!(end, Err(Error::Answered { code: Code::NotFound, .. }));
+        let error = end.as_ref().err().and_then(|error| error.downcast_ref::<Error>());
+        let is_refused = matches!(error, Some(Error::Answered { code: Code::NotFound, .. }));
         ensure!(is_refused, "the writer ended with {end:?}");
         let end = timeout(PATIENCE, self.watcher).await.context("the watcher has not ended")??;
         let Err(error) = end else { bail!("the watcher ended without an error") };
@@ -126,13 +144,22 @@ async fn write(
     value: Bytes,
     acknowledged: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
-) -> Result<Vec<Pair>, Error> {
+    strict: Strict,
+) -> Result<Vec<Pair>> {
     let mut written = Vec::new();
     let mut is_unknown = false;
     while is_unknown || !stop.load(Ordering::Relaxed) {
         let key = Bytes::from(format!("{:06}", written.len()));
-        match client.put(key.clone(), value.clone()).await {
-            Ok(_) => {
+        let channel = strict.lock().clone();
+        let result = if let Some(channel) = channel {
+            let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
+            KvClient::new(channel).put(put).await.context("a write during planned work")?;
+            Ok(())
+        } else {
+            client.put(key.clone(), value.clone()).await.map(drop)
+        };
+        match result {
+            Ok(()) => {
                 written.push((key, value.clone()));
                 acknowledged.fetch_add(1, Ordering::Relaxed);
                 is_unknown = false;
@@ -140,7 +167,7 @@ async fn write(
             }
             // The next attempt writes the same key and value.
             Err(Error::OutcomeUnknown { .. } | Error::Unavailable { .. }) => is_unknown = true,
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(written)
@@ -171,16 +198,18 @@ async fn watch(client: Client) -> Result<Vec<KeyValue>> {
 struct Replica {
     member: u64,
     endpoint: String,
+    client: Client,
 }
 
 /// The replicas of each store.
-async fn replicas(client: &Client, trial: &Trial) -> Result<BTreeMap<String, Vec<Replica>>> {
+async fn replicas(trial: &Trial) -> Result<BTreeMap<String, Vec<Replica>>> {
     let mut members = Vec::new();
     for (node, endpoint) in trial.endpoints().into_iter().enumerate() {
-        members.push(Replica { member: trial.member_id(node).await?, endpoint });
+        let client = trial.client_of(vec![endpoint.clone()], USER)?;
+        members.push(Replica { member: trial.member_id(node).await?, endpoint, client });
     }
     let list = |way, request| async move { StoresClient::new(way).list(request).await };
-    let mut stores = client.ask(ListRequest {}, list).await?.stores;
+    let mut stores = trial.client()?.ask(ListRequest {}, list).await?.stores;
     stores.retain(|store| store.state == "active");
     let replicas = stores.into_iter().map(|store| {
         let has_replica =
@@ -193,7 +222,7 @@ async fn replicas(client: &Client, trial: &Trial) -> Result<BTreeMap<String, Vec
 /// Reads all keys of a store from one replica. Until this replica is ready, its node forwards the
 /// request to another member. So this function retries until the replica itself answers.
 async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
-    let client = Client::connect([replica.endpoint.clone()])?.in_store(store)?;
+    let client = replica.client.in_store(store)?;
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let read = |channel, request| async move { KvClient::new(channel).range(request).await };
     let limit = Instant::now() + PATIENCE;
@@ -214,15 +243,12 @@ async fn held(replica: &Replica, store: &str) -> Result<Vec<KeyValue>> {
 /// Runs `conclave store`, and retries if the outcome is unknown. On a retry, an error that contains
 /// the text in `done` counts as success, because it shows that an earlier attempt worked.
 fn administer(trial: &Trial, arguments: &[&str], done: &str) -> Result<()> {
-    let endpoints = trial.endpoints().join(",");
     let limit = Instant::now() + PATIENCE;
     let mut is_unknown = false;
     loop {
-        let mut command = Command::new(program()?);
-        command.arg("store").args(arguments).args(["--endpoints", &endpoints]);
-        let output = tokio::task::block_in_place(|| command.output())?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        if output.status.success() || (is_unknown && errors.contains(done)) {
+        let Err(errors) = trial.conclave(&[&["store"], arguments].concat()) else { return Ok(()) };
+        let errors = errors.to_string();
+        if is_unknown && errors.contains(done) {
             return Ok(());
         }
         println!("store {arguments:?}: {errors}");
@@ -231,54 +257,65 @@ fn administer(trial: &Trial, arguments: &[&str], done: &str) -> Result<()> {
     }
 }
 
-fn create(trial: &Trial, name: &str, engine: &str) -> Result<()> {
-    administer(trial, &["create", name, "--engine", engine], "exists already")
+async fn create(trial: &Trial, name: &str, engine: &str) -> Result<()> {
+    administer(trial, &["create", name, "--engine", engine], "exists already")?;
+    trial.require_users(name).await
 }
 
-/// Creates all stores except `default` and `REBORN`. Half of them use Raft, and the others use
-/// Multi-Paxos.
-async fn create_many(client: &Client) -> Result<Vec<String>> {
-    let client = client.with_timeout(PATIENCE);
+/// Creates all stores except `default`, `STORE` and `REBORN`. Half of them use Raft, and the others
+/// use Multi-Paxos.
+async fn create_many(trial: &Trial) -> Result<Vec<String>> {
+    let client = trial.client()?.with_timeout(PATIENCE);
     let create = |index: usize| {
         let (client, name) = (client.clone(), format!("store-{index}"));
         let engine = Engine::ALL[index % Engine::ALL.len()].name().to_owned();
         let request = CreateRequest { name: name.clone(), engine, ..CreateRequest::default() };
         let call = |way, request| async move { StoresClient::new(way).create(request).await };
-        async move { client.ask_once(request, call).await.map(|_| name) }
+        async move {
+            client.ask_once(request, call).await?;
+            trial.require_users(&name).await.map(|()| name)
+        }
     };
-    Ok(try_join_all((1..STORES).map(create)).await?)
+    try_join_all((2..STORES).map(create)).await
 }
 
-/// Moves all replicas away from a node.
-async fn drain(client: &Client, member: u64) -> Result<()> {
-    let (node, draining) = (format!("{member:x}"), Some(true));
-    let set = |way, request| async move { NodesClient::new(way).set(request).await };
-    client.ask(SetNodeRequest { node, draining, ..SetNodeRequest::default() }, set).await?;
+/// Moves all replicas away from [`DRAINED`]. The node `down` returns meanwhile. Until the moves
+/// have ended, no write may fail and no watch may end, at the drained node or at another one.
+async fn drain(trial: &mut Trial, stores: &mut [Store], down: usize) -> Result<()> {
+    let others = trial.nodes().filter(|node| ![DRAINED, down].contains(node)).cycle();
+    let mut watchers = Vec::new();
+    for (at, (store, other)) in stores.iter().zip(others).enumerate() {
+        let mut targets = [DRAINED, other].map(|node| trial.target(node, &store.name));
+        *store.strict.lock() = Some(targets[at / 2 % 2].channel_with(USER, PATIENCE)?);
+        watchers.push((at, Watcher::start(&targets, 2)?));
+        targets.reverse();
+        watchers.push((at, Watcher::start(&targets, 2)?));
+    }
+    all_write(stores).await?;
+    trial.conclave(&["node", "drain", trial.cluster.servers()[DRAINED].name()])?;
+    all_write(stores).await?;
+    trial.restart_ended()?;
+    trial.wait_for_moves().await?;
+    all_write(stores).await?;
+    for (at, mut watcher) in watchers {
+        let Store { name, acknowledged, .. } = &stores[at];
+        watcher.check_undisturbed().await.with_context(|| name.clone())?;
+        watcher.finish(acknowledged.load(Ordering::Relaxed).try_into()?, PATIENCE).await?;
+    }
     Ok(())
 }
 
-/// Waits until a node has no replicas.
-async fn wait_until_empty(client: &Client, member: u64) -> Result<()> {
-    let list = |way, request| async move { NodesClient::new(way).list(request).await };
-    let limit = Instant::now() + 2 * PATIENCE;
-    loop {
-        let nodes = client.ask(ListNodesRequest {}, list).await?.nodes;
-        let node = nodes.into_iter().find(|node| node.id == member).context("no such node")?;
-        if node.replicas + node.leaving == 0 {
-            return Ok(());
-        }
-        ensure!(Instant::now() < limit, "the drained node still has replicas: {node:?}");
-        pause(0.05).await;
-    }
-}
-
 /// Waits until every store has acknowledged [`STEP`] more writes.
-async fn all_write(stores: &[Store]) -> Result<()> {
+async fn all_write(stores: &mut [Store]) -> Result<()> {
     let enough: Vec<usize> =
         stores.iter().map(|store| store.acknowledged.load(Ordering::Relaxed) + STEP).collect();
-    for (store, enough) in stores.iter().zip(enough) {
-        let has_written = || store.acknowledged.load(Ordering::Relaxed) >= enough;
+    for (store, enough) in stores.iter_mut().zip(enough) {
+        let has_written =
+            || store.acknowledged.load(Ordering::Relaxed) >= enough || store.writer.is_finished();
         until(&format!("{} acknowledges writes", store.name), has_written).await?;
+        if store.writer.is_finished() {
+            (&mut store.writer).await?.with_context(|| format!("the writer of {}", store.name))?;
+        }
     }
     Ok(())
 }
@@ -288,38 +325,35 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
     let began = Instant::now();
     let setup = Setup { flags: small_steps(), nodes: Some(NODES), ..Setup::default() };
     let mut trial = Trial::start(&setup).await?;
-    let client = Client::connect(trial.endpoints())?;
-    create(&trial, REBORN, "paxos")?;
-    let names = create_many(&client).await?;
-    let names = names.iter().map(|name| &**name).chain(["default", REBORN]);
+    for node in ["n4", "n5", "n6"] {
+        trial.conclave(&["node", "undrain", node])?;
+    }
+    let client = trial.client_of(trial.endpoints(), NAMELESS)?;
+    create(&trial, REBORN, "paxos").await?;
+    let names = create_many(&trial).await?;
+    let names = names.iter().map(|name| &**name).chain([DEFAULT, STORE, REBORN]);
     let mut stores: Vec<Store> =
         names.map(|name| Store::start(&client, name, name)).collect::<Result<_>>()?;
     println!("{STORES} stores exist after {:.1?}", began.elapsed());
-    let drained = trial.member_id(DRAINED).await?;
     for node in [0, 4] {
-        all_write(&stores).await?;
+        all_write(&mut stores).await?;
         trial.cluster.servers_mut()[node].kill()?;
-        all_write(&stores).await?;
+        all_write(&mut stores).await?;
         if node == 0 {
             // Delete the store while this node is down. So the node still has the old store when it
             // restarts.
             administer(&trial, &["delete", REBORN], "there is no store")?;
             stores.pop().context("a store")?.wait_for_deletion().await?;
-            create(&trial, REBORN, "raft")?;
+            create(&trial, REBORN, "raft").await?;
             stores.push(Store::start(&client, REBORN, "the new store")?);
-            all_write(&stores).await?;
+            all_write(&mut stores).await?;
+            trial.restart_ended()?;
+        } else {
+            drain(&mut trial, &mut stores, node).await?;
         }
-        if node == 4 {
-            drain(&client, drained).await?;
-            all_write(&stores).await?;
-        }
-        trial.restart_ended()?;
         println!("node {node} has returned after {:.1?}", began.elapsed());
     }
-    wait_until_empty(&client, drained).await?;
-    println!("node {DRAINED} has no replicas after {:.1?}", began.elapsed());
-    all_write(&stores).await?;
-    let replicas = replicas(&client, &trial).await?;
+    let replicas = replicas(&trial).await?;
     let checks = stores.into_iter().map(|store| {
         let replicas = replicas.get(&store.name).map(Vec::as_slice).unwrap_or_default();
         store.check(replicas)
@@ -337,16 +371,15 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
 /// connections. The node must then forward the calls to a different member.
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
-    let mut trial = Trial::start(&Setup { nodes: Some(4), ..Setup::default() }).await?;
-    create(&trial, "one", engine()?.name())?;
+    let mut trial = Trial::start(&Setup::default()).await?;
     let endpoints = trial.endpoints();
-    let replicas = replicas(&Client::connect(endpoints.clone())?, &trial).await?;
-    let replicas = replicas.get("one").context("the store is not listed")?;
+    let replicas = replicas(&trial).await?;
+    let replicas = replicas.get(STORE).context("the store is not listed")?;
     let is_without = |endpoint: &&String| replicas.iter().all(|of| of.endpoint != **endpoint);
     let forwarding = endpoints.iter().find(is_without).context("each node has a replica")?;
-    let client = Client::connect([forwarding.clone()])?.with_timeout(PATIENCE);
-    let store = Store::start(&client, "one", "value")?;
-    all_write(std::slice::from_ref(&store)).await?;
+    let client = trial.client_of(vec![forwarding.clone()], NAMELESS)?.with_timeout(PATIENCE);
+    let mut store = Store::start(&client, STORE, "value")?;
+    all_write(std::slice::from_mut(&mut store)).await?;
 
     let read = |channel, request| async move { KvClient::new(channel).range(request).await };
     let request = RangeRequest { key: END.into(), ..RangeRequest::default() };
@@ -355,7 +388,7 @@ async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let serving = &serving.context("a node without a replica has answered")?.endpoint;
     let node = endpoints.iter().position(|endpoint| endpoint == serving).context("no node")?;
     trial.cluster.servers()[node].pause()?;
-    all_write(std::slice::from_ref(&store)).await?;
+    all_write(std::slice::from_mut(&mut store)).await?;
     // The watch must also continue while the member is still paused.
     let others: Vec<Replica> =
         replicas.iter().filter(|of| of.endpoint != *serving).cloned().collect();

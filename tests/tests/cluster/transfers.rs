@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeSet,
-    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -13,15 +12,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_api::{
-    conclave::v1::{CreateRequest, stores_client::StoresClient},
-    etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
-};
 use conclave_client::{
     Client, Compare, Get, Is, KeyValue, Keys, MultiTxn, MultiTxnError, Put, Txn,
 };
 use conclave_sim::rng::Rng;
-use conclave_tests::trial::{Setup, Trial, program};
+use conclave_tests::{
+    access::{NAMELESS, PASSWORD, USER},
+    trial::{Setup, Trial},
+};
 use futures::future::try_join_all;
 use tokio::{task::JoinHandle, time::timeout};
 
@@ -135,24 +133,26 @@ async fn audit_often(stores: [Client; 2], stop: Arc<AtomicBool>) -> Result<usize
 const TOTAL: i64 = 2 * ACCOUNTS as i64 * BALANCE;
 
 /// Connects a client to both stores. The clients prefer the nodes in turn, so that every node
-/// coordinates transactions.
+/// coordinates transactions. Each node gets clients with a certificate and with a password.
 fn connect(trial: &Trial, number: u64) -> Result<[Client; 2]> {
     let mut endpoints = trial.endpoints();
     endpoints.rotate_left(number as usize % trial.ports().len());
-    let client = Client::connect(endpoints)?.with_timeout(PATIENCE / 2);
+    let client = if (number as usize) < trial.ports().len() {
+        trial.client_of(endpoints, USER)?
+    } else {
+        trial.client_of(endpoints, NAMELESS)?.as_user(USER, PASSWORD)
+    };
+    let client = client.with_timeout(PATIENCE / 2);
     Ok([client.in_store(STORES[0].0)?, client.in_store(STORES[1].0)?])
 }
 
 impl Bank {
     async fn open(trial: &Trial) -> Result<Self> {
-        let client = Client::connect(trial.endpoints())?.with_timeout(PATIENCE / 2);
         for (name, engine) in STORES {
-            let (name, engine) = (name.to_owned(), engine.to_owned());
-            let request = CreateRequest { name, engine, ..CreateRequest::default() };
-            let create = |way, request| async move { StoresClient::new(way).create(request).await };
-            client.ask_once(request, create).await?;
+            trial.conclave(&["store", "create", name, "--engine", engine])?;
+            trial.require_users(name).await?;
         }
-        let stores = [client.in_store(STORES[0].0)?, client.in_store(STORES[1].0)?];
+        let stores = connect(trial, 0)?;
         for account in 0..ACCOUNTS {
             for store in &stores {
                 store.put(format!("account/{account}"), BALANCE.to_string()).await?;
@@ -198,30 +198,12 @@ impl Bank {
     }
 }
 
-/// The index of the node that leads a store.
-async fn leader(trial: &Trial, store: &Client) -> Result<usize> {
-    let call = |way, request| async move { MaintenanceClient::new(way).status(request).await };
-    let limit = Instant::now() + PATIENCE;
-    loop {
-        let leader = store.ask(StatusRequest::default(), call).await?.leader;
-        for node in 0..trial.ports().len() {
-            if trial.member_id(node).await? == leader {
-                return Ok(node);
-            }
-        }
-        ensure!(Instant::now() < limit, "no node leads the store");
-        pause(0.05).await;
-    }
-}
-
 /// Waits until `conclave txn list` shows no prepared part of a transaction.
 async fn nothing_is_prepared(trial: &Trial) -> Result<()> {
     let limit = Instant::now() + PATIENCE;
     loop {
-        let mut command = Command::new(program()?);
-        command.args(["txn", "list", "--json", "--endpoints", &trial.endpoints()[0]]);
-        let output = tokio::task::block_in_place(|| command.output())?;
-        let list: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        let list: serde_json::Value =
+            serde_json::from_str(&trial.conclave(&["txn", "list", "--json"])?)?;
         let is_empty = |field: &str| list[field].as_array().is_some_and(Vec::is_empty);
         if is_empty("parts") && is_empty("silent_members") {
             return Ok(());
@@ -239,7 +221,7 @@ async fn money_moves_between_stores_while_their_nodes_fail() -> Result<()> {
     let lists = Lists::start(handles.collect::<Result<_>>()?);
     bank.progress("the first transfers").await?;
     for (victim, store) in [("anchor", 1), ("participant", 0), ("coordinator", 1)] {
-        let leader = leader(&trial, &bank.stores[store]).await?;
+        let leader = trial.leader_of(STORES[store].0).await?;
         // Every node coordinates transactions. The store `us` is the anchor, so its log decides the
         // transactions. To kill a coordinator but not the anchor's leader, choose a node that does
         // not lead `us`.

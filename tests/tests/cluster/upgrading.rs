@@ -35,14 +35,14 @@ struct Mixed {
 }
 
 impl Mixed {
-    /// Starts three nodes of the released version.
+    /// Starts three nodes of the released version. That version has no users and no stores.
     async fn start() -> Result<Self> {
         let released = std::env::var_os("CONCLAVE_RELEASED_BIN");
         let released = PathBuf::from(released.context("CONCLAVE_RELEASED_BIN is not set")?);
         let links = tempfile::tempdir()?;
         let link = links.path().join("conclave");
         symlink(&released, &link)?;
-        let setup = Setup { flags: small_steps(), program: Some(link.clone()), ..Setup::default() };
+        let setup = Setup { flags: small_steps(), program: Some(link.clone()), ..Setup::plain() };
         Ok(Self { trial: Trial::start(&setup).await?, released, link, _links: links })
     }
 

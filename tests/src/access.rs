@@ -1,0 +1,235 @@
+//! Connects clients to the stores of a trial, with certificates, host names and passwords.
+
+use std::{
+    error::Error,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Result;
+use conclave_api::{
+    errors::EtcdError,
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+};
+use conclave_client::Tls;
+use conclave_tls::{
+    Authority, Client as Dialer, ClientSettings, ClientStream, KeyPair, Protocol, Server,
+    ServerSettings, Subject, Trust,
+};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tonic::{
+    Code, ConnectError, Request, Status,
+    metadata::AsciiMetadataValue,
+    transport::{Channel, Endpoint},
+};
+
+/// The store that every cluster has.
+pub const DEFAULT: &str = "default";
+/// The named store of a trial.
+pub const STORE: &str = "tenant";
+/// The domain of the stores' host names.
+pub const DOMAIN: &str = "stores.localhost";
+/// The administrator of each store, and the name of this user's certificate.
+pub const ROOT: &str = "root";
+/// A user of each store who can read and write all keys, and the name of this user's certificate.
+pub const USER: &str = "app";
+/// The password of all users.
+pub const PASSWORD: &str = "secret";
+/// A certificate without a common name. A client with this certificate must log in.
+pub const NAMELESS: &str = "nameless";
+/// The certificate of the nodes.
+pub const SERVER: &str = "server";
+
+const LOOPBACK: &str = "127.0.0.1";
+const AUTHORITY: &str = "trial";
+/// The pause of etcd's client for Go before it repeats a request.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+
+/// A directory with a certificate authority and its certificates.
+#[derive(Clone, Debug)]
+pub struct Certificates(PathBuf);
+
+impl Certificates {
+    /// Creates the authority, and the certificates of the nodes and the users.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn create(dir: PathBuf) -> Result<Self> {
+        fs::create_dir(&dir)?;
+        let (this, authority) = (Self(dir), Authority::new(AUTHORITY)?);
+        fs::write(this.path("ca.pem"), authority.certificate())?;
+        fs::write(this.path("ca.key"), authority.key())?;
+        let stores = format!("*.{DOMAIN}");
+        this.write(SERVER, &Subject::new(SERVER, [LOOPBACK, "localhost", &stores]))?;
+        for (name, common_name) in [(ROOT, ROOT), (USER, USER), (NAMELESS, "")] {
+            this.issue(name, common_name)?;
+        }
+        Ok(this)
+    }
+
+    /// Writes a client's certificate to `NAME.pem`, and its key to `NAME.key`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn issue(&self, name: &str, common_name: &str) -> Result<()> {
+        self.write(name, &Subject::new(common_name, [LOOPBACK]))
+    }
+
+    fn write(&self, name: &str, subject: &Subject) -> Result<()> {
+        let authority = Authority::with_key(AUTHORITY, &fs::read_to_string(self.path("ca.key"))?)?;
+        let (made, (certificate, key)) = (authority.issue(subject)?, self.files(name));
+        fs::write(certificate, made.certificate)?;
+        Ok(fs::write(key, made.key)?)
+    }
+
+    /// The directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// The path of a file, such as `ca.pem` or `root.key`.
+    #[must_use]
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.0.join(file)
+    }
+
+    fn files(&self, name: &str) -> (PathBuf, PathBuf) {
+        (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")))
+    }
+
+    /// The settings of `conclave-client` for the certificate `name`.
+    #[must_use]
+    pub fn tls(&self, name: &str) -> Tls {
+        let (authorities, certificate) = (Some(self.path("ca.pem")), Some(self.files(name)));
+        Tls { authorities, certificate, ..Tls::default() }
+    }
+
+    fn side(&self, name: &str) -> (KeyPair, Option<Trust>) {
+        let (certificate, key) = self.files(name);
+        let trust = Trust { authorities: Some(self.path("ca.pem")), ..Trust::default() };
+        (KeyPair::Files { certificate, key }, Some(trust))
+    }
+
+    fn dialer(&self, name: &str, protocols: &[&str]) -> Result<Dialer> {
+        let ((own, servers), protocol) = (self.side(name), Protocol::default());
+        let settings = ClientSettings { key_pair: Some(own), servers, server_name: None, protocol };
+        Ok(Dialer::new(settings, protocols)?)
+    }
+
+    /// Accepts connections as a node does.
+    pub(crate) fn acceptor(&self) -> Result<Server> {
+        let (key_pair, clients) = self.side(SERVER);
+        Ok(Server::new(ServerSettings { key_pair, clients, protocol: Protocol::default() }, &[])?)
+    }
+
+    /// Opens a connection with the certificate `name` to a port of a node.
+    ///
+    /// # Errors
+    /// Fails if the node does not accept the connection.
+    pub async fn connect(&self, name: &str, port: u16) -> Result<ClientStream<TcpStream>> {
+        dial(&self.dialer(name, &[])?, LOOPBACK, port).await
+    }
+}
+
+async fn dial(dialer: &Dialer, host: &str, port: u16) -> Result<ClientStream<TcpStream>> {
+    let stream = TcpStream::connect((LOOPBACK, port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(dialer.connect(stream, host).await?)
+}
+
+/// One store at one node. A client chooses a named store by its host name, as etcd's clients do.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The client port of the node.
+    pub port: u16,
+    /// The name of the store.
+    pub store: String,
+    /// `None` if the cluster has no TLS and no users.
+    pub certificates: Option<Certificates>,
+}
+
+impl Target {
+    /// Connects as [`ROOT`]. `limit` is the maximum duration of each request.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be read.
+    pub fn channel(&self, limit: Duration) -> Result<Channel> {
+        self.channel_with(ROOT, limit)
+    }
+
+    /// Connects with this certificate. The connection opens at the first request, and reconnects
+    /// automatically.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be read.
+    pub fn channel_with(&self, certificate: &str, limit: Duration) -> Result<Channel> {
+        let Self { port, ref store, .. } = *self;
+        let host = if store == DEFAULT { LOOPBACK.to_owned() } else { format!("{store}.{DOMAIN}") };
+        let endpoint = Endpoint::from_shared(format!("http://{LOOPBACK}:{port}"))?;
+        let endpoint = endpoint.connect_timeout(limit).timeout(limit);
+        let Some(certificates) = &self.certificates else {
+            return Ok(endpoint.origin(format!("http://{host}:{port}").parse()?).connect_lazy());
+        };
+        let endpoint = endpoint.origin(format!("https://{host}:{port}").parse()?);
+        let dialer = Arc::new(certificates.dialer(certificate, &["h2"])?);
+        Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
+            let (dialer, host) = (Arc::clone(&dialer), host.clone());
+            async move { dial(&dialer, &host, port).await.map(TokioIo::new) }
+        })))
+    }
+}
+
+/// The token of [`USER`] in one store. At first, there is no token.
+#[derive(Clone, Debug, Default)]
+pub struct Login(Option<AsciiMetadataValue>);
+
+impl Login {
+    /// Logs in. As etcd's client for Go does, this function asks again while the server answers
+    /// with `Unavailable`. The caller limits the time.
+    ///
+    /// # Errors
+    /// Returns the error of the node or the network.
+    pub async fn at(channel: &Channel) -> Result<Self, Status> {
+        loop {
+            let request = AuthenticateRequest { name: USER.into(), password: PASSWORD.into() };
+            match AuthClient::new(channel.clone()).authenticate(request).await {
+                Ok(answer) => return Ok(Self(answer.into_inner().token.parse().ok())),
+                Err(status) if status.code() == Code::Unavailable && is_answer(&status) => {}
+                Err(status) => return Err(status),
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Adds the token to a request.
+    pub fn sign<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.0 {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+}
+
+/// Whether etcd's client for Go logs in after this error, and then repeats even a write.
+#[must_use]
+pub fn asks_for_login(status: &Status) -> bool {
+    use EtcdError::{AuthOldRevision, InvalidAuthToken, UserEmpty};
+    let error = EtcdError::from_text(status.message());
+    matches!(error, Some(UserEmpty | InvalidAuthToken | AuthOldRevision))
+}
+
+/// Whether the server has sent this error. Other errors come from the connection.
+pub(crate) fn is_answer(status: &Status) -> bool {
+    status.source().is_none()
+}
+
+/// Whether the request had no connection. etcd's client for Go sends it to another node.
+pub(crate) fn is_unsent(status: &Status) -> bool {
+    std::iter::successors(status.source(), |&cause| cause.source())
+        .any(|cause| cause.is::<ConnectError>())
+}

@@ -1,0 +1,139 @@
+//! Does the work of an operator in a trial: enables users, creates stores and moves replicas.
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use conclave_api::{
+    authpb::{Permission, permission::Type},
+    conclave::v1::{
+        ListNodesRequest, ShowRequest, nodes_client::NodesClient, stores_client::StoresClient,
+    },
+    etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+        AuthUserGrantRoleRequest, auth_client::AuthClient,
+    },
+};
+use conclave_client::{Client, Config};
+
+use super::{READY, REPLICAS, Trial, program};
+use crate::access::{DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER};
+
+/// Maximum time until all replicas have moved.
+const MOVES_MAX: Duration = Duration::from_secs(40);
+
+impl Trial {
+    /// Enables users and then creates the named store, in the order of the manual.
+    pub(super) async fn prepare_production(&self) -> Result<()> {
+        self.require_users(DEFAULT).await?;
+        self.conclave(&["store", "domain", DOMAIN])?;
+        for server in self.cluster.servers().iter().skip(REPLICAS) {
+            self.conclave(&["node", "drain", server.name()])?;
+        }
+        self.add_store(STORE).await?;
+        self.wait_for_moves().await
+    }
+
+    /// Runs a command of `conclave` as [`ROOT`], and returns its output.
+    ///
+    /// # Errors
+    /// Fails if the command fails. The error contains the command's message.
+    pub fn conclave(&self, arguments: &[&str]) -> Result<String> {
+        let mut command = Command::new(program()?);
+        command.args(arguments).args(["--endpoints", &self.endpoints().join(",")]);
+        if let Some(certificates) = &self.certificates {
+            let files = [("--cacert", "ca.pem"), ("--cert", "root.pem"), ("--key", "root.key")];
+            for (flag, file) in files {
+                command.arg(flag).arg(certificates.path(file));
+            }
+        }
+        let output = tokio::task::block_in_place(|| command.output())?;
+        let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        ensure!(output.status.success(), "conclave {}: {errors}{said}", arguments.join(" "));
+        Ok(said)
+    }
+
+    /// A client of all nodes, as [`ROOT`] in the store `default`.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be read.
+    pub fn client(&self) -> Result<Client> {
+        self.client_of(self.endpoints(), ROOT)
+    }
+
+    /// A client of these endpoints, with this certificate.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be read.
+    pub fn client_of(&self, endpoints: Vec<String>, certificate: &str) -> Result<Client> {
+        let tls = self.certificates.as_ref().map(|all| all.tls(certificate)).unwrap_or_default();
+        Ok(Client::secured(Config::of(endpoints), &tls)?)
+    }
+
+    /// Creates a store that [requires users](Self::require_users).
+    ///
+    /// # Errors
+    /// Fails if the cluster refuses a step.
+    pub async fn add_store(&self, store: &str) -> Result<()> {
+        self.conclave(&["store", "create", store])?;
+        self.require_users(store).await
+    }
+
+    /// Adds [`ROOT`] and [`USER`] to a store, and enables authentication. The requests go to the
+    /// last node, which usually forwards them.
+    ///
+    /// # Errors
+    /// Fails if the store refuses a step.
+    pub async fn require_users(&self, store: &str) -> Result<()> {
+        let mut auth = AuthClient::new(self.target(self.ports.len() - 1, store).channel(READY)?);
+        for user in [ROOT, USER] {
+            let (name, password) = (|| user.to_owned(), PASSWORD.to_owned());
+            let add = AuthUserAddRequest { name: name(), password, ..Default::default() };
+            auth.user_add(add).await?;
+            auth.role_add(AuthRoleAddRequest { name: name() }).await?;
+            auth.user_grant_role(AuthUserGrantRoleRequest { user: name(), role: name() }).await?;
+        }
+        let perm_type = Type::Readwrite.into();
+        let perm = Some(Permission { perm_type, key: "\0".into(), range_end: "\0".into() });
+        let grant = AuthRoleGrantPermissionRequest { name: USER.to_owned(), perm };
+        auth.role_grant_permission(grant).await?;
+        auth.auth_enable(AuthEnableRequest {}).await?;
+        Ok(())
+    }
+
+    /// Waits until no replica must arrive at a node or leave it.
+    ///
+    /// # Errors
+    /// Fails if the moves do not end in time.
+    pub async fn wait_for_moves(&self) -> Result<()> {
+        let (client, began) = (self.client()?, Instant::now());
+        let list = |way, request| async move { NodesClient::new(way).list(request).await };
+        loop {
+            let mut nodes = client.ask(ListNodesRequest {}, list).await?.nodes;
+            nodes.retain(|of| of.arriving + of.leaving > 0 || (of.draining && of.replicas > 0));
+            if nodes.is_empty() {
+                return Ok(());
+            }
+            ensure!(began.elapsed() < MOVES_MAX, "replicas still move: {nodes:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// The nodes that have a replica of a store.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not answer.
+    pub async fn replicas(&self, store: &str) -> Result<Vec<usize>> {
+        if store == DEFAULT {
+            return Ok(self.nodes().collect());
+        }
+        let show = |way, request| async move { StoresClient::new(way).show(request).await };
+        let shown = self.client()?.ask(ShowRequest { name: store.to_owned() }, show).await?;
+        let has_replica = |node: &usize| {
+            shown.replicas.iter().any(|of| of.node_name == self.cluster.servers()[*node].name())
+        };
+        Ok(self.nodes().filter(has_replica).collect())
+    }
+}
