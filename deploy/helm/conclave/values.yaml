@@ -26,6 +26,7 @@ autoCompactionMode: periodic
 #   - name: CONCLAVE_QUOTA_BACKEND_BYTES
 #     value: "8589934592"
 extraEnvVars: []
+# A ConfigMap and a secret with variables. Only the prefix CONCLAVE_ overrides the chart's settings.
 extraEnvVarsCM: ""
 extraEnvVarsSecret: ""
 
@@ -40,7 +41,7 @@ auth:
     certFilename: cert.pem
     certKeyFilename: key.pem
     caFilename: ca.crt
-    # Whether clients need a certificate.
+    # Whether clients need a certificate. This needs existingSecret or certManager.
     enableAuthentication: false
   # The port for other members. If it uses a certificate, each member needs one.
   peer:
@@ -55,10 +56,10 @@ auth:
   rbac:
     create: false
     rootPassword: ""
-    # A secret with the password, instead of rootPassword.
+    # A secret with the password. It takes precedence over rootPassword.
     existingSecret: ""
     existingSecretPasswordKey: etcd-root-password
-    # An image with a shell and curl, for the job that adds the user.
+    # An image with a shell, awk and curl, for the job that adds the user.
     image: docker.io/curlimages/curl:8.10.1
   token:
     # `simple` or `jwt`. The other settings are for `jwt`.
@@ -76,6 +77,8 @@ certManager:
   issuerRef:
     name: ""
     kind: Issuer
+  # Further names of the client port, such as "*.stores.example" for the host names of stores.
+  extraDnsNames: []
 
 persistence:
   enabled: true
@@ -85,18 +88,29 @@ persistence:
   size: 8Gi
   annotations: {}
 
-# Each member regularly saves a snapshot of all data.
+# Each member regularly saves the stores of which it has a replica.
 backup:
   enabled: false
   interval: 1h
-  # Number of snapshots to keep.
+  # Number of snapshots that a member keeps of each store.
   keep: 24
-  # A volume that all members share. Without it, each member has its own.
+  # A volume that all members share. Without it, each member has its own, and a restore needs the
+  # volumes of all members.
   existingClaim: ""
   storageClass: ""
   accessModes: [ReadWriteOnce]
   size: 8Gi
   annotations: {}
+
+# Creates a new cluster from a snapshot. README.md has the steps.
+startFromSnapshot:
+  enabled: false
+  # A volume that all members can read.
+  existingClaim: ""
+  # The path of the snapshot of the store `default` in this volume.
+  snapshotFilename: ""
+  # Further flags of `conclave snapshot restore`.
+  extraArgs: []
 
 persistentVolumeClaimRetentionPolicy:
   enabled: false

@@ -2,6 +2,7 @@
 //! settings.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +11,8 @@ use serde_json::{Value as Json, json};
 use xtask::{skipped, workspace};
 
 use super::configuration;
-use super::render::{RELEASE, file, folder, parse, render};
+use super::render::{RELEASE, file, folder, render};
+use super::yaml::{list, parse, word};
 
 /// Settings that change the chart's objects or their contents.
 fn cases() -> Vec<Json> {
@@ -21,6 +23,11 @@ fn cases() -> Vec<Json> {
     let volume = json!({ "name": "more", "emptyDir": {} });
     vec![
         json!({}),
+        numbers(),
+        json!({
+            "enabled": true,
+            "startFromSnapshot": { "enabled": true, "existingClaim": "a", "snapshotFilename": "b" },
+        }),
         json!({ "replicaCount": 5, "initialClusterState": "existing", "rejoin": true }),
         json!({ "auth": { "client": secret, "peer": secret, "rbac": user } }),
         json!({ "auth": { "client": automatic, "peer": automatic, "rbac": user } }),
@@ -30,7 +37,9 @@ fn cases() -> Vec<Json> {
                 "peer": encrypted,
                 "rbac": { "create": true, "existingSecret": "root" }
             },
-            "certManager": { "enabled": true, "issuerRef": { "name": "ca" } },
+            "certManager": {
+                "enabled": true, "issuerRef": { "name": "ca" }, "extraDnsNames": ["*.a.example"]
+            },
         }),
         json!({
             "auth": {
@@ -84,12 +93,20 @@ fn cases() -> Vec<Json> {
     ]
 }
 
-fn list<'a>(value: &'a Json, path: &str) -> &'a [Json] {
-    value.pointer(path).and_then(Json::as_array).map_or(&[], Vec::as_slice)
-}
-
-fn word<'a>(value: &'a Json, path: &str) -> &'a str {
-    value.pointer(path).and_then(Json::as_str).unwrap_or_default()
+/// Numbers in the places of texts. Helm reads all numbers of a file as floating-point numbers.
+fn numbers() -> Json {
+    json!({
+        "autoCompactionMode": "revision",
+        "autoCompactionRetention": 1e6,
+        "initialClusterToken": 2e6,
+        "auth": { "rbac": { "create": true, "rootPassword": 3e6 } },
+        "backup": { "enabled": true, "keep": 4e6, "size": 5e6, "storageClass": "6000000" },
+        "extraEnvVars": [{ "name": "CONCLAVE_QUOTA_BACKEND_BYTES", "value": 7e6 }],
+        "podAnnotations": { "a": 8e6 },
+        "image": { "tag": 9e6 },
+        "terminationGracePeriodSeconds": 1e7,
+        "pdb": { "maxUnavailable": 0 },
+    })
 }
 
 fn names(values: &[Json]) -> BTreeSet<&str> {
@@ -164,6 +181,12 @@ fn check(objects: &[Json]) -> Result<()> {
             }
             "Job" => {
                 check_pod(object)?;
+                let options = &list(object, "/spec/template/spec/containers/0/args")[1..];
+                let is_joined = |option: &Json| word(option, "").contains('=');
+                ensure!(
+                    !options.iter().any(is_joined),
+                    "older versions of curl refuse {options:?}"
+                );
                 continue;
             }
             _ => continue,
@@ -188,12 +211,60 @@ fn the_objects_of_the_chart_fit_together() -> Result<()> {
 }
 
 #[test]
-fn settings_without_a_necessary_secret_are_refused() {
-    for (values, reason) in [
+fn numbers_keep_their_digits() -> Result<()> {
+    let text = Json::Array(render(&numbers())?).to_string();
+    for millions in 1..=9 {
+        assert!(text.contains(&format!("{millions}000000\"")), "{millions} million: {text}");
+    }
+    assert!(text.contains(r#""maxUnavailable":0"#), "{text}");
+    Ok(())
+}
+
+/// Settings that lack another setting or would have no effect, each with a part of its error.
+fn refusals() -> Vec<(Json, &'static str)> {
+    let client = |settings: Json| json!({ "auth": { "client": settings } });
+    let with_tls = |mut settings: Json| {
+        settings["secureTransport"] = json!(true);
+        client(settings)
+    };
+    let managed = |mut values: Json| {
+        values["certManager"] = json!({ "enabled": true });
+        values
+    };
+    let key = json!({ "privateKey": { "existingSecret": "a" } });
+    let unchecked =
+        json!({ "existingSecret": "a", "caFilename": "", "enableAuthentication": true });
+    let shared = json!({
+        "backup": { "enabled": true, "existingClaim": "a" },
+        "startFromSnapshot": { "enabled": true, "existingClaim": "a", "snapshotFilename": "b" },
+    });
+    vec![
+        (client(json!({ "enableAuthentication": true })), "needs auth.client.secureTransport"),
+        (client(json!({ "useAutoTLS": true })), "needs auth.client.secureTransport"),
+        (json!({ "auth": { "peer": { "existingSecret": "a" } } }), "auth.peer.secureTransport"),
+        (with_tls(json!({ "useAutoTLS": true, "enableAuthentication": true })), "authority"),
+        (with_tls(json!({ "useAutoTLS": true, "existingSecret": "a" })), "only one of"),
+        (with_tls(unchecked), "auth.client.caFilename"),
+        (managed(with_tls(json!({ "existingSecret": "a" }))), "only one of"),
+        (managed(with_tls(json!({}))), "certManager.issuerRef.name"),
+        (managed(json!({})), "needs auth.client.secureTransport"),
+        (json!({ "certManager": { "extraDnsNames": ["a"] } }), "needs certManager.enabled"),
+        (json!({ "auth": { "rbac": { "rootPassword": "a" } } }), "need auth.rbac.create"),
+        (json!({ "auth": { "token": key } }), "needs auth.token.type=jwt"),
+        (json!({ "backup": { "existingClaim": "a" } }), "needs backup.enabled"),
+        (json!({ "startFromSnapshot": { "snapshotFilename": "a" } }), "all or none"),
+        (shared, "new back-ups would replace"),
+        (json!({ "enabled": false }), "condition: conclave.enabled"),
+        (json!({ "initialClusterToken": 12_345_678_901_234_568.0 }), "in quotes"),
         (json!({ "auth": { "peer": { "secureTransport": true } } }), "auth.peer.existingSecret"),
         (json!({ "auth": { "rbac": { "create": true } } }), "auth.rbac.rootPassword"),
         (json!({ "auth": { "token": { "type": "jwt" } } }), "auth.token.privateKey.existingSecret"),
-    ] {
+    ]
+}
+
+#[test]
+fn settings_that_cannot_work_are_refused() {
+    for (values, reason) in refusals() {
         let error = format!("{:#}", render(&values).unwrap_err());
         assert!(error.contains(reason), "{error}");
     }
@@ -221,6 +292,8 @@ fn the_schema_describes_all_settings_and_no_others() -> Result<()> {
     paths(&file("values.yaml")?, false, "", &mut existing);
     // Helm itself adds the object `global`, and the chart does not use it.
     assert!(described.remove(".global"));
+    // Only a parent chart sets `enabled`. A default would override the parent's tags.
+    assert!(described.remove(".enabled"));
     // The schema does not list the fields of some objects, because Kubernetes defines these fields.
     existing.retain(|path| !described.iter().any(|open| path.starts_with(&format!("{open}."))));
     let missing: Vec<_> = existing.difference(&described).collect();
@@ -250,15 +323,31 @@ fn helm_renders_the_same_objects_if_it_is_installed() -> Result<()> {
         });
         objects
     };
-    for values in cases() {
+    let template = |chart: &Path, values: &Json| {
         let settings = tempfile::NamedTempFile::new()?;
         std::fs::write(settings.path(), values.to_string())?;
         let mut command = Command::new(&helm);
         command.args(["template", RELEASE.0, "--namespace", RELEASE.1, "--values"]);
-        let output = command.arg(settings.path()).arg(folder()).output()?;
+        let output = command.arg(settings.path()).arg(chart).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let objects = parse(&String::from_utf8(output.stdout)?)?;
-        assert_eq!(sorted(objects), sorted(render(&values)?), "{values:#}");
+        parse(&String::from_utf8(output.stdout)?).map(sorted)
+    };
+    for values in cases() {
+        assert_eq!(template(&folder(), &values)?, sorted(render(&values)?), "{values:#}");
     }
-    Ok(())
+    for (values, reason) in refusals() {
+        let error = template(&folder(), &values).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+
+    let parent = tempfile::tempdir()?;
+    workspace::copy_dir(&folder(), &parent.path().join("charts/conclave"))?;
+    let subchart = json!({ "name": "conclave", "version": "*", "alias": "my_DB", "condition": "my_DB.enabled" });
+    let about = json!({ "apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": [subchart] });
+    std::fs::write(parent.path().join("Chart.yaml"), about.to_string())?;
+    let values = |enabled: bool| json!({ "my_DB": { "enabled": enabled }, "global": { "a": "b" } });
+    assert!(template(parent.path(), &values(false))?.is_empty());
+    let objects = template(parent.path(), &values(true))?;
+    assert!(objects.iter().all(|object| word(object, "/metadata/name").starts_with("db-my-db")));
+    check(&objects)
 }

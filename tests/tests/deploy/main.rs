@@ -4,6 +4,7 @@ mod chart;
 mod metrics;
 mod render;
 mod service;
+mod yaml;
 
 use std::fs;
 

@@ -9,41 +9,17 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use gotmpl::{FuncMap, MissingKey, Template, TemplateError, Value, ValueFunc, to_value};
-use saphyr::{LoadableYamlNode, Scalar, Yaml};
 use serde_json::{Value as Json, json};
+
+use super::yaml::parse;
 
 /// The name and the namespace of the Helm release.
 pub(crate) const RELEASE: (&str, &str) = ("db", "prod");
 
 pub(crate) fn folder() -> PathBuf {
     xtask::workspace::root().join("deploy/helm/conclave")
-}
-
-/// Parses the documents of a YAML text. Empty documents are left out.
-pub(crate) fn parse(text: &str) -> Result<Vec<Json>> {
-    let documents = Yaml::load_from_str(text).with_context(|| format!("in this YAML:\n{text}"))?;
-    let documents: Result<Vec<Json>> = documents.iter().map(to_json).collect();
-    Ok(documents?.into_iter().filter(|document| !document.is_null()).collect())
-}
-
-fn to_json(node: &Yaml<'_>) -> Result<Json> {
-    Ok(match node {
-        Yaml::Value(Scalar::Null) => Json::Null,
-        Yaml::Value(Scalar::Boolean(value)) => json!(value),
-        Yaml::Value(Scalar::Integer(value)) => json!(value),
-        Yaml::Value(Scalar::FloatingPoint(value)) => json!(value.into_inner()),
-        Yaml::Value(Scalar::String(value)) => json!(value),
-        Yaml::Sequence(items) => Json::Array(items.iter().map(to_json).collect::<Result<_>>()?),
-        Yaml::Mapping(entries) => {
-            let entry = |(key, value): (&Yaml<'_>, _)| {
-                Ok((key.as_str().context("a key is no text")?.to_owned(), to_json(value)?))
-            };
-            Json::Object(entries.iter().map(entry).collect::<Result<_>>()?)
-        }
-        other => bail!("unexpected YAML: {other:?}"),
-    })
 }
 
 /// Reads one of the chart's files. The file must contain a single YAML document.
@@ -130,13 +106,26 @@ fn functions(loaded: &Arc<OnceLock<Template>>) -> FuncMap {
             _ => Err(TemplateError::Exec("include needs a name and a context".to_owned())),
         }),
     );
-    let simple: [(&str, Simple); 14] = [
+    let simple: [(&str, Simple); 19] = [
         ("contains", |v| Some(Value::Bool(v[1].to_string().contains(&v[0].to_string())))),
         ("default", |v| Some(if v[1].is_truthy() { v[1].clone() } else { v[0].clone() })),
         ("dict", |v| Some(map(v.chunks(2).map(|entry| (entry[0].to_string(), entry[1].clone()))))),
         ("file", |v| fs::read_to_string(folder().join(v[0].to_string())).ok().map(text)),
+        ("hasKey", |v| {
+            let Value::Map(entries) = &v[0] else { return None };
+            Some(Value::Bool(entries.contains_key(v[1].to_string().as_str())))
+        }),
         ("int", |v| v[0].as_int().map(Value::Int)),
+        ("kindIs", |v| {
+            Some(Value::Bool(matches!(
+                (v[0].to_string().as_str(), &v[1]),
+                ("string", Value::String(_))
+                    | ("float64", Value::Float(_))
+                    | ("invalid", Value::Nil)
+            )))
+        }),
         ("list", |v| Some(Value::List(v.into()))),
+        ("lower", |v| Some(text(v[0].to_string().to_lowercase()))),
         ("nindent", |v| {
             let margin = format!("\n{}", " ".repeat(usize::try_from(v[0].as_int()?).ok()?));
             Some(text(format!("{margin}{}", v[1].to_string().replace('\n', &margin))))
@@ -147,8 +136,14 @@ fn functions(loaded: &Arc<OnceLock<Template>>) -> FuncMap {
                 entries.iter().filter(|(key, _)| v[1..].iter().all(|o| o.to_string() != ***key));
             Some(map(kept.map(|(key, value)| (key.to_string(), value.clone()))))
         }),
-        ("quote", |v| Some(text(Json::from(v[0].to_string()).to_string()))),
+        ("quote", |v| match &v[0] {
+            // Go prints such a number with an exponent.
+            Value::Float(number) if *number >= 1e6 => Some(text(format!("\"{number:e}\""))),
+            other => Some(text(Json::from(other.to_string()).to_string())),
+        }),
+        ("replace", |v| Some(text(v[2].to_string().replace(&v[0].to_string(), &v[1].to_string())))),
         ("ternary", |v| Some(v[usize::from(!v[2].is_truthy())].clone())),
+        ("toJson", |v| v[0].as_str().is_none().then(|| text(v[0].to_string()))),
         ("toYaml", |v| Some(text(to_yaml(&v[0])))),
         ("trimSuffix", |v| {
             let (suffix, whole) = (v[0].to_string(), v[1].to_string());
@@ -167,6 +162,7 @@ fn functions(loaded: &Arc<OnceLock<Template>>) -> FuncMap {
         };
         add(name, Arc::new(function));
     }
+    add("fail", Arc::new(|arguments| Err(TemplateError::Exec(arguments[0].to_string()))));
     add(
         "required",
         Arc::new(|arguments| match arguments {

@@ -7,16 +7,16 @@
     name: {{ index . 0 }}
     {{- with $volume.annotations }}
     annotations:
-      {{- toYaml . | nindent 6 }}
+      {{- include "conclave.texts" . | nindent 6 }}
     {{- end }}
   spec:
     accessModes:
       {{- toYaml $volume.accessModes | nindent 6 }}
     {{- with $volume.storageClass }}
     # As in other charts, "-" turns off dynamic provisioning.
-    storageClassName: {{ if eq . "-" }}""{{ else }}{{ . }}{{ end }}
+    storageClassName: {{ if eq . "-" }}""{{ else }}{{ quote . }}{{ end }}
     {{- end }}
     resources:
       requests:
-        storage: {{ $volume.size }}
+        storage: {{ include "conclave.text" $volume.size | quote }}
 {{- end -}}

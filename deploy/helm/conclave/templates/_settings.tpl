@@ -62,9 +62,9 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
 - name: ETCD_INITIAL_CLUSTER_STATE
   value: {{ .Values.initialClusterState }}
 - name: ETCD_INITIAL_CLUSTER_TOKEN
-  value: {{ .Values.initialClusterToken | quote }}
+  value: {{ include "conclave.text" .Values.initialClusterToken | quote }}
 - name: ETCD_LOG_LEVEL
-  value: {{ .Values.logLevel }}
+  value: {{ .Values.logLevel | quote }}
 - name: ETCD_AUTH_TOKEN
   {{- with .Values.auth.token }}
   {{- if eq .type "jwt" }}
@@ -77,7 +77,7 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ default "periodic" .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION
-  value: {{ .Values.autoCompactionRetention | quote }}
+  value: {{ include "conclave.text" .Values.autoCompactionRetention | quote }}
 {{- end }}
 {{- range $port := list "client" "peer" }}
 {{- $auth := index $.Values.auth $port }}
@@ -105,14 +105,18 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
 {{- with .Values.backup }}
 {{- if .enabled }}
 - name: CONCLAVE_BACKUP_DIR
-  value: /var/lib/conclave-backup
+  # On a shared volume, each pod also sees the folders of the others. A restore needs them all.
+  value: /var/lib/conclave-backup{{ if .existingClaim }}/$(POD_NAME){{ end }}
 - name: CONCLAVE_BACKUP_INTERVAL
-  value: {{ .interval }}
+  value: {{ .interval | quote }}
 - name: CONCLAVE_BACKUP_KEEP
-  value: {{ .keep | quote }}
+  value: {{ int .keep | quote }}
 {{- end }}
 {{- end }}
-{{- with .Values.extraEnvVars }}
-{{ toYaml . }}
+{{- range .Values.extraEnvVars }}
+- {{- omit . "value" | toYaml | nindent 2 }}
+  {{- if hasKey . "value" }}
+  value: {{ include "conclave.text" .value | quote }}
+  {{- end }}
 {{- end }}
 {{- end -}}

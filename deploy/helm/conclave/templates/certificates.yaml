@@ -24,6 +24,9 @@ spec:
     - {{ $name }}.{{ $.Release.Namespace }}.svc
     - {{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
     - localhost
+    {{- range $.Values.certManager.extraDnsNames }}
+    - {{ quote . }}
+    {{- end }}
     {{- else }}
     # A member may only connect from an address of its certificate. For the wildcard, the others
     # would have to look up the name of the address.

@@ -4,10 +4,10 @@ kind: PodDisruptionBudget
 metadata:
   {{- include "conclave.metadata" (list . "" dict) | nindent 2 }}
 spec:
-  {{- if .Values.pdb.maxUnavailable }}
-  maxUnavailable: {{ .Values.pdb.maxUnavailable }}
+  {{- with include "conclave.text" .Values.pdb.maxUnavailable }}
+  maxUnavailable: {{ . }}
   {{- else }}
-  minAvailable: {{ .Values.pdb.minAvailable }}
+  minAvailable: {{ include "conclave.text" .Values.pdb.minAvailable }}
   {{- end }}
   selector:
     matchLabels:

@@ -5,24 +5,24 @@ kind: ServiceMonitor
 metadata:
   {{- include "conclave.metadata" (list $ "" dict) | nindent 2 }}
     {{- with .additionalLabels }}
-    {{- toYaml . | nindent 4 }}
+    {{- include "conclave.texts" . | nindent 4 }}
     {{- end }}
   {{- with .namespace }}
-  namespace: {{ . }}
+  namespace: {{ quote . }}
   {{- end }}
 spec:
   jobLabel: app.kubernetes.io/component
   namespaceSelector:
-    matchNames: [{{ $.Release.Namespace }}]
+    matchNames: [{{ $.Release.Namespace | quote }}]
   selector:
     matchLabels:
       {{- include "conclave.selector" $ | nindent 6 }}
       app.kubernetes.io/component: etcd
   endpoints:
     - port: metrics
-      interval: {{ .interval }}
+      interval: {{ .interval | quote }}
       {{- with .scrapeTimeout }}
-      scrapeTimeout: {{ . }}
+      scrapeTimeout: {{ quote . }}
       {{- end }}
       relabelings:
         # The name of a pod is easier to read than its address, and stays the same.
@@ -41,10 +41,10 @@ kind: PrometheusRule
 metadata:
   {{- include "conclave.metadata" (list $ "" dict) | nindent 2 }}
     {{- with .additionalLabels }}
-    {{- toYaml . | nindent 4 }}
+    {{- include "conclave.texts" . | nindent 4 }}
     {{- end }}
   {{- with .namespace }}
-  namespace: {{ . }}
+  namespace: {{ quote . }}
   {{- end }}
 spec:
   {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
@@ -62,7 +62,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "conclave.metadata" (list $ "-dashboard" dict) | nindent 2 }}
-    {{- toYaml .labels | nindent 4 }}
+    {{- include "conclave.texts" .labels | nindent 4 }}
 data:
   conclave.json: |
     {{- $.Files.Get "files/dashboard.json" | nindent 4 }}

@@ -1,3 +1,6 @@
+{{- include "conclave.checks" . -}}
+{{- /* `helm upgrade --reuse-values` leaves out settings that the installed chart did not have. */ -}}
+{{- $restore := default (dict "enabled" false) .Values.startFromSnapshot -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -25,42 +28,15 @@ spec:
       labels:
         {{- include "conclave.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
+        {{- include "conclave.texts" . | nindent 8 }}
         {{- end }}
       {{- with .Values.podAnnotations }}
       annotations:
-        {{- toYaml . | nindent 8 }}
+        {{- include "conclave.texts" . | nindent 8 }}
       {{- end }}
     spec:
-      automountServiceAccountToken: false
-      # Otherwise a service with the name `conclave` or `etcd` adds variables that look like
-      # settings.
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- with .Values.serviceAccount.name }}
-      serviceAccountName: {{ . }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      {{- if .Values.podSecurityContext.enabled }}
-      securityContext:
-        {{- omit .Values.podSecurityContext "enabled" | toYaml | nindent 8 }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "conclave.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         {{- toYaml . | nindent 8 }}
@@ -87,29 +63,53 @@ spec:
                   matchLabels:
                     {{- include "conclave.selector" . | nindent 20 }}
       {{- end }}
-      {{- with .Values.initContainers }}
+      {{- if or .Values.initContainers $restore.enabled }}
       initContainers:
+        {{- with .Values.initContainers }}
         {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if $restore.enabled }}
+        - name: restore
+          {{- include "conclave.container" . | nindent 10 }}
+          args:
+            - snapshot
+            - restore
+            - {{ printf "/snapshots/%s" $restore.snapshotFilename | quote }}
+            - --name=$(ETCD_NAME)
+            - --data-dir=$(ETCD_DATA_DIR)
+            - --initial-cluster=$(ETCD_INITIAL_CLUSTER)
+            - --initial-cluster-token=$(ETCD_INITIAL_CLUSTER_TOKEN)
+            - --initial-advertise-peer-urls=$(ETCD_INITIAL_ADVERTISE_PEER_URLS)
+            {{- range $restore.extraArgs }}
+            - {{ include "conclave.text" . | quote }}
+            {{- end }}
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/conclave
+            - name: snapshots
+              mountPath: /snapshots
+              readOnly: true
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+        {{- end }}
       {{- end }}
       containers:
         - name: conclave
-          image: {{ include "conclave.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          {{- if .Values.containerSecurityContext.enabled }}
-          securityContext:
-            {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 12 }}
-          {{- end }}
-          env:
-            {{- include "conclave.settings" . | nindent 12 }}
+          {{- include "conclave.container" . | nindent 10 }}
           {{- if or .Values.extraEnvVarsCM .Values.extraEnvVarsSecret }}
           envFrom:
             {{- with .Values.extraEnvVarsCM }}
             - configMapRef:
-                name: {{ . }}
+                name: {{ quote . }}
             {{- end }}
             {{- with .Values.extraEnvVarsSecret }}
             - secretRef:
-                name: {{ . }}
+                name: {{ quote . }}
             {{- end }}
           {{- end }}
           ports:
@@ -150,9 +150,11 @@ spec:
             {{- if .Values.backup.enabled }}
             - name: backup
               mountPath: /var/lib/conclave-backup
-              {{- if .Values.backup.existingClaim }}
-              subPathExpr: $(POD_NAME)
-              {{- end }}
+            {{- end }}
+            {{- if $restore.enabled }}
+            - name: snapshots
+              mountPath: /snapshots
+              readOnly: true
             {{- end }}
             {{- range $port := list "client" "peer" }}
             {{- if include "conclave.certificates" (list $ $port) }}
@@ -177,14 +179,14 @@ spec:
         {{- with include "conclave.certificates" (list $ $port) }}
         - name: {{ $port }}-certificates
           secret:
-            secretName: {{ . }}
+            secretName: {{ quote . }}
             defaultMode: 0440
         {{- end }}
         {{- end }}
         {{- if eq .Values.auth.token.type "jwt" }}
         - name: token-key
           secret:
-            secretName: {{ required "auth.token.type=jwt needs auth.token.privateKey.existingSecret" .Values.auth.token.privateKey.existingSecret }}
+            secretName: {{ required "auth.token.type=jwt needs auth.token.privateKey.existingSecret" .Values.auth.token.privateKey.existingSecret | quote }}
             defaultMode: 0440
         {{- end }}
         {{- if not .Values.persistence.enabled }}
@@ -194,7 +196,12 @@ spec:
         {{- if and .Values.backup.enabled .Values.backup.existingClaim }}
         - name: backup
           persistentVolumeClaim:
-            claimName: {{ .Values.backup.existingClaim }}
+            claimName: {{ .Values.backup.existingClaim | quote }}
+        {{- end }}
+        {{- if $restore.enabled }}
+        - name: snapshots
+          persistentVolumeClaim:
+            claimName: {{ $restore.existingClaim | quote }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

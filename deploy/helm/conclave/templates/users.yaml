@@ -8,7 +8,7 @@ kind: Secret
 metadata:
   {{- include "conclave.metadata" (list . "" dict) | nindent 2 }}
 stringData:
-  {{ $rbac.existingSecretPasswordKey }}: {{ required "auth.rbac.create needs auth.rbac.rootPassword or auth.rbac.existingSecret" $rbac.rootPassword | quote }}
+  {{ $rbac.existingSecretPasswordKey | quote }}: {{ required "auth.rbac.create needs auth.rbac.rootPassword or auth.rbac.existingSecret" $rbac.rootPassword | include "conclave.text" | quote }}
 ---
 {{- end }}
 # Adds the user `root` and turns on authentication, unless it is on already.
@@ -26,15 +26,10 @@ spec:
         {{ $name }}-client: "true"
     spec:
       restartPolicy: OnFailure
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- if .Values.podSecurityContext.enabled }}
-      securityContext:
-        {{- omit .Values.podSecurityContext "enabled" | toYaml | nindent 8 }}
-      {{- end }}
+      {{- include "conclave.pod" . | nindent 6 }}
       containers:
         - name: users
-          image: {{ $rbac.image }}
+          image: {{ $rbac.image | quote }}
           {{- if .Values.containerSecurityContext.enabled }}
           securityContext:
             {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 12 }}
@@ -45,18 +40,24 @@ spec:
             - name: PASSWORD
               valueFrom:
                 secretKeyRef:
-                  name: {{ default $name $rbac.existingSecret }}
-                  key: {{ $rbac.existingSecretPasswordKey }}
+                  name: {{ default $name $rbac.existingSecret | quote }}
+                  key: {{ $rbac.existingSecretPasswordKey | quote }}
           command: [sh, -euc]
           args:
             - |
               {{- .Files.Get "files/add-root.sh" | nindent 14 }}
             - add-root
             {{- if $certificates }}
-            - --cacert={{ include "conclave.file" (list . "client" "ca.crt") }}
+            # Older versions of curl refuse an equals sign between an option and its value.
+            {{- if or .Values.certManager.enabled .Values.auth.client.caFilename }}
+            - --cacert
+            - {{ include "conclave.file" (list . "client" "ca.crt") }}
+            {{- end }}
             {{- if .Values.auth.client.enableAuthentication }}
-            - --cert={{ include "conclave.file" (list . "client" "tls.crt") }}
-            - --key={{ include "conclave.file" (list . "client" "tls.key") }}
+            - --cert
+            - {{ include "conclave.file" (list . "client" "tls.crt") }}
+            - --key
+            - {{ include "conclave.file" (list . "client" "tls.key") }}
             {{- end }}
           volumeMounts:
             - name: certificates
@@ -70,7 +71,7 @@ spec:
       volumes:
         - name: certificates
           secret:
-            secretName: {{ $certificates }}
+            secretName: {{ $certificates | quote }}
             defaultMode: 0440
       {{- end }}
 {{- end }}

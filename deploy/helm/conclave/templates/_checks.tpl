@@ -1,0 +1,64 @@
+{{- /* Refuses settings that would have no effect because of other settings. Otherwise the cluster
+would have less protection than the operator expects. */ -}}
+{{- define "conclave.checks" -}}
+{{- if and (hasKey .Values "enabled") (not .Values.enabled) -}}
+{{- fail (printf "enabled=false needs `condition: %s.enabled` in the dependencies of a parent chart" .Chart.Name) -}}
+{{- end -}}
+
+{{- $client := .Values.auth.client -}}
+{{- if and $client.enableAuthentication (not $client.secureTransport) -}}
+{{- fail "auth.client.enableAuthentication needs auth.client.secureTransport" -}}
+{{- end -}}
+{{- if and $client.enableAuthentication $client.useAutoTLS -}}
+{{- fail "auth.client.enableAuthentication needs a certificate authority: replace auth.client.useAutoTLS with auth.client.existingSecret or certManager.enabled" -}}
+{{- end -}}
+
+{{- range $port := list "client" "peer" -}}
+{{- $auth := index $.Values.auth $port -}}
+{{- range $source := list "useAutoTLS" "existingSecret" -}}
+{{- if and (index $auth $source) (not $auth.secureTransport) -}}
+{{- fail (printf "auth.%s.%s needs auth.%s.secureTransport" $port $source $port) -}}
+{{- end -}}
+{{- end -}}
+{{- if $auth.existingSecret -}}
+{{- if $auth.useAutoTLS -}}
+{{- fail (printf "set only one of auth.%s.existingSecret and auth.%s.useAutoTLS" $port $port) -}}
+{{- else if $.Values.certManager.enabled -}}
+{{- fail (printf "set only one of auth.%s.existingSecret and certManager.enabled" $port) -}}
+{{- else if and (not $auth.caFilename) (or (eq $port "peer") $client.enableAuthentication) -}}
+{{- fail (printf "the members need auth.%s.caFilename to check certificates" $port) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- with .Values.certManager -}}
+{{- $forClients := include "conclave.certificates" (list $ "client") -}}
+{{- if and .enabled (not (or $forClients (include "conclave.certificates" (list $ "peer")))) -}}
+{{- fail "certManager.enabled needs auth.client.secureTransport or auth.peer.secureTransport, without useAutoTLS" -}}
+{{- else if and .enabled (not .issuerRef.name) -}}
+{{- fail "certManager.enabled needs certManager.issuerRef.name" -}}
+{{- else if and .extraDnsNames (not (and .enabled $forClients)) -}}
+{{- fail "certManager.extraDnsNames needs certManager.enabled and auth.client.secureTransport, without useAutoTLS" -}}
+{{- end -}}
+{{- end -}}
+
+{{- with .Values.auth -}}
+{{- if and (or .rbac.rootPassword .rbac.existingSecret) (not .rbac.create) -}}
+{{- fail "auth.rbac.rootPassword and auth.rbac.existingSecret need auth.rbac.create" -}}
+{{- else if and .token.privateKey.existingSecret (ne .token.type "jwt") -}}
+{{- fail "auth.token.privateKey.existingSecret needs auth.token.type=jwt" -}}
+{{- end -}}
+{{- end -}}
+
+{{- $backup := .Values.backup -}}
+{{- if and $backup.existingClaim (not $backup.enabled) -}}
+{{- fail "backup.existingClaim needs backup.enabled" -}}
+{{- end -}}
+{{- with .Values.startFromSnapshot -}}
+{{- if and (or .enabled .existingClaim .snapshotFilename) (not (and .enabled .existingClaim .snapshotFilename)) -}}
+{{- fail "set all or none of startFromSnapshot.enabled, startFromSnapshot.existingClaim and startFromSnapshot.snapshotFilename" -}}
+{{- else if and .enabled (eq .existingClaim $backup.existingClaim) -}}
+{{- fail "new back-ups would replace the files in startFromSnapshot.existingClaim: set backup.enabled=false and an empty backup.existingClaim until the restore is complete" -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
