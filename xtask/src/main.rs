@@ -21,6 +21,7 @@ mod mutants;
 mod peers;
 mod protos;
 mod prove;
+mod real;
 mod recovery;
 mod released_programs;
 mod rust_versions;

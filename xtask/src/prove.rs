@@ -6,7 +6,7 @@ use std::num::NonZeroUsize;
 use anyhow::{Context, Result, ensure};
 use xtask::{command, engine::Engine, postgres};
 
-use crate::{cluster, mutants, released_programs, rust_versions, sim, transactions, upgrade};
+use crate::{cluster, mutants, real, released_programs, rust_versions, sim, transactions, upgrade};
 
 /// Number of simulated hours in a full proof.
 const SIMULATED_HOURS: u64 = 500;
@@ -133,6 +133,15 @@ pub(crate) enum Proof {
     /// Upgrade a cluster of the first released version under load, and downgrade it again, on each
     /// engine. The first run builds that version.
     Upgrade,
+    /// Run etcd's Go client, kube-apiserver and Patroni through kills, restarts, drains and a new
+    /// member, and run the pods of the Helm chart. Installs missing programs in the target folder.
+    Real {
+        /// Run only the tests whose names contain this text.
+        test: Option<String>,
+        /// The consensus engine of the clusters that the three clients use.
+        #[arg(long, value_enum, default_value_t)]
+        engine: Engine,
+    },
     /// Compile the examples of the first released version with the current crates.
     ReleasedPrograms,
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
@@ -140,8 +149,8 @@ pub(crate) enum Proof {
     RustVersions,
     /// Run all proofs: released programs, old compilers, crash points, exploration, placement,
     /// users, two-phase commit, transactions across stores, transfers (if PostgreSQL is installed),
-    /// an upgrade, mutants, stores and locks. Then run five hundred simulated hours and ten rounds
-    /// of all scenarios on each engine.
+    /// an upgrade, real programs, mutants, stores and locks. Then run five hundred simulated hours
+    /// and ten rounds of all scenarios on each engine.
     All,
 }
 
@@ -163,6 +172,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Transfers { minutes, seed } => transfers(*minutes, *seed),
         Proof::Users => users(),
         Proof::Upgrade => upgrade::run(),
+        Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
         Proof::ReleasedPrograms => released_programs::run(),
         Proof::RustVersions => rust_versions::run(),
         Proof::All => {
@@ -178,6 +188,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
                 transfers(30, 1)?;
             }
             upgrade::run()?;
+            real::run(None, Engine::Raft)?;
             mutants::run(&mutants::Args::default())?;
             stores(STORES_HOURS)?;
             locks(HANDOVERS, None)?;

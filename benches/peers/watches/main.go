@@ -5,7 +5,7 @@
 // each line of its input with one line of JSON, and ends with its input:
 //
 //	report    waits until every watch has all events, and prints the counts since the last report
-//	add URL   gives the clients one more endpoint
+//	add URL   gives the clients one more endpoint, and starts clients that use only this one
 package main
 
 import (
@@ -78,7 +78,7 @@ func byHost(store string, endpoints ...string) (named []string) {
 	return named
 }
 
-func connect(endpoints []string) *clientv3.Client {
+func connect(endpoints []string) (*clientv3.Client, error) {
 	// The clients connect again at once, so that they meet a member in its first moments.
 	soon := backoff.Config{BaseDelay: *pause, Multiplier: 1, Jitter: 0.5, MaxDelay: *pause}
 	config := clientv3.Config{
@@ -97,9 +97,7 @@ func connect(endpoints []string) *clientv3.Client {
 		config.TLS, err = files.ClientConfig()
 		must(err)
 	}
-	client, err := clientv3.New(config)
-	must(err)
-	return client
+	return clientv3.New(config)
 }
 
 func report(tenants []*tenant) map[string]int {
@@ -126,19 +124,17 @@ func main() {
 			if i < len(endpoints) {
 				own = endpoints[i : i+1]
 			}
-			name := fmt.Sprintf("%s/%d", store, i)
-			client := connect(byHost(store, own...))
-			tenants = append(tenants, &tenant{Client: client, store: store, name: name})
+			tenants = append(tenants, start(store, len(tenants), own))
 		}
-	}
-	for _, tenant := range tenants {
-		tenant.start()
 	}
 	answers := json.NewEncoder(os.Stdout)
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		if endpoint, ok := strings.CutPrefix(lines.Text(), "add "); ok {
 			for _, tenant := range tenants {
-				tenant.SetEndpoints(append(tenant.Endpoints(), byHost(tenant.store, endpoint)...)...)
+				tenant.add(endpoint)
+			}
+			for store := range strings.SplitSeq(*stores, ",") {
+				tenants = append(tenants, start(store, len(tenants), []string{endpoint}))
 			}
 			must(answers.Encode(struct{}{}))
 		} else if lines.Text() == "report" {

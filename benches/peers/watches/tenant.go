@@ -26,8 +26,28 @@ func (t *tenant) fail(what string, err error) {
 	fmt.Fprintln(os.Stderr, time.Now().UTC().Format("15:04:05.000"), t.name, what, err)
 }
 
-func (t *tenant) start() {
-	must(t.write())
+func start(store string, number int, endpoints []string) *tenant {
+	t := &tenant{store: store, name: fmt.Sprintf("%s/%d", store, number)}
+	go t.run(byHost(store, endpoints...))
+	return t
+}
+
+func (t *tenant) add(endpoint string) {
+	// Before its first write, the tenant may have no client.
+	if t.written.Load() > 0 {
+		t.SetEndpoints(append(t.Endpoints(), byHost(t.store, endpoint)...)...)
+	}
+}
+
+func (t *tenant) run(endpoints []string) {
+	insist := func(work func() error, failure string) {
+		for err := work(); err != nil; err = work() {
+			t.fail(failure, err)
+			time.Sleep(time.Second)
+		}
+	}
+	insist(func() (err error) { t.Client, err = connect(endpoints); return err }, "failed logins")
+	insist(t.write, "failed writes")
 	t.seen.Store(t.written.Load())
 	repeat := func(pause time.Duration, work func() error, failure string) {
 		for {

@@ -1,0 +1,143 @@
+//! Patroni: a primary and a standby of PostgreSQL use the JSON gateway, with a password.
+//!
+//! The test changes Patroni's shared settings through the primary. The standby learns them from its
+//! watch. Patroni opens this watch again after each error, and logs the error.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::access::{DEFAULT, DOMAIN, PASSWORD, USER};
+use conclave_tests::trial::Trial;
+use serde_json::{Value as Json, json};
+use xtask::{postgres, server::Ports};
+
+use crate::disturbances::{Counts, Program, Writer, cluster, disturb};
+use crate::sandbox::{Process, for_store};
+use crate::{directory, output, programs};
+
+const STORE: &str = "patroni";
+
+struct Database {
+    process: Process,
+    /// The port of Patroni's own API.
+    port: u16,
+    /// The number of lines of the log that earlier reports have read.
+    lines_read: usize,
+}
+
+fn request(port: u16, path: &str) -> Result<Command> {
+    let mut curl = programs::curl()?;
+    curl.args(["--max-time", "60"]).arg(format!("http://127.0.0.1:{port}/{path}"));
+    Ok(curl)
+}
+
+impl Database {
+    fn start(trial: &Trial, dir: &Path, name: &str) -> Result<Self> {
+        let (ports, certificates) = (Ports::free(1)?[0], trial.certificates()?);
+        let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
+        let hosts = trial.ports().iter().map(|ports| format!("{STORE}.{DOMAIN}:{}", ports.client));
+        let settings = json!({
+            "scope": "db",
+            "name": name,
+            "restapi": { "listen": api, "connect_address": api },
+            "watchdog": { "mode": "off" },
+            "etcd3": {
+                "protocol": "https",
+                "hosts": hosts.collect::<Vec<_>>(),
+                "username": USER,
+                "password": PASSWORD,
+                "cacert": certificates.path("ca.pem"),
+                "cert": certificates.path("nameless.pem"),
+                "key": certificates.path("nameless.key"),
+            },
+            "bootstrap": { "dcs": { "loop_wait": 1 }, "initdb": ["no-sync", { "auth": "trust" }] },
+            "postgresql": {
+                "listen": sql,
+                "connect_address": sql,
+                "bin_dir": postgres::programs().context("install the server of PostgreSQL")?,
+                "data_dir": dir.join(name),
+                "pgpass": dir.join(format!("{name}.pgpass")),
+                "authentication": {
+                    "superuser": { "username": "postgres" },
+                    "replication": { "username": "replicator" },
+                },
+                "basebackup": { "checkpoint": "fast" },
+                "parameters": { "unix_socket_directories": "", "fsync": "off" },
+            },
+        });
+        let file = dir.join(format!("{name}.yml"));
+        fs::write(&file, settings.to_string())?;
+        let mut command = for_store(dir, STORE)?;
+        command.arg(programs::patroni()?).arg(file);
+        let process = Process::start(&mut command, dir.join(format!("{name}.log")))?;
+        Ok(Self { process, port: ports.client, lines_read: 0 })
+    }
+
+    /// Waits until the database has a role, and returns its state.
+    fn wait_for(&mut self, role: &str) -> Result<Json> {
+        let ask = |_: &Process| output(&mut request(self.port, role)?);
+        Ok(serde_json::from_str(&self.process.wait_until(&format!("it is the {role}"), ask)?)?)
+    }
+}
+
+struct Pair {
+    writer: Writer,
+    primary: Database,
+    standby: Database,
+}
+
+impl Program for Pair {
+    fn report(&mut self) -> Result<Counts> {
+        let (mut counts, written) = self.writer.take()?;
+        let port = self.standby.port;
+        self.standby.process.wait_until("the standby has the last change", |_| {
+            let settings: Json = serde_json::from_str(&output(&mut request(port, "config")?)?)?;
+            ensure!(settings["number"].as_u64() >= written.last().copied(), "{settings}");
+            Ok(())
+        })?;
+        let state = self.primary.wait_for("primary")?;
+        ensure!(state["timeline"] == 1, "the primary has lost its role in between: {state}");
+        for database in [&mut self.primary, &mut self.standby] {
+            for line in database.process.log().lines().skip(database.lines_read) {
+                database.lines_read += 1;
+                ensure!(!line.to_lowercase().contains("demot"), "{line}");
+                // PostgreSQL writes to the same log, with its process id in brackets.
+                if let Some((_, error)) =
+                    line.split_once(" ERROR: ").filter(|it| !it.0.ends_with(']'))
+                {
+                    *counts.entry(format!("failed requests: {error}")).or_default() += 1;
+                }
+            }
+        }
+        Ok(counts)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Result<()> {
+    print!("{}", output(Command::new(programs::patroni()?).arg("--version"))?);
+    let (mut trial, dir) = (cluster(&[STORE]).await?, directory()?);
+    let mut primary = Database::start(&trial, dir.path(), "a")?;
+    primary.wait_for("primary")?;
+    let mut standby = Database::start(&trial, dir.path(), "b")?;
+    standby.wait_for("replica")?;
+    let port = primary.port;
+    let writer = Writer::start(move |number| {
+        let change = json!({ "number": number }).to_string();
+        output(request(port, "config")?.args(["--request", "PATCH", "--data", &change]))
+    });
+    let mut pair = Pair { writer, primary, standby };
+    disturb(&mut trial, STORE, &mut pair).await?;
+
+    // After a crash of the primary, its lease expires, and the standby takes over.
+    let Pair { writer, primary, mut standby } = pair;
+    drop((writer, primary));
+    standby.wait_for("primary")?;
+    for store in [STORE, DEFAULT] {
+        let leader = trial.client()?.in_store(store)?.get("/service/db/leader").await?;
+        ensure!(leader.is_some() == (store == STORE), "the store {store} has {leader:?}");
+    }
+    Ok(())
+}

@@ -1,0 +1,29 @@
+//! `cargo xtask prove real`: runs programs of other projects against real processes. The tests are
+//! in the test target `real` of the package `tests`, and install the programs that they need.
+
+use std::time::Duration;
+use std::{env, path};
+
+use anyhow::Result;
+use xtask::{command, engine::Engine, workspace};
+
+use crate::cluster;
+
+/// Time limit for all tests, including the installation of programs.
+const LIMIT: Duration = Duration::from_secs(45 * 60);
+
+pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
+    let node = path::absolute(cluster::node()?)?;
+    let mut test = command::cargo(["test", "--workspace", "--test", "real", "--"]);
+    test.args(["--test-threads=1", "--nocapture"]).args(wanted);
+    test.env("CONCLAVE_BIN", node).env("CONCLAVE_TEST_ENGINE", engine.name());
+    command::run_within(&mut test, LIMIT)?;
+    if wanted.is_some() {
+        return Ok(());
+    }
+    // Helm is installed now, so the test that needs it for all settings of the chart can run.
+    let mut path: Vec<_> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
+    path.push(workspace::target().join("real/helm/bin"));
+    let mut test = command::cargo(["test", "--workspace", "--test", "deploy", "helm_renders"]);
+    command::run(test.env("PATH", env::join_paths(path)?))
+}
