@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{
-    authpb::{Role, User},
+    authpb::{Permission, Role, User, permission::Type},
     conclave::kv::v1::CheckpointRecord,
     mvccpb::KeyValue,
 };
@@ -132,7 +132,8 @@ pub fn import_at_level<R: Read + Seek>(
     let mut source = Source { database, buckets };
     let numbers = source.numbers()?;
     let leases = source.leases()?;
-    let mut auth = source.auth()?;
+    let damaged = |why| ImportError::Damaged { bucket: AUTH, key: ENABLED.to_owned(), why };
+    let mut auth = Auth::from_etcd(source.auth()?).map_err(damaged)?;
     let of_data = if auth.has_changes() { Feature::Users.level() } else { LEVEL_FIRST };
     let feature_level = of_data.max(first_level);
     let mut parts = Parts {
@@ -202,6 +203,12 @@ pub fn log_state<R: Read + Seek>(database: &mut Database<R>) -> Result<LogState,
     Ok(LogState { index, has_alarms, has_auth })
 }
 
+/// Reads the users and roles of a database.
+pub(super) fn users<R: Read + Seek>(database: &mut Database<R>) -> Result<EtcdAuth, ImportError> {
+    let buckets = database.buckets()?;
+    Source { database, buckets }.auth()
+}
+
 /// The numbers that the bucket `meta` contains.
 struct StoredNumbers {
     compacted: Option<i64>,
@@ -246,8 +253,12 @@ impl<R: Read + Seek> Source<'_, R> {
             } else if [COMPACTED, COMPACTION_SCHEDULED].iter().any(|name| name.as_bytes() == key) {
                 // Treat a scheduled compaction like a completed one, because etcd would complete it
                 // at the next start.
-                let (revision, ..) =
-                    ChangeKey::decode(value).ok_or(Refusal::Damaged("it is no revision"))?;
+                let revision = match ChangeKey::decode(value) {
+                    Some((revision, ..)) => revision,
+                    // No change has the revision 0, but etcd accepts a compaction to it.
+                    None if value == ChangeKey::new(0, 0, false).as_bytes() => 0,
+                    None => return Err(Refusal::Damaged("it is no revision")),
+                };
                 numbers.compacted = numbers.compacted.max(Some(revision));
             }
             Ok(())
@@ -273,7 +284,7 @@ impl<R: Read + Seek> Source<'_, R> {
         Ok(leases)
     }
 
-    fn auth(&mut self) -> Result<Auth, ImportError> {
+    fn auth(&mut self) -> Result<EtcdAuth, ImportError> {
         let mut auth = EtcdAuth::default();
         self.each(AUTH, false, &mut |key, value| {
             if key == ENABLED.as_bytes() {
@@ -284,16 +295,33 @@ impl<R: Read + Seek> Source<'_, R> {
             Ok(())
         })?;
         self.each(AUTH_ROLES, false, &mut |_, value| {
-            auth.roles.push(decode::<Role>(value)?);
+            auth.roles.push(join_permissions(decode(value)?));
             Ok(())
         })?;
         self.each(AUTH_USERS, false, &mut |_, value| {
             auth.users.push(decode::<User>(value)?);
             Ok(())
         })?;
-        let damaged = |why| ImportError::Damaged { bucket: AUTH, key: ENABLED.to_owned(), why };
-        Auth::from_etcd(auth).map_err(damaged)
+        Ok(auth)
     }
+}
+
+/// Joins the permissions that a role has for the same range. etcd can store several of them, and
+/// allows what any of them allows. This store keeps one permission for each range.
+fn join_permissions(role: Role) -> Role {
+    let mut joined = BTreeMap::new();
+    for permission in role.key_permission {
+        let range = (permission.key.clone(), permission.range_end.clone());
+        let kind = permission.perm_type;
+        let first: &mut Permission = joined.entry(range).or_insert(permission);
+        if first.perm_type != kind {
+            // An unknown type stays, so that the import refuses it.
+            let mut kinds = [first.perm_type, kind].into_iter();
+            let unknown = kinds.find(|kind| Type::try_from(*kind).is_err());
+            first.perm_type = unknown.unwrap_or(Type::Readwrite as i32);
+        }
+    }
+    Role { name: role.name, key_permission: joined.into_values().collect() }
 }
 
 /// Imports the key and the value of an entry.

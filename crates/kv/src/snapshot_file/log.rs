@@ -13,7 +13,7 @@
 //! the same index or a higher one.
 
 use std::{
-    io::{self, Read},
+    io::{self, Read, Seek},
     sync::Arc,
 };
 
@@ -21,10 +21,12 @@ use bytes::Bytes;
 use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
-        TxnRequest, request_op::Request,
+        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+        LeaseRevokeRequest, PutRequest, TxnRequest, alarm_request::AlarmAction,
+        request_op::Request,
     },
 };
+use conclave_bolt::Database;
 use conclave_consensus::{Ballot, Entry, Kind, NodeId, ProposalId, SnapshotMeta};
 use conclave_storage::{Replies, StateError, StateMachine, StateStore};
 use prost::{
@@ -32,9 +34,14 @@ use prost::{
     encoding::{DecodeContext, decode_key, skip_field},
 };
 
-use super::crc32c;
+use super::{
+    crc32c,
+    import::{self, ImportError},
+    origin::{ENTRY, LogOrigin, RaftEntry},
+    users,
+};
 use crate::{
-    auth::{self, Caller},
+    auth::{self, Caller, Change, EtcdAuth},
     command::{self, KvError, Reply, Revision},
     machine::{Machine, OpenError, Options},
     validate::KEY_BYTES_MAX,
@@ -119,6 +126,11 @@ pub struct LogTail {
     after: u64,
     /// Whether authentication is enabled in the database.
     has_auth: bool,
+    /// Whether an alarm may be active. etcd refuses some requests during an alarm.
+    has_alarms: bool,
+    /// The users and roles of the database, if they are known.
+    users: Option<EtcdAuth>,
+    origin: LogOrigin,
     /// The consecutive entries from index `after + 1` on.
     entries: Vec<RaftEntry>,
     bytes: usize,
@@ -135,21 +147,8 @@ struct Record {
     data: Bytes,
 }
 
-/// The kind of a record that contains an entry.
-const ENTRY: i64 = 2;
 /// The kind of a file's first record. This record contains the last checksum of the previous file.
 const CHECKSUM: i64 = 4;
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct RaftEntry {
-    /// The type of the entry: 0 for a request, and other numbers for changes of the members.
-    #[prost(int32, tag = "1")]
-    kind: i32,
-    #[prost(uint64, tag = "3")]
-    index: u64,
-    #[prost(bytes = "bytes", tag = "4")]
-    data: Bytes,
-}
 
 /// A request in etcd's log. Only the fields that change the store are decoded.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -169,29 +168,7 @@ struct RaftRequest {
     #[prost(message, optional, tag = "9")]
     lease_revoke: Option<LeaseRevokeRequest>,
     #[prost(message, optional, tag = "10")]
-    alarm: Option<Other>,
-    #[prost(message, optional, tag = "1000")]
-    auth_enable: Option<Other>,
-    #[prost(message, optional, tag = "1011")]
-    auth_disable: Option<Other>,
-    #[prost(message, optional, tag = "1100")]
-    user_add: Option<Other>,
-    #[prost(message, optional, tag = "1101")]
-    user_delete: Option<Other>,
-    #[prost(message, optional, tag = "1103")]
-    user_change_password: Option<Other>,
-    #[prost(message, optional, tag = "1104")]
-    user_grant_role: Option<Other>,
-    #[prost(message, optional, tag = "1105")]
-    user_revoke_role: Option<Other>,
-    #[prost(message, optional, tag = "1200")]
-    role_add: Option<Other>,
-    #[prost(message, optional, tag = "1201")]
-    role_delete: Option<Other>,
-    #[prost(message, optional, tag = "1203")]
-    role_grant_permission: Option<Other>,
-    #[prost(message, optional, tag = "1204")]
-    role_revoke_permission: Option<Other>,
+    alarm: Option<AlarmRequest>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -202,18 +179,15 @@ struct RequestHeader {
     auth_revision: u64,
 }
 
-/// A message whose fields are not read, because only its presence matters.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Other {}
-
 /// The protobuf field numbers for the parts of a request that do not change the store:
 ///
 /// - the request's id and header,
 /// - reads and logins,
+/// - alarms, which a restored cluster does not have,
 /// - the remaining time of each lease,
 /// - the version and the members of the cluster.
-const WITHOUT_EFFECT: [u32; 14] =
-    [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
+const WITHOUT_EFFECT: [u32; 15] =
+    [1, 3, 10, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
 
 /// A request of etcd's old API. etcd wrote such requests before version 3.6. They do not change the
 /// store.
@@ -255,26 +229,7 @@ impl RaftRequest {
     }
 
     /// Converts the request to a command. Returns `None` if the request does not change the store.
-    fn command(self) -> Result<Option<Bytes>, &'static str> {
-        let auth = [
-            &self.auth_enable,
-            &self.auth_disable,
-            &self.user_add,
-            &self.user_delete,
-            &self.user_change_password,
-            &self.user_grant_role,
-            &self.user_revoke_role,
-            &self.role_add,
-            &self.role_delete,
-            &self.role_grant_permission,
-            &self.role_revoke_permission,
-        ];
-        if auth.iter().any(|request| request.is_some()) {
-            return Err("changes users or roles");
-        }
-        if self.alarm.is_some() {
-            return Err("changes an alarm");
-        }
+    fn command(self) -> Option<Bytes> {
         let next = Revision::Next;
         let command = match self {
             Self { put: Some(put), .. } => command::put(next, &put),
@@ -285,13 +240,13 @@ impl RaftRequest {
                 command::lease_grant(&LeaseGrantRequest { ttl: grant.ttl.max(1), ..grant })
             }
             Self { lease_revoke: Some(revoke), .. } => command::lease_revoke(next, &revoke),
-            _ => return Ok(None),
+            _ => return None,
         };
         let RequestHeader { username: user, auth_revision } = self.header.unwrap_or_default();
-        Ok(Some(match user.is_empty() {
+        Some(match user.is_empty() {
             true => command,
             false => command::called_by(&command, &Caller { user, auth_revision }),
-        }))
+        })
     }
 }
 
@@ -300,7 +255,39 @@ impl LogTail {
     /// of the last entry in the database.
     #[must_use]
     pub fn new(after: u64) -> Self {
-        Self { after, has_auth: false, entries: Vec::new(), bytes: 0, checksum: 0 }
+        Self {
+            after,
+            has_auth: false,
+            has_alarms: false,
+            users: None,
+            origin: LogOrigin::default(),
+            entries: Vec::new(),
+            bytes: 0,
+            checksum: 0,
+        }
+    }
+
+    /// Creates an empty tail for the log of `database`. This tail knows the alarms and the users of
+    /// the database, so it can tell which entries etcd has refused.
+    ///
+    /// # Errors
+    /// See [`ImportError`].
+    pub fn of<R: Read + Seek>(database: &mut Database<R>) -> Result<Self, ImportError> {
+        let import::LogState { index, has_alarms, has_auth } = import::log_state(database)?;
+        let users = Some(import::users(database)?);
+        Ok(Self { has_auth, has_alarms, users, ..Self::new(index) })
+    }
+
+    /// The index of the last entry in the database.
+    #[must_use]
+    pub fn after(&self) -> u64 {
+        self.after
+    }
+
+    /// What the files that were read say about their member.
+    #[must_use]
+    pub fn origin(&self) -> &LogOrigin {
+        &self.origin
     }
 
     /// Sets whether authentication is enabled in the database. If so, `commands` skips log entries
@@ -371,6 +358,7 @@ impl LogTail {
             return Err("its checksum is wrong");
         }
         self.checksum = continued;
+        self.origin.take(kind, data.clone()).map_err(|_| "its contents are malformed")?;
         if kind != ENTRY {
             return Ok(());
         }
@@ -393,9 +381,9 @@ impl LogTail {
     ///
     /// # Errors
     /// [`LogError::NotApplicable`] and [`LogError::KeyTooLong`].
-    pub fn commands(self) -> Result<Vec<(u64, Bytes)>, LogError> {
+    pub fn commands(mut self) -> Result<Vec<(u64, Bytes)>, LogError> {
         let mut commands = Vec::new();
-        for RaftEntry { kind, index, data } in self.entries {
+        for RaftEntry { kind, index, data, .. } in self.entries {
             if kind != 0 || data.is_empty() {
                 continue;
             }
@@ -407,14 +395,28 @@ impl LogTail {
                 }
                 Err(_) => return Err(not_applicable("has an unknown format")),
             };
-            if self.has_auth && request.auth_enable.is_some() {
-                continue;
+            if let Some(change) = users::change_of(data.clone()) {
+                let caller = request.header.unwrap_or_default().username;
+                let is_harmless = match &self.users {
+                    Some(known) => users::changes_nothing(known, &caller, change),
+                    None => self.has_auth && matches!(change, Change::Enable(_)),
+                };
+                if is_harmless {
+                    continue;
+                }
+                return Err(not_applicable("changes users or roles"));
             }
+            self.has_alarms |= request.alarm.as_ref().is_some_and(|asked| {
+                asked.action() == AlarmAction::Activate && asked.alarm() != AlarmType::None
+            });
             if let Some(key) = request.long_key() {
                 let start = key[..40].escape_ascii().to_string();
                 return Err(LogError::KeyTooLong { index, start, length: key.len() });
             }
-            match request.command().map_err(not_applicable)? {
+            match request.command() {
+                Some(_) if self.has_alarms => {
+                    return Err(not_applicable("was written during an alarm"));
+                }
                 Some(command) => commands.push((index, command)),
                 None if is_without_effect(&data) => {}
                 None => return Err(not_applicable("is a request of an unknown kind")),
@@ -492,17 +494,19 @@ mod tests {
 
     /// The commands of a log with one entry.
     fn commands(data: Vec<u8>) -> Result<Vec<(u64, Bytes)>, LogError> {
-        let entry = RaftEntry { kind: 0, index: 8, data: data.into() };
+        let entry = RaftEntry { kind: 0, term: 2, index: 8, data: data.into() };
         LogTail { entries: vec![entry], ..LogTail::new(7) }.commands()
+    }
+
+    /// A request with an empty message in this field.
+    fn message(field: u32) -> Vec<u8> {
+        let mut data = Vec::new();
+        prost::encoding::message::encode(field, &(), &mut data);
+        data
     }
 
     #[test]
     fn no_entry_of_an_unknown_kind_is_skipped() {
-        let message = |field: u32| {
-            let mut data = Vec::new();
-            prost::encoding::message::encode(field, &Other {}, &mut data);
-            data
-        };
         for harmless in WITHOUT_EFFECT {
             assert!(commands(message(harmless)).unwrap().is_empty(), "{harmless}");
         }
@@ -556,23 +560,28 @@ mod tests {
     #[test]
     fn requests_whose_effect_depends_on_etcd_are_named() {
         let tail = |request: &RaftRequest| commands(request.encode_to_vec());
-        let other = || Some(Other {});
         let put = RaftRequest { put: Some(PutRequest::default()), ..RaftRequest::default() };
         assert_eq!(tail(&put).unwrap()[0].0, 8);
         assert!(tail(&RaftRequest::default()).unwrap().is_empty());
-        for (request, what) in [
-            (RaftRequest { user_add: other(), ..RaftRequest::default() }, "changes users or roles"),
-            (RaftRequest { alarm: other(), ..RaftRequest::default() }, "changes an alarm"),
-        ] {
-            let expected = format!("the database lacks the entry 8 of its log, which {what}");
-            assert_eq!(tail(&request).unwrap_err().to_string(), expected);
+        let expected = "the database lacks the entry 8 of its log, which changes users or roles";
+        assert_eq!(commands(message(1100)).unwrap_err().to_string(), expected);
+        for action in [AlarmAction::Get, AlarmAction::Deactivate, AlarmAction::Activate] {
+            let alarm = AlarmType::Nospace.into();
+            let alarm = Some(AlarmRequest { action: action.into(), alarm, member_id: 1 });
+            let requests = [RaftRequest { alarm, ..RaftRequest::default() }, put.clone()];
+            let entry = |request: RaftRequest| RaftEntry {
+                data: request.encode_to_vec().into(),
+                ..RaftEntry::default()
+            };
+            let found =
+                LogTail { entries: requests.map(entry).into(), ..LogTail::new(7) }.commands();
+            assert_eq!(found.is_err(), action == AlarmAction::Activate, "{action:?}");
         }
     }
 
     #[test]
     fn authentication_can_be_enabled_again() {
-        let enable = RaftRequest { auth_enable: Some(Other {}), ..RaftRequest::default() };
-        let entry = RaftEntry { kind: 0, index: 8, data: enable.encode_to_vec().into() };
+        let entry = RaftEntry { kind: 0, term: 2, index: 8, data: message(1000).into() };
         for has_auth in [false, true] {
             let tail = LogTail { entries: vec![entry.clone()], ..LogTail::new(7) };
             assert_eq!(tail.with_auth(has_auth).commands().is_ok(), has_auth);
@@ -583,7 +592,9 @@ mod tests {
     fn an_entry_replaces_all_entries_after_it() {
         let mut tail = LogTail::new(5);
         let mut left_after = |index, data: &'static str| {
-            let data = Bytes::from(RaftEntry { kind: 0, index, data: data.into() }.encode_to_vec());
+            let data = Bytes::from(
+                RaftEntry { kind: 0, term: 2, index, data: data.into() }.encode_to_vec(),
+            );
             let checksum = crc32c::update(tail.checksum, &data);
             tail.take(Record { kind: ENTRY, checksum, data }.encode_to_vec().into()).unwrap();
             let text = |entry: &RaftEntry| String::from_utf8(entry.data.to_vec()).unwrap();

@@ -18,12 +18,15 @@ mod crc32c;
 mod export;
 mod import;
 mod log;
+mod origin;
 mod schema;
 mod sort;
 mod summary;
+mod users;
 
 pub use export::{Export, ExportError, LogPosition};
 pub use import::{ImportError, Imported, LogState, import, import_at_level, log_state};
 pub use log::{LogError, LogTail, apply};
+pub use origin::{LogOrigin, members, replicated_entries};
 pub use sort::Scratch;
 pub use summary::{Summary, summarize};

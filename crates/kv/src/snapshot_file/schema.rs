@@ -6,24 +6,15 @@ use std::fmt;
 pub(super) const KEY: &str = "key";
 pub(super) const ALARM: &str = "alarm";
 pub(super) const LEASE: &str = "lease";
+pub(super) const MEMBERS: &str = "members";
 pub(super) const META: &str = "meta";
 pub(super) const AUTH: &str = "auth";
 pub(super) const AUTH_ROLES: &str = "authRoles";
 pub(super) const AUTH_USERS: &str = "authUsers";
 
 /// All buckets in the database of etcd [`VERSION`], in the order of the file.
-pub(super) const BUCKETS: [&str; 10] = [
-    ALARM,
-    AUTH,
-    AUTH_ROLES,
-    AUTH_USERS,
-    "cluster",
-    KEY,
-    LEASE,
-    "members",
-    "members_removed",
-    META,
-];
+pub(super) const BUCKETS: [&str; 10] =
+    [ALARM, AUTH, AUTH_ROLES, AUTH_USERS, "cluster", KEY, LEASE, MEMBERS, "members_removed", META];
 
 /// Keys of the bucket `auth`.
 pub(super) const ENABLED: &str = "authEnabled";
