@@ -5,6 +5,8 @@
 //! `tests/etcd` contains data files of etcd, and the answers that etcd gave for this data. The
 //! tests with a running etcd need its programs: `cargo xtask peers` builds them.
 
+#[path = "etcd_data/adopting.rs"]
+mod adopting;
 #[path = "etcd_data/backups.rs"]
 mod backups;
 #[path = "etcd_data/bumped.rs"]

@@ -51,8 +51,8 @@ pub enum NodeError {
     /// The member has run before, but its write-ahead log is missing.
     #[error(
         "the data directory {} was used before, but the log was lost, and with it the votes and \
-         entries of this member; restore log and state from one copy, or empty the directory and \
-         start with --rejoin",
+         entries of this member; restore log and state from one copy, or, only if other \
+         members run, empty the directory and start with --rejoin",
         .0.display()
     )]
     LogMissing(PathBuf),

@@ -27,6 +27,23 @@ pub(crate) const STATE: &str = "state";
 /// interrupted.
 pub(crate) const UNFINISHED_RESTORE: &str = "interrupted-restore";
 
+/// The directory in which etcd keeps its data.
+pub(crate) const ETCD_MEMBER: &str = "member";
+/// A node converts a restore of etcd in this directory.
+pub(crate) const UNFINISHED_ADOPTION: &str = "interrupted-adoption";
+/// This text and a number name a directory with data that a restore of etcd has replaced.
+pub(crate) const SET_ASIDE: &str = "set-aside-";
+
+/// A path or another value as one word of a shell's command line.
+pub(crate) fn quoted(value: impl AsRef<Path>) -> String {
+    let text = value.as_ref().to_string_lossy();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/.,:=@+-_".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Whether a member has already used this data directory. If so, the flags for the first start no
 /// longer matter.
 pub(crate) fn is_in_use(data_dir: &Path) -> bool {

@@ -22,6 +22,7 @@ use crate::membership;
 use crate::network::Network;
 use crate::peering::Peering;
 use crate::recovery;
+use crate::restore;
 use crate::start::{Running, start};
 
 /// Maximum time to resolve the host names of this member's addresses, as in etcd.
@@ -148,6 +149,8 @@ impl Node {
     pub async fn start(config: Config) -> Result<Self, NodeError> {
         config.validate()?;
         let config = discovery::resolve(config).await?;
+        let adopting = tokio::task::spawn_blocking(|| restore::adopt(&config).map(|()| config));
+        let config = adopting.await.map_err(|error| NodeError::Threads(error.into()))??;
         match Self::begin(&config).await {
             // It is safe to clear the directory, because `begin` returns `Dismissed` only for a
             // member without data. The member lost its disk, and an earlier start without

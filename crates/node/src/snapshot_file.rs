@@ -224,8 +224,10 @@ pub enum SnapshotFileError {
     },
     /// The file has no checksum.
     #[error(
-        "{} has no SHA-256 at its end, so it may be incomplete: if it was copied from a data \
-         directory of a stopped etcd, add --skip-hash-check",
+        "{} has no SHA-256 at its end, so it may be incomplete: save the snapshot again, or \
+         give etcd's whole data directory to `conclave snapshot restore`; if only a copy of \
+         member/snap/db is left, add --skip-hash-check to that command, and lose the changes that \
+         only etcd's log had",
         .path.display()
     )]
     NoHash {

@@ -115,7 +115,7 @@ async fn the_log_can_have_a_separate_directory() -> Result<()> {
     ensure!(told.contains("is not empty") && told.contains("give an empty --wal-dir"), "{told}");
     let told = refused_with(&solo, &disks.path().join("empty"))?;
     ensure!(
-        told.contains("the log of this member is in") && told.contains("move it with `mv "),
+        told.contains("the log of this member is in") && told.contains("move it with `"),
         "{told}"
     );
     fs::rename(&fast, &away)?;
@@ -143,10 +143,10 @@ async fn the_log_can_be_moved_out_of_the_data_directory() -> Result<()> {
     let mut solo = Solo::start(directory.path())?;
     let written = Written::keys(&mut solo.client()?, 200).await?;
     solo.kill()?;
-    let fast = disks.path().join("fast");
+    let fast = disks.path().join("a fast disk");
     let told = refused_with(&solo, &fast)?;
-    ensure!(told.contains("move it with `mv "), "{told}");
-    fs::rename(solo.data_dir().join("log"), &fast)?;
+    let command = told.split('`').nth(1).unwrap_or("false");
+    ensure!(std::process::Command::new("sh").args(["-c", command]).status()?.success(), "{told}");
     let solo =
         Solo::launch(directory.path(), &[format!("--wal-dir={}", fast.display())])?.ready()?;
     written.check(&mut solo.client()?).await
@@ -171,7 +171,7 @@ async fn a_directory_locked_by_a_running_node_is_refused() -> Result<()> {
 }
 
 #[test]
-fn a_directory_of_etcd_is_refused_with_the_command_that_copies_its_data() -> Result<()> {
+fn a_damaged_directory_of_etcd_is_refused() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let snap = directory.path().join("member").join("snap");
     fs::create_dir_all(&snap)?;
@@ -179,23 +179,20 @@ fn a_directory_of_etcd_is_refused_with_the_command_that_copies_its_data() -> Res
     fs::write(snap.join("db"), "bolt")?;
     let before = contents(directory.path())?;
     let refusal = start_on(directory.path(), &[])?;
-    let told = format!(
-        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with \
-         `conclave snapshot restore {path}`, and start conclave on the new directory",
-        path = directory.path().display()
-    );
-    ensure!(refusal == Refusal { code: 1, line: told }, "{refusal:?}");
+    let is_named = refusal.line.contains("member/snap/db: this is no bbolt database");
+    ensure!(refusal.code == 1 && is_named, "{refusal:?}");
     ensure!(contents(directory.path())? == before, "the directory was touched");
     Ok(())
 }
 
 #[test]
-fn a_directory_with_other_files_is_refused() -> Result<()> {
+fn a_directory_with_a_file_whose_name_the_node_needs_is_refused() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    fs::write(directory.path().join("letter.txt"), "Dear")?;
+    fs::write(directory.path().join("log"), "Dear")?;
     let refusal = start_on(directory.path(), &[])?;
     let told = format!(
-        "the data directory {} holds no conclave data but is not empty (it has \"letter.txt\")",
+        "the data directory {} has no identity file, but it has \"log\": conclave needs this \
+         name, so move that file away, or put the file IDENTITY back if it was lost",
         directory.path().display()
     );
     ensure!(refusal == Refusal { code: 1, line: told }, "{refusal:?}");

@@ -45,7 +45,7 @@ fn restore_until_log(data_dir: &Path) -> Result<()> {
 }
 
 /// Checks the directory of an interrupted restore. A node and a second restore must refuse this
-/// directory. After the directory is emptied, a restore must succeed.
+/// directory. After the recommended command, a restore must succeed.
 async fn check_interrupted(directory: &Path) -> Result<()> {
     let (data_dir, ports) = (directory.join(NAME), Ports::free(1)?[0]);
     let flags = [format!("--data-dir={}", data_dir.display())];
@@ -53,11 +53,11 @@ async fn check_interrupted(directory: &Path) -> Result<()> {
     let started = refused(directory, &flags, &[])?.line;
     let snapshot = sample("3.7/snapshot.db");
     let repeated = restore(directory, &snapshot, ports).map_err(|why| why.to_string());
-    for why in [Some(started), repeated.err()] {
+    for why in [Some(started.clone()), repeated.err()] {
         let why = why.context("a half directory was accepted")?;
-        ensure!(why.contains("a restore was interrupted") && why.contains("empty this"), "{why}");
+        ensure!(why.contains("a restore was interrupted"), "{why}");
     }
-    fs::remove_dir_all(&data_dir)?;
+    super::adopting::follow(&started)?;
     restore(directory, &snapshot, ports)?;
     check(directory, ports, "snapshot.txt").await?;
     Ok(())

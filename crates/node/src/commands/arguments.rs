@@ -187,6 +187,11 @@ impl Arguments {
         self.values.get(flag).map(String::as_str)
     }
 
+    /// The value of `--store`, unless it is `default`.
+    pub(super) fn named_store(&self) -> Option<&str> {
+        self.text("store").filter(|store| *store != conclave_catalog::DEFAULT_NAME)
+    }
+
     /// Whether a switch is on.
     pub(super) fn is_on(&self, flag: &str) -> bool {
         self.text(flag).and_then(parse_bool).unwrap_or(false)

@@ -1,5 +1,6 @@
 //! Asks every member of a cluster for its state.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -106,19 +107,20 @@ pub(super) type Answer = (MetadataMap, StatusResponse);
 /// Fails if no endpoint answers.
 pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     let client = connection.client().await?;
-    // A member can send this list even if the cluster has no leader. So the command also works for
-    // a cluster that has lost its quorum.
-    let mut list = client
-        .ask(MemberListRequest { linearizable: false }, |channel, request| async move {
-            ClusterClient::new(channel).member_list(request).await
-        })
-        .await?;
+    let mut list = member_list(&client).await?;
+    let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
     // The servers sort members by id. Sort by name instead, which is easier for people to read.
     list.members.sort_by(|left, right| left.name.cmp(&right.name));
     let answers = join_all(list.members.iter().map(|member| ask_member(connection, member)));
     let (mut answers, alarms) = join(answers, alarms(&client)).await;
     if answers.iter().any(Result::is_err) {
         ask_endpoints(connection, &list.members, &mut answers).await;
+    }
+    for answer in &mut answers {
+        let header = answer.as_ref().ok().and_then(|(_, status)| status.header.as_ref());
+        if let Some(id) = header.map(|header| header.cluster_id).filter(|id| *id != cluster_id) {
+            *answer = Err(format!("a member of cluster {id:x} answers, not of {cluster_id:x}"));
+        }
     }
     let committed = answers.iter().flatten().map(|(_, status)| status.raft_index).max();
     let describe = |(member, answer): (&pb::Member, Result<Answer, String>)| {
@@ -144,10 +146,34 @@ pub(super) async fn find(connection: &Connection) -> Result<Cluster, Failure> {
         }
         found
     };
-    Ok(Cluster {
-        cluster_id: list.header.unwrap_or_default().cluster_id,
-        members: list.members.iter().zip(answers).map(describe).collect(),
-    })
+    Ok(Cluster { cluster_id, members: list.members.iter().zip(answers).map(describe).collect() })
+}
+
+/// Groups the endpoints that answer by their cluster. Returns the id and the endpoints of each
+/// cluster.
+pub(super) async fn clusters(connection: &Connection) -> Vec<(u64, Vec<&str>)> {
+    let lists = connection.endpoints().iter().map(|url| async move {
+        let client = connection.client_of(vec![url.clone()], MEMBER_TIMEOUT).await.ok()?;
+        Some((url, member_list(&client).await.ok()?))
+    });
+    let mut clusters = BTreeMap::<_, Vec<&str>>::new();
+    for (url, list) in join_all(lists).await.into_iter().flatten() {
+        // Clusters of one member have equal ids if they were created with the default peer address.
+        let sole = match &list.members[..] {
+            [sole] => Some((sole.name.clone(), sole.client_ur_ls.clone())),
+            _ => None,
+        };
+        clusters.entry((list.header.unwrap_or_default().cluster_id, sole)).or_default().push(url);
+    }
+    clusters.into_iter().map(|((id, _), urls)| (id, urls)).collect()
+}
+
+/// A member can send this list even if the cluster has no leader. So the commands also work for a
+/// cluster that has lost its quorum.
+async fn member_list(client: &Client) -> Result<pb::MemberListResponse, Error> {
+    let ask =
+        |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
+    client.ask(MemberListRequest { linearizable: false }, ask).await
 }
 
 /// Asks a member for its status, at the URLs that the member advertises.
@@ -159,7 +185,7 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
     match answer.1.header.as_ref().map(|header| header.member_id) {
         Some(id) if id != member.id => Err(format!(
             "another member, {id:x}, answers at its client URLs: correct its \
-             --advertise-client-urls"
+             --advertise-client-urls, or use --store instead of the host name of a store"
         )),
         _ => Ok(answer),
     }

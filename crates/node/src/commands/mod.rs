@@ -8,6 +8,7 @@
 //! Exit codes: 0 if all is well, 1 if the command failed or found a problem, and 2 if the command
 //! line is wrong.
 
+mod advice;
 mod arguments;
 mod check;
 mod connection;
@@ -82,7 +83,7 @@ pub fn run(
     let words: Vec<&str> = arguments.iter().map_while(|argument| argument.to_str()).collect();
     let command = match find(&words)? {
         Ok(command) => command,
-        Err(error) => return Some(fail(&error)),
+        Err(error) => return Some(fail(&error, &Arguments::default())),
     };
     let rest = &arguments[command.name.split(' ').count()..];
     let parsed = match Arguments::parse(command, rest, environment) {
@@ -90,9 +91,9 @@ pub fn run(
         Ok(None) => {
             return Some(print(&command.help()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
         }
-        Err(error) => return Some(fail(&error)),
+        Err(error) => return Some(fail(&error, &Arguments::default())),
     };
-    Some((command.run)(&parsed).unwrap_or_else(|error| fail(&*error)))
+    Some((command.run)(&parsed).unwrap_or_else(|error| fail(&*error, &parsed)))
 }
 
 /// Finds the command whose name is at the start of `words`. Returns `None` if no command matches.
@@ -174,11 +175,11 @@ impl Command {
 }
 
 /// Shows an error and its first cause as one line on standard error.
-fn fail(error: &(dyn Error + 'static)) -> ExitCode {
+fn fail(error: &(dyn Error + 'static), arguments: &Arguments) -> ExitCode {
     let (text, cause) = (error.to_string(), first_cause(error));
     // Do not repeat the cause if the text of the error already contains it.
     let cause = if text.contains(&cause) { String::new() } else { format!(": {cause}") };
-    notice(&format!("{text}{cause}"));
+    notice(&advice::with_connection(&format!("{text}{cause}"), arguments));
     ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
 }
 

@@ -7,6 +7,7 @@ use conclave_api::conclave::v1::nodes_client::NodesClient;
 use conclave_catalog::WEIGHT_MAX;
 use serde::Serialize;
 
+use super::advice::with_connection;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::block_on;
 use super::output::{Format, notice, table};
@@ -166,35 +167,42 @@ fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let ask = |channel, request| async move { NodesClient::new(channel).list(request).await };
         Ok(client(arguments).await?.ask(pb::ListNodesRequest {}, ask).await?)
     })?;
-    show(found, format)
+    show(found, arguments, format)
 }
 
-fn show(found: pb::ListNodesResponse, format: Format) -> Result<ExitCode, Failure> {
+fn show(
+    found: pb::ListNodesResponse,
+    arguments: &Arguments,
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    warn_of_reduced(&found, arguments);
     let pb::ListNodesResponse { nodes, moves_stopped, reduced_stores } = found;
     let nodes = nodes.into_iter().map(Node::from).collect();
     let list = List { nodes, moves_stopped, reduced_stores };
     format.print(&list, || {
         let hint = match moves_stopped {
-            true => "The moves are stopped. To resume them: conclave node resume-moves\n",
+            true => "The moves are stopped. To resume them: `conclave node resume-moves`\n",
             false => "",
         };
-        text(&list.nodes) + hint
+        text(&list.nodes) + &with_connection(hint, arguments)
     })?;
-    warn_of_reduced(reduced_stores);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Warns the operator if some stores lose replicas because nodes are draining.
-fn warn_of_reduced(stores: u32) {
-    let stores = match stores {
+fn warn_of_reduced(found: &pb::ListNodesResponse, arguments: &Arguments) {
+    let stores = match found.reduced_stores {
         0 => return,
         1 => "1 store".to_owned(),
-        _ => format!("{stores} stores"),
+        stores => format!("{stores} stores"),
     };
-    notice(&format!(
+    let draining = found.nodes.iter().find(|node| node.draining && !node.lost);
+    let node = draining.map_or("NODE".to_owned(), |node| format!("{:x}", node.id));
+    let warning = format!(
         "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a \
-         member, or run: conclave node undrain NODE"
-    ));
+         member, or run `conclave node undrain {node}`"
+    );
+    notice(&with_connection(&warning, arguments));
 }
 
 /// Stops or resumes all moves of replicas, and prints the nodes.
@@ -222,7 +230,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
         Ok(client(arguments).await?.ask(request.clone(), ask).await?)
     })?;
     if arguments.is_on(PREVIEW.name) {
-        return show(preview, format);
+        return show(preview, arguments, format);
     }
     let node: Node = block_on(async {
         let set = |channel, request| async move { NodesClient::new(channel).set(request).await };
@@ -230,7 +238,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     })?
     .into();
     format.print(&node, || text(std::slice::from_ref(&node)))?;
-    warn_of_reduced(preview.reduced_stores);
+    warn_of_reduced(&preview, arguments);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -3,8 +3,11 @@
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
+use conclave_client::Error;
+use futures::future::join;
 use serde::Serialize;
 
+use super::advice::with_connection;
 use super::arguments::Arguments;
 use super::connection::{Connection, block_on};
 use super::members::{self, Member};
@@ -42,10 +45,16 @@ struct Report {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let connection = Connection::of(arguments)?;
     let format = Format::of(arguments)?;
-    let found = block_on(members::find(&connection))?;
+    let (found, clusters) = block_on(async {
+        let (found, clusters) =
+            join(members::find(&connection), members::clusters(&connection)).await;
+        Ok((found.map_err(|error| explain_silence(error, arguments))?, clusters))
+    })?;
     let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>(), utc::now_ms());
-    let problems = problems.into_iter().map(|of| Problem { what: of.what, remedy: of.remedy });
-    let problems: Vec<Problem> = problems.collect();
+    let problems = problems
+        .into_iter()
+        .map(|of| Problem { what: of.what, remedy: remedy(&of.remedy, arguments) });
+    let problems: Vec<Problem> = several_clusters(&clusters).into_iter().chain(problems).collect();
     let report = Report {
         well: problems.is_empty(),
         problems,
@@ -54,6 +63,51 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Adds advice if no member has answered a user. Running members without a leader cannot log a user
+/// in, so the command cannot tell them from stopped ones.
+fn explain_silence(error: Failure, arguments: &Arguments) -> Failure {
+    let is_silence =
+        matches!(error.downcast_ref(), Some(Error::Unavailable { .. } | Error::NoAnswer { .. }));
+    if !is_silence || arguments.text("user").is_none() {
+        return error;
+    }
+    format!(
+        "{error}; a login needs a leader, so if the members run, see their logs: \"it belongs to \
+         cluster\" means that their cluster ids differ"
+    )
+    .into()
+}
+
+/// The problem that the endpoints belong to more than one cluster.
+fn several_clusters(clusters: &[(u64, Vec<&str>)]) -> Option<Problem> {
+    let shown =
+        clusters.iter().map(|(id, urls)| format!("cluster id {id:x} at {}", urls.join(", ")));
+    (clusters.len() > 1).then(|| Problem {
+        what: format!(
+            "The endpoints belong to {} different clusters: {}.",
+            clusters.len(),
+            shown.collect::<Vec<_>>().join("; ")
+        ),
+        remedy: "Check --endpoints. If these members should be one cluster, stop their clients, \
+                 and save a snapshot of each, because each cluster may have writes of its own. \
+                 Then restore all members from one snapshot, with the same --initial-cluster."
+            .to_owned(),
+    })
+}
+
+/// Adapts a remedy to the cluster and the store that the command line names.
+fn remedy(general: &str, arguments: &Arguments) -> String {
+    // A store can have a quota of its own, and `etcdctl` would disarm the alarms of `default`.
+    let store = arguments.named_store().filter(|_| general.contains("--quota-backend-bytes"));
+    let of_store = store.map(|store| {
+        format!(
+            "Delete keys and compact old revisions, or let an administrator raise the quota: \
+             `conclave store set {store} --quota-bytes=BYTES`"
+        )
+    });
+    with_connection(of_store.as_deref().unwrap_or(general), arguments)
 }
 
 /// Converts a member to `pb::MemberNow`, because the code that detects problems takes this type.

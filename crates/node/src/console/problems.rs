@@ -134,8 +134,8 @@ fn silent(name: &str, member: &pb::MemberNow, findings: &mut Findings) {
             WARNING,
             format!("{name} was added, but has not started yet."),
             format!(
-                "Start it with --initial-cluster-state=existing, or remove it: etcdctl member \
-                 remove {:x}",
+                "Start it with --initial-cluster-state=existing, or remove it: `etcdctl member \
+                 remove {:x}`",
                 member.id
             ),
         );
@@ -265,7 +265,7 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
                  deletions."
             ),
             "Delete keys and compact old revisions, or raise --quota-backend-bytes on all \
-             members. If the alarm stays: etcdctl alarm disarm",
+             members. If the alarm stays: `etcdctl alarm disarm`",
         ),
         "CORRUPT" => findings.add(
             CRITICAL,
@@ -297,8 +297,7 @@ fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
             most(|of| of.with_alarm),
             CRITICAL,
             "an alarm",
-            "List the alarms of a store with `etcdctl alarm list` and the metadata \
-             `conclave-store`.",
+            "`conclave status --store=NAME` shows the alarms of a store, and what to do.",
         ),
         (
             most(|of| of.incomplete),

@@ -1,17 +1,20 @@
-//! Checks which files a directory contains. The node never writes into a directory that contains
-//! data of another program.
+//! Checks which files a directory contains. Files of other programs can stay in a data directory,
+//! as with etcd. But a node never starts empty beside data that it was probably meant to serve.
 
 use std::{fs, path::Path};
 
 use super::{
-    error::{DataDirError, failed},
+    REMOVED,
+    error::{DataDirError, Unusable, failed},
     log_dir,
 };
-use crate::layout::{self, IDENTITY_NEW, LOCK, UNFINISHED_RESTORE};
+use crate::layout::{
+    self, ETCD_MEMBER, LOG, PEERS, SET_ASIDE, STATE, UNFINISHED_ADOPTION, UNFINISHED_RESTORE,
+};
 
-/// The files that remain if the first start of a node is interrupted before it writes the identity
-/// file.
-const FIRST_START_FILES: [&str; 2] = [LOCK, IDENTITY_NEW];
+/// The names that a new member must not find in its directory, because it would change or delete
+/// these files. The names that explain the problem best are first.
+const RESERVED: [&str; 6] = [UNFINISHED_RESTORE, UNFINISHED_ADOPTION, STATE, LOG, PEERS, REMOVED];
 /// Visible files that file systems and file managers create by themselves.
 const UNRELATED_FILES: [&str; 9] = [
     "lost+found",
@@ -25,9 +28,16 @@ const UNRELATED_FILES: [&str; 9] = [
     "Icon\r",
 ];
 
+/// Whether the directory has data of etcd, or may have such data that this process cannot see.
+pub(crate) fn has_etcd_data(path: &Path) -> bool {
+    let member = path.join(ETCD_MEMBER);
+    // `mv` creates `member/member` if its destination already exists.
+    let mut parts = ["snap", "wal", ETCD_MEMBER].into_iter();
+    member.is_dir() && parts.any(|part| member.join(part).try_exists().unwrap_or(true))
+}
+
 pub(super) fn refuse_etcd(path: &Path) -> Result<(), DataDirError> {
-    let member = path.join("member");
-    if member.join("snap").exists() || member.join("wal").exists() {
+    if has_etcd_data(path) {
         return Err(DataDirError::Etcd(path.to_owned()));
     }
     Ok(())
@@ -39,27 +49,37 @@ pub(super) fn is_unrelated(name: &str) -> bool {
     name.starts_with('.') || name.ends_with('~') || UNRELATED_FILES.contains(&name)
 }
 
-/// Refuses a data directory that has no identity file but contains files of unknown origin. The
+/// Whether an adoption of etcd's data has left a directory with this name.
+pub(super) fn is_of_adoption(name: &str) -> bool {
+    name.starts_with(SET_ASIDE) || name == UNFINISHED_ADOPTION
+}
+
+/// Refuses a data directory that has no identity file, but has etcd's data or a reserved name. The
 /// log's directory `wal_dir` is allowed, because it can be inside the data directory.
 pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), DataDirError> {
     if layout::is_in_use(path) {
         return Ok(());
     }
-    if path.join(UNFINISHED_RESTORE).exists() {
-        // An interrupted restore can leave several files. Name `UNFINISHED_RESTORE` in the error,
-        // because that file name explains the problem.
-        let found = UNFINISHED_RESTORE.to_owned();
-        return Err(DataDirError::Foreign { path: path.to_owned(), found });
-    }
+    refuse_etcd(path)?;
     let (absolute, wal_dir) = (log_dir::absolute(path), wal_dir.map(log_dir::absolute));
-    let entries = fs::read_dir(path).map_err(failed("read the data directory", path))?;
-    for entry in entries {
-        let found = entry.map_err(failed("read the data directory", path))?.file_name();
+    for name in RESERVED {
         let is_log_dir =
-            wal_dir.as_ref().is_some_and(|wal_dir| wal_dir.starts_with(absolute.join(&found)));
-        let found = found.to_string_lossy();
-        if !FIRST_START_FILES.contains(&found.as_ref()) && !is_unrelated(&found) && !is_log_dir {
-            return Err(DataDirError::Foreign { path: path.to_owned(), found: found.into_owned() });
+            wal_dir.as_ref().is_some_and(|wal_dir| wal_dir.starts_with(absolute.join(name)));
+        if path.join(name).symlink_metadata().is_ok() && !is_log_dir {
+            return Err(DataDirError::Foreign { path: path.to_owned(), found: name.to_owned() });
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the directory of a new cluster if one of its subdirectories is a data directory.
+pub(super) fn refuse_parent(path: &Path) -> Result<(), DataDirError> {
+    for entry in fs::read_dir(path).map_err(failed("read the data directory", path))? {
+        let entry = entry.map_err(failed("read the data directory", path))?;
+        let (name, inner) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let has_data = layout::is_in_use(&inner) || has_etcd_data(&inner);
+        if has_data && !is_unrelated(&name) && !is_of_adoption(&name) {
+            return Err(Unusable::DataInside(inner).for_data_dir(path));
         }
     }
     Ok(())

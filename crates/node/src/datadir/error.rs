@@ -9,7 +9,11 @@ use conclave_consensus::Quorums;
 use thiserror::Error;
 
 use super::{FORMAT, FORMAT_MAX};
-use crate::{engine::Engine, identity::IdentityError, layout::UNFINISHED_RESTORE};
+use crate::{
+    engine::Engine,
+    identity::IdentityError,
+    layout::{LOG, STATE, UNFINISHED_ADOPTION, UNFINISHED_RESTORE, quoted},
+};
 
 /// Why a directory cannot be a node's data directory.
 ///
@@ -32,20 +36,20 @@ pub enum DataDirError {
     Locked(PathBuf),
     /// The directory contains data of etcd.
     #[error(
-        "{path} is a data directory of etcd: stop etcd, copy its data to a new --data-dir with \
-         `conclave snapshot restore {path}`, and start conclave on the new directory",
+        "{path} is a data directory of etcd: give another --data-dir; a node that starts on this \
+         directory with etcd's flags prints the command that restores the data",
         path = .0.display()
     )]
     Etcd(PathBuf),
-    /// The directory contains files that no node wrote.
+    /// The directory has no identity file, but has a file with a name that a node uses.
     #[error(
-        "the data directory {} holds no conclave data but is not empty (it has {found:?}){}",
-        .path.display(), remedy(found)
+        "the data directory {} has no identity file, but it has {found:?}: {}",
+        .path.display(), remedy(path, found)
     )]
     Foreign {
         /// The path of the data directory.
         path: PathBuf,
-        /// The name of one of the files that no node wrote.
+        /// The name of the file.
         found: String,
     },
     /// The identity file cannot be read.
@@ -151,19 +155,26 @@ pub(crate) enum Unusable {
     LogIsDataDir,
     /// The log is not in the expected directory.
     #[error(
-        "the log of this member is in {found}: move it with `mv {found}/* {log_dir}/`, or give \
-         --wal-dir={found}",
-        found = .found.display(), log_dir = .log_dir.display()
+        "the log of this member is in {found}: move it with `mkdir -p {log_dir} && mv \
+         {found}/*.wal {log_dir}/`, or give --wal-dir={found}",
+        found = quoted(.found), log_dir = quoted(.log_dir)
     )]
     LogElsewhere { log_dir: PathBuf, found: PathBuf },
+    /// The directory is new, but one of its subdirectories is a data directory.
+    #[error(
+        "it has no data, but one of its subdirectories has: start with --data-dir={}, or move \
+         that subdirectory away to start an empty cluster",
+        quoted(.0)
+    )]
+    DataInside(PathBuf),
     /// There are two logs, and one of them is outdated.
     #[error("{} holds a log of this member too: move the older one away", .0.display())]
     TwoLogs(PathBuf),
     /// The log's directory is missing or empty.
     #[error(
         "it holds no log, but this member has run: mount its disk, or give the --wal-dir where \
-         the log is; if the log was lost, restore log and state from one copy, or empty the data \
-         directory and start with --rejoin"
+         the log is; if the log was lost, restore log and state from one copy, or, only if other \
+         members run, empty the data directory and start with --rejoin"
     )]
     LogGone,
     /// Another node runs on a copy of this member's data.
@@ -205,12 +216,18 @@ impl Unusable {
 }
 
 /// Advice for the operator if a directory has no identity file.
-fn remedy(found: &str) -> &'static str {
-    if found == UNFINISHED_RESTORE {
-        ": a restore was interrupted or still runs; if it was interrupted, empty this directory \
-         and that of --wal-dir, and restore again"
-    } else {
-        ""
+fn remedy(path: &Path, found: &str) -> String {
+    match found {
+        // The directory may also have files of the operator, such as the snapshot.
+        UNFINISHED_RESTORE => format!(
+            "a restore was interrupted or still runs; if it was interrupted, run `rm -rf {}`, \
+             empty the --wal-dir if there is one, and restore again",
+            [STATE, LOG, UNFINISHED_RESTORE].map(|name| quoted(path.join(name))).join(" ")
+        ),
+        UNFINISHED_ADOPTION => "start the node, so that it finishes the restore of etcd".to_owned(),
+        _ => "conclave needs this name, so move that file away, or put the file IDENTITY back if \
+              it was lost"
+            .to_owned(),
     }
 }
 

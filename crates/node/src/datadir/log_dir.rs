@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{
-    contents::is_unrelated,
+    contents::{is_of_adoption, is_unrelated},
     error::{DataDirError, Unusable, failed},
 };
 use crate::layout::{LOCK, LOG, has_run};
@@ -77,7 +77,10 @@ pub(super) fn find(
 
 /// Returns the directory from `--wal-dir`. Returns `None` if the flag is not set or names the
 /// default directory inside the data directory.
-fn separate_dir(data_dir: &Path, given: Option<&Path>) -> Result<Option<PathBuf>, DataDirError> {
+pub(crate) fn separate_dir(
+    data_dir: &Path,
+    given: Option<&Path>,
+) -> Result<Option<PathBuf>, DataDirError> {
     let Some(given) = given else { return Ok(None) };
     let (log_dir, data) = (absolute(given), absolute(data_dir));
     if log_dir == data {
@@ -87,7 +90,7 @@ fn separate_dir(data_dir: &Path, given: Option<&Path>) -> Result<Option<PathBuf>
 }
 
 /// Returns the absolute path, and resolves its symbolic links. The path does not have to exist yet.
-pub(super) fn absolute(path: &Path) -> PathBuf {
+pub(crate) fn absolute(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let real = |known: &Path| {
         let real = fs::canonicalize(known).ok()?;
@@ -113,7 +116,7 @@ fn holds_log(directory: &Path) -> bool {
     log_files(directory).is_ok_and(|files| !files.is_empty())
 }
 
-fn log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let files = fs::read_dir(directory)?
         .collect::<io::Result<Vec<_>>>()?
         .into_iter()
@@ -131,7 +134,7 @@ fn first_file(directory: &Path) -> Result<Option<String>, DataDirError> {
     for entry in entries {
         let name = entry.map_err(failed("read the log directory", directory))?.file_name();
         let name = name.to_string_lossy();
-        if name != LOCK && !is_unrelated(&name) {
+        if name != LOCK && !is_unrelated(&name) && !is_of_adoption(&name) {
             return Ok(Some(name.into_owned()));
         }
     }

@@ -11,14 +11,14 @@
 //!
 //! As in etcd, the directory determines the member and its cluster after the first start. The node
 //! ignores flags that contradict the directory. The node refuses a directory that belongs to etcd
-//! or to another engine, has a newer format, or holds files of unknown origin. The node does not
+//! or to another engine, has a newer format, or has data without an identity. The node does not
 //! change a directory that it refuses. The operating system releases the lock on the directory when
 //! the process exits or is killed.
 
 mod contents;
 mod default_quota;
 mod error;
-mod log_dir;
+pub(crate) mod log_dir;
 mod record;
 mod required_level;
 #[cfg(test)]
@@ -35,13 +35,14 @@ use conclave_kv::feature;
 use conclave_storage::RealDisk;
 use parking_lot::Mutex;
 
-use self::contents::{refuse_etcd, refuse_foreign};
+pub(crate) use self::contents::has_etcd_data;
+use self::contents::{refuse_etcd, refuse_foreign, refuse_parent};
 pub(crate) use self::default_quota::DefaultQuota;
 pub use self::error::DataDirError;
 pub(crate) use self::error::{Unusable, failed};
 use self::record::{Forced, Record, SharedRecord};
 pub(crate) use self::required_level::RequiredLevel;
-use crate::config::Config;
+use crate::config::{ClusterState, Config};
 use crate::identity::Bootstrap;
 use crate::layout::{FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW, STATE};
 
@@ -120,7 +121,13 @@ impl StoredMember {
             return Ok(None);
         }
         refuse_foreign(path, config.wal_dir.as_deref())?;
-        let Some(record) = record::read(path)? else { return Ok(None) };
+        let Some(record) = record::read(path)? else {
+            // A member that joins a cluster gets its data from the other members.
+            if !config.rejoin && config.initial_cluster_state == ClusterState::New {
+                refuse_parent(path)?;
+            }
+            return Ok(None);
+        };
         let bootstrap = record.bootstrap(path)?;
         record.check(path, config)?;
         log_dir::find(path, record.wal_dir.as_deref(), config.wal_dir.as_deref())?;
@@ -177,7 +184,22 @@ impl DataDir {
         if !created {
             refuse_foreign(path, wal_dir)?;
         }
+        Self::lock(path)
+    }
+
+    /// Locks an existing directory, whatever it contains.
+    pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
         Ok(Self { path: path.to_owned(), record: None, wal_dir: None, lock: lock(path)?.into() })
+    }
+
+    /// Opens a [locked](Self::lock) directory as the member to which it belongs.
+    pub(crate) fn open_stored(&mut self) -> Result<Bootstrap, DataDirError> {
+        let missing = || failed("find the identity in", &self.path)(io::ErrorKind::NotFound.into());
+        let record = record::read(&self.path)?.ok_or_else(missing)?;
+        let bootstrap = record.bootstrap(&self.path)?;
+        self.wal_dir = log_dir::find(&self.path, record.wal_dir.as_deref(), None)?;
+        self.record = Some(Arc::new(Mutex::new(record)));
+        Ok(bootstrap)
     }
 
     /// Checks that a new member can use the directories that its flags name. Call this before the
@@ -345,7 +367,7 @@ impl DataDir {
 
 /// Creates the directory if it is missing. Returns whether the directory was created. Also syncs
 /// the parent of a new directory, so that the new directory survives a power failure.
-fn create(path: &Path) -> Result<bool, DataDirError> {
+pub(crate) fn create(path: &Path) -> Result<bool, DataDirError> {
     if path.is_dir() {
         return Ok(false);
     }
@@ -389,7 +411,7 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
     }
 }
 
-fn sync_directory(path: &Path) -> Result<(), DataDirError> {
+pub(crate) fn sync_directory(path: &Path) -> Result<(), DataDirError> {
     File::open(path)
         .and_then(|directory| directory.sync_all())
         .map_err(failed("sync the directory", path))

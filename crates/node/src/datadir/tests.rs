@@ -176,9 +176,9 @@ fn a_separate_log_directory_is_found_again_and_never_replaced() {
     expect_test::expect![[r#"
         cannot use the log directory DIR/other: it is not empty (it has "00000001.wal"), but the data directory DIR is new: give an empty --wal-dir, or the data directory that belongs to this log
         cannot use the log directory DIR: it is also the --data-dir: give the log a separate directory
-        cannot use the log directory DIR/new: the log of this member is in DIR/fast: move it with `mv DIR/fast/* DIR/new/`, or give --wal-dir=DIR/fast
+        cannot use the log directory DIR/new: the log of this member is in DIR/fast: move it with `mkdir -p DIR/new && mv DIR/fast/*.wal DIR/new/`, or give --wal-dir=DIR/fast
         cannot use the log directory DIR/other: DIR/fast holds a log of this member too: move the older one away
-        cannot use the log directory DIR/fast: it holds no log, but this member has run: mount its disk, or give the --wal-dir where the log is; if the log was lost, restore log and state from one copy, or empty the data directory and start with --rejoin"#]].assert_eq(&refusals.join("\n").replace(&root.path().display().to_string(), "DIR"));
+        cannot use the log directory DIR/fast: it holds no log, but this member has run: mount its disk, or give the --wal-dir where the log is; if the log was lost, restore log and state from one copy, or, only if other members run, empty the data directory and start with --rejoin"#]].assert_eq(&refusals.join("\n").replace(&root.path().display().to_string(), "DIR"));
     held_nothing(&data, &at(None), &other);
 }
 
@@ -206,19 +206,27 @@ fn held_nothing(data: &Path, config: &Config, log_dir: &Path) {
 }
 
 #[test]
-fn files_of_mount_points_and_editors_are_ignored() {
+fn files_of_other_programs_are_ignored() {
     let root = tempfile::tempdir().unwrap();
-    for (number, name) in
-        [".snapshot", ".nfs0001", "lost+found", ".DS_Store", "notes~", "aquota.user"]
-            .into_iter()
-            .enumerate()
+    for (number, name) in [
+        ".snapshot",
+        ".nfs0001",
+        "lost+found",
+        ".DS_Store",
+        "notes~",
+        "aquota.user",
+        "config",
+        "name",
+    ]
+    .into_iter()
+    .enumerate()
     {
         let path = root.path().join(number.to_string());
         fs::create_dir_all(path.join(name)).unwrap();
         drop(open(&path, &config("m1", "t")).unwrap_or_else(|error| panic!("{name}: {error}")));
         assert!(path.join(name).exists());
     }
-    for name in ["member", "base", "data.db", "state"] {
+    for name in ["member/snap", "log", "removed", "state", "data/IDENTITY", "etcd/member/wal"] {
         let path = root.path().join(name);
         fs::create_dir_all(path.join(name)).unwrap();
         assert!(open(&path, &config("m1", "t")).is_err(), "{name}");
@@ -286,7 +294,7 @@ fn foreign_directories_are_refused_and_unchanged() {
     let me = config("m1", "t");
     fs::create_dir_all(path("etcd/member/wal")).unwrap();
     fs::create_dir_all(path("foreign")).unwrap();
-    fs::write(path("foreign").join("photo.png"), "x").unwrap();
+    fs::write(path("foreign").join("log"), "x").unwrap();
     drop(open(&path("mine"), &me).unwrap());
     for (name, identity) in [
         ("damaged", "\u{0}"),
@@ -308,8 +316,8 @@ fn foreign_directories_are_refused_and_unchanged() {
     ]
     .join("\n");
     expect_test::expect![[r#"
-        DIR is a data directory of etcd: stop etcd, copy its data to a new --data-dir with `conclave snapshot restore DIR`, and start conclave on the new directory
-        the data directory DIR holds no conclave data but is not empty (it has "photo.png")
+        DIR is a data directory of etcd: give another --data-dir; a node that starts on this directory with etcd's flags prints the command that restores the data
+        the data directory DIR has no identity file, but it has "log": conclave needs this name, so move that file away, or put the file IDENTITY back if it was lost
         the data directory DIR holds the data of a cluster that runs on raft; it cannot be run with --engine paxos
         the identity file DIR/IDENTITY is damaged: expected value at line 1 column 1
         the data directory DIR has format 8; this version of conclave reads formats 2 to 7: a newer version wrote it, so start that version or a later one

@@ -9,7 +9,13 @@
 //! So two members get different cluster ids if they were restored from different data. The ids also
 //! differ if only one of the two members was restored. Members with different cluster ids refuse
 //! each other.
+//!
+//! Each member of a stopped etcd can be restored from its own directory. A majority with equal data
+//! then forms a cluster. This cluster has every acknowledged write, because each such write is in
+//! the logs of a majority.
 
+mod adoption;
+mod founders;
 mod source;
 
 use std::{
@@ -21,12 +27,13 @@ use std::{
 use conclave_consensus::{Ballot, LogOp, Slot, SnapshotMeta};
 use conclave_kv::{
     feature,
-    snapshot_file::{self, ImportError, LogError},
+    snapshot_file::{self, ImportError, LogError, LogPosition},
 };
 use conclave_storage::{LogError as OwnLogError, LogStore as _};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
+pub(crate) use self::adoption::adopt;
 use self::source::Source;
 use crate::{
     config::Config,
@@ -63,8 +70,8 @@ pub enum RestoreError {
     },
     /// The data directory belongs to an etcd that is running.
     #[error(
-        "etcd is running on {}: stop it first, or use `conclave snapshot save` and restore that \
-         file",
+        "etcd is running on {}: stop it first, or use `conclave snapshot save FILE` with its \
+         --endpoints, and restore that file on all members",
         .0.display()
     )]
     Running(PathBuf),
@@ -135,15 +142,38 @@ pub struct Restored {
 /// # Errors
 /// See [`RestoreError`]. After an error, the data directory has no data.
 pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restored, RestoreError> {
-    let source = Source::open(from, options.hash_check)?;
+    restore_from(config, from, None, options).map(|(restored, _)| restored)
+}
+
+/// What an operator needs to compare the restores of several members.
+pub(crate) struct Provenance {
+    /// The id of the new cluster.
+    pub(crate) cluster_id: u64,
+    /// The end of etcd's log. `None` for a snapshot.
+    pub(crate) log_end: Option<LogPosition>,
+    /// The number of voters that etcd's data directory lists. 0 for a snapshot.
+    pub(crate) etcd_voters: usize,
+}
+
+/// Like [`restore`]. `from_wal_dir` is the value of etcd's flag `--wal-dir`.
+pub(crate) fn restore_from(
+    config: &Config,
+    from: &Path,
+    from_wal_dir: Option<&Path>,
+    options: Options,
+) -> Result<(Restored, Provenance), RestoreError> {
+    let mut source = Source::open(from, from_wal_dir, options.hash_check)?;
     let path = &config.data_dir;
     let _claimed = DataDir::claim_with_log_dir(path, config.wal_dir.as_deref())?;
     if is_in_use(path) {
         return Err(RestoreError::InUse(path.clone()));
     }
-    let mut bootstrap = identity::bootstrap(config)?;
-    let cluster_id = &mut bootstrap.identity.cluster_id;
-    *cluster_id = restored_cluster_id(*cluster_id, &source.digest, options.revision_bump);
+    let bootstrap = restored_bootstrap(config, &mut source, options.revision_bump)?;
+    let provenance = Provenance {
+        cluster_id: bootstrap.identity.cluster_id,
+        log_end: source.is_directory.then_some(source.origin.last),
+        etcd_voters: source.cluster.voters.len(),
+    };
 
     let unfinished = path.join(UNFINISHED_RESTORE);
     let built = DataDir::open(&unfinished, &bootstrap, config)?;
@@ -156,7 +186,19 @@ pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restore
         let _ = built.clear();
         let _ = fs::remove_dir_all(&unfinished);
     }
-    restored
+    Ok((restored?, provenance))
+}
+
+fn restored_bootstrap(
+    config: &Config,
+    source: &mut Source,
+    revision_bump: u64,
+) -> Result<Bootstrap, RestoreError> {
+    let mut bootstrap = identity::bootstrap(config)?;
+    let digest = source.digest(bootstrap.members.len())?;
+    let cluster_id = &mut bootstrap.identity.cluster_id;
+    *cluster_id = restored_cluster_id(*cluster_id, &digest, revision_bump);
+    Ok(bootstrap)
 }
 
 fn restored_cluster_id(of_members: u64, data: &[u8], revision_bump: u64) -> u64 {
@@ -221,7 +263,7 @@ fn complete(path: &Path, unfinished: &Path) -> Result<(), RestoreError> {
 #[cfg(test)]
 mod tests {
     use conclave_consensus::GroupId;
-    use conclave_kv::{Machine, snapshot_file::LogPosition};
+    use conclave_kv::Machine;
     use conclave_storage::{MemoryEngine, StateEngine as _};
 
     use super::*;

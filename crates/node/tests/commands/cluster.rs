@@ -23,12 +23,14 @@ pub(crate) struct Outcome {
 
 /// Runs `conclave` with these arguments, separated by spaces.
 pub(crate) async fn conclave(line: &str) -> Outcome {
-    let line = line.to_owned();
-    let running = tokio::task::spawn_blocking(move || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_conclave"));
-        // Clear the environment variables, because the outcome must not depend on them.
-        command.args(line.split_whitespace()).env_clear().output().unwrap()
-    });
+    let mut command = Command::new(env!("CARGO_BIN_EXE_conclave"));
+    // Clear the environment variables, because the outcome must not depend on them.
+    command.args(line.split_whitespace()).env_clear();
+    outcome_of(command).await
+}
+
+pub(crate) async fn outcome_of(mut command: Command) -> Outcome {
+    let running = tokio::task::spawn_blocking(move || command.output().unwrap());
     let output = running.await.unwrap();
     Outcome {
         code: output.status.code().unwrap(),

@@ -11,6 +11,7 @@ mod node;
 #[path = "../shared/ports.rs"]
 mod ports;
 mod restore;
+mod secured;
 mod status;
 mod store;
 mod top;

@@ -1,5 +1,6 @@
 //! Tests `conclave status`, and what all commands have in common.
 
+use conclave_node::config::url::Url;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, LIMIT, conclave};
@@ -37,6 +38,25 @@ async fn a_stopped_member_and_a_lost_quorum_are_named() {
     let told = async { while !conclave(&line).await.output.contains(problem) {} };
     tokio::time::timeout(LIMIT, told).await.unwrap();
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn endpoints_of_different_clusters_are_a_problem() {
+    // Clusters with the same peer address have the same id.
+    let start = |port| {
+        Cluster::start(1, move |config| {
+            let address = vec![Url::new("127.0.0.1", port)];
+            config.initial_cluster = [(config.name.clone(), address.clone())].into();
+            config.initial_advertise_peer_urls = address;
+        })
+    };
+    let clusters = [start(1).await, start(1).await, start(2).await];
+    let endpoints = clusters.each_ref().map(|cluster| cluster.endpoint(0));
+    let shown = conclave(&format!("status --endpoints {}", endpoints.join(","))).await;
+    assert!(shown.code == 1 && shown.output.contains("3 different clusters"), "{shown:?}");
+    for cluster in clusters {
+        cluster.stop().await;
+    }
 }
 
 #[tokio::test]

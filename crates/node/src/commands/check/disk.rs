@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use conclave_storage::{Disk, RealDisk};
+use tokio::signal::unix::Signal;
 use tokio::task::spawn_blocking;
 
 use super::Finding;
@@ -35,16 +36,15 @@ const REMEDY: &str =
 /// # Errors
 /// Fails if the user interrupts the command. Even then, this function removes the files that it has
 /// created.
-pub(super) async fn syncs(directory: &Path) -> Result<Finding, Failure> {
+pub(super) async fn syncs(directory: &Path, interrupts: &mut Signal) -> Result<Finding, Failure> {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let (path, stop) = (directory.join(DIRECTORY), Arc::clone(&is_stopped));
     let mut measuring = spawn_blocking(move || measure(path, &stop));
     let measured = tokio::select! {
         measured = &mut measuring => measured?,
-        interrupted = tokio::signal::ctrl_c() => {
+        _ = interrupts.recv() => {
             is_stopped.store(true, Relaxed);
             let _ = measuring.await;
-            interrupted?;
             return Err("interrupted".into());
         }
     };
@@ -101,15 +101,18 @@ impl Drop for Removal {
 
 #[cfg(test)]
 mod tests {
+    use tokio::signal::unix::{SignalKind, signal};
+
     use super::*;
 
     #[tokio::test]
     async fn the_measurement_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
-        let finding = syncs(directory.path()).await.unwrap();
+        let mut interrupts = signal(SignalKind::user_defined1()).unwrap();
+        let finding = syncs(directory.path(), &mut interrupts).await.unwrap();
         assert!(finding.measured.starts_with("median"), "{finding:?}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
-        let finding = syncs(&directory.path().join("missing/file")).await.unwrap();
+        let finding = syncs(&directory.path().join("missing/file"), &mut interrupts).await.unwrap();
         assert!(finding.well || !finding.remedy.is_empty());
     }
 }

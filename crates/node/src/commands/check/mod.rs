@@ -50,10 +50,16 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let endpoints = arguments.text("endpoints").map(|_| Connection::of(arguments)).transpose()?;
     let directory = existing(Path::new(&arguments.operands()[0]));
     let findings = block_on(async {
-        let mut findings = vec![disk::syncs(directory).await?];
+        use tokio::signal::unix::{SignalKind, signal};
+        // From now on, Ctrl-C no longer ends the process. So every wait must listen for it.
+        let mut interrupts = signal(SignalKind::interrupt())?;
+        let mut findings = vec![disk::syncs(directory, &mut interrupts).await?];
         let mut data_bytes = 0;
         if let Some(connection) = &endpoints {
-            data_bytes = network::check(connection, &mut findings).await?;
+            data_bytes = tokio::select! {
+                checked = network::check(connection, &mut findings) => checked?,
+                _ = interrupts.recv() => return Err("interrupted".into()),
+            };
         }
         findings.push(machine::space(directory, data_bytes));
         findings.push(machine::open_files());

@@ -53,7 +53,7 @@ impl Import {
                 position = batch.revision;
             }
         }
-        Ok(Following { events, position, consistent_at })
+        Ok(Following { events, position, consistent_at, until: consistent_at })
     }
 
     /// Fails if the source has no keys to copy, but the target has keys. In this case, the address

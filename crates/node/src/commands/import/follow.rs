@@ -17,23 +17,27 @@ pub(super) struct Following {
     /// The target is consistent as soon as `position` has reached this revision. From then on, the
     /// target has the same state as the source had at `position`.
     pub(super) consistent_at: Revision,
+    /// The revision of the source at which an import without `--follow` ends.
+    pub(super) until: Revision,
 }
 
 impl Import {
     /// Starts to read the changes that the source makes after the revision `position`.
-    pub(super) fn follow_from(&self, position: Revision) -> Following {
+    pub(super) async fn follow_from(&self, position: Revision) -> Result<Following, Stop> {
+        // Without `--follow`, the import ends with the changes that the source has now.
+        let until = if self.options.follows { position } else { self.source_revision().await? };
         let events = Events::after(&self.source, position, &self.options.prefix);
-        Following { events, position, consistent_at: position }
+        Ok(Following { events, position, consistent_at: position, until })
     }
 
     /// Applies changes until the target has all of them and the import can end. Returns the last
     /// applied revision of the source.
     pub(super) async fn follow(&self, following: Following) -> Result<Revision, Stop> {
-        let Following { mut events, mut position, consistent_at } = following;
+        let Following { mut events, mut position, consistent_at, until } = following;
         let mut is_consistent = false;
         // The position at which the import tries to end. `None` as long as the import follows the
         // source.
-        let mut end = (!self.options.follows).then_some(consistent_at);
+        let mut end = (!self.options.follows).then_some(until);
         loop {
             if position >= consistent_at {
                 if !is_consistent {

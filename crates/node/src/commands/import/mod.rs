@@ -68,6 +68,7 @@ pub(super) const SOURCE_FLAGS: &[Flag] = &[
     Flag::switch("from-insecure-skip-tls-verify", "As --insecure-skip-tls-verify, for the source."),
     Flag::new("from-user", "NAME[:PASSWORD]", "As --user, for the source."),
     Flag::new("from-password", "PASSWORD", "As --password, for the source."),
+    Flag::new("from-store", "NAME", "As --store, for the source."),
 ];
 
 pub(super) const COMMAND: Command = Command {
@@ -93,6 +94,11 @@ pub(super) const COMMAND: Command = Command {
             "overwrite",
             "Accept a target with other data. Its keys (with --prefix: those with the prefix) \
              that the source does not have are deleted.",
+        ),
+        Flag::switch(
+            "new-revisions",
+            "Accept that a target that was restored from a snapshot of the source gets other, \
+             lower revisions. Not for Kubernetes.",
         ),
     ],
     run,
@@ -120,6 +126,9 @@ struct Options {
     idle: Option<Duration>,
     prefix: String,
     overwrites: bool,
+    accepts_new_revisions: bool,
+    /// Whether `--from-store` and `--store` name two different stores.
+    has_two_stores: bool,
     format: Format,
 }
 
@@ -137,6 +146,9 @@ impl Options {
             idle: arguments.text("until-idle").map(span).transpose()?,
             prefix: arguments.text("prefix").unwrap_or_default().to_owned(),
             overwrites: arguments.is_on("overwrite"),
+            accepts_new_revisions: arguments.is_on("new-revisions"),
+            has_two_stores: (arguments.text("from-store").zip(arguments.text("store")))
+                .is_some_and(|(from, to)| !from.eq_ignore_ascii_case(to)),
             format: Format::of(arguments)?,
         };
         if options.idle.is_some() && !options.follows {
@@ -177,19 +189,14 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 fn interrupt() -> io::Result<Interrupt> {
-    #[cfg(unix)]
-    let mut terminate = {
-        use tokio::signal::unix::{SignalKind, signal};
-        signal(SignalKind::terminate())?
-    };
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let received = async move {
-        #[cfg(unix)]
         tokio::select! {
             _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
+            _ = interrupt.recv() => {}
         }
-        #[cfg(not(unix))]
-        let _ = tokio::signal::ctrl_c().await;
     };
     Ok(received.boxed_local().shared())
 }
@@ -208,8 +215,10 @@ impl Import {
         let target = target.client_of(target.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
         let source_id = cluster_id(&source, SOURCE, "--from").await?;
         let target_id = cluster_id(&target, TARGET, "--endpoints").await?;
-        if source_id == target_id {
-            return Err("--from and --endpoints name the same cluster".into());
+        if source_id == target_id && !options.has_two_stores {
+            return Err("--from and --endpoints name the same cluster: to copy between two of \
+                        its stores, give both --from-store and --store"
+                .into());
         }
         Ok(Self {
             // Without a prefix, the import owns all leases at the target. If the import copies only
@@ -254,7 +263,7 @@ impl Import {
     async fn attempt(&self) -> Result<Revision, Stop> {
         let following = match self.start().await? {
             Start::Copy => self.unless_interrupted(self.copy()).await?,
-            Start::Follow(position) => self.follow_from(position),
+            Start::Follow(position) => self.follow_from(position).await?,
         };
         let position = self.follow(following).await?;
         self.leases.compare(Some(position)).await?;
@@ -266,7 +275,7 @@ impl Import {
     async fn end(&self, position: Revision) -> Result<(), Stop> {
         self.leases.renew_all().await?;
         self.target.finish().await?;
-        self.progress.complete(position, self.options.follows)
+        self.progress.complete(position, self.target.revision(), self.options.follows)
     }
 
     /// Waits for `work`. If the user interrupts the command, returns an error instead.

@@ -118,11 +118,22 @@ impl Progress {
         format!("interrupted before the target had all changes (last lag: {lag}): {CONTINUE}")
     }
 
-    pub(super) fn complete(&self, position: Revision, follows: bool) -> Result<(), Stop> {
+    pub(super) fn complete(
+        &self,
+        position: Revision,
+        target: Revision,
+        follows: bool,
+    ) -> Result<(), Stop> {
         self.update(|line| {
             line.state = State::Complete;
             line.applied_revision = Some(position.0);
         });
+        if target < position && self.format == Format::Table {
+            self.show(
+                "warning: the target has lower revisions than the source, so clients must not \
+                 use revisions that they remember; for Kubernetes, restore a snapshot instead",
+            )?;
+        }
         self.show(&if follows {
             format!(
                 "complete: the target has all changes up to revision {position}; point the \

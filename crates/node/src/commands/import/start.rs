@@ -2,12 +2,16 @@
 //! checks that the import may change the target's data.
 
 use bytes::Bytes;
-use conclave_client::{EtcdError, KeyValue, Revision};
+use conclave_client::{Client, EtcdError, KeyValue, Revision};
 
 use super::Import;
 use super::pages::{Page, Pages};
 use super::stop::{SOURCE, Stop, TARGET};
 use super::target::Seen;
+
+/// The advice for a restored target that cannot get the revisions of the source.
+const RESTORE_AGAIN: &str = "restore the target from a new snapshot, and start the import before \
+                             a lease expires there";
 
 /// How an attempt to import begins.
 pub(super) enum Start {
@@ -26,21 +30,7 @@ impl Import {
         let seen = self.target.look().await?;
         let overwrites = self.options.overwrites;
         let Some((record, written)) = &seen.record else {
-            if self.target.is_empty().await? {
-                return self.copy_or_follow(None).await;
-            }
-            let difference = self.unless_interrupted(self.difference_from_twin(&seen)).await?;
-            return match difference {
-                None => {
-                    self.target.require_same_revisions();
-                    self.copy_or_follow(Some(seen.revision)).await
-                }
-                Some(_) if overwrites => self.copy_or_follow(None).await,
-                Some(difference) => Err(Stop::Final(format!(
-                    "the target already has data{difference}: use an empty cluster, or \
-                     --overwrite to make it equal to the source"
-                ))),
-            };
+            return self.start_without_record(&seen).await;
         };
         if !self.target.is_same_import(record) {
             if overwrites {
@@ -77,6 +67,79 @@ impl Import {
         self.copy_or_follow(None).await
     }
 
+    /// Decides how the attempt begins if the target has no unfinished import.
+    async fn start_without_record(&self, seen: &Seen) -> Result<Start, Stop> {
+        let is_empty = self.target.is_empty().await?;
+        // The target may be empty only because all its leases have expired.
+        let is_new = is_empty && (seen.revision <= Revision(1) || !self.options.prefix.is_empty());
+        if is_new {
+            return self.copy_or_follow(None).await;
+        }
+        let difference = self.unless_interrupted(self.difference_from_twin(seen)).await?;
+        let Some(difference) = difference else {
+            self.target.require_same_revisions();
+            return self.copy_or_follow(Some(seen.revision)).await;
+        };
+        if !self.options.accepts_new_revisions && self.shares_history(seen.revision).await? {
+            return Err(Stop::Final(format!(
+                "the target was restored from the source, but cannot keep its revisions, because \
+                 it has data{difference}: {RESTORE_AGAIN}; only if no client remembers revisions \
+                 (Kubernetes does), see --new-revisions"
+            )));
+        }
+        if is_empty || self.options.overwrites {
+            return self.copy_or_follow(None).await;
+        }
+        Err(Stop::Final(format!(
+            "the target already has data{difference}: use an empty cluster, or --overwrite to \
+             replace its keys; both give the keys new revisions, so if clients remember \
+             revisions, {RESTORE_AGAIN}"
+        )))
+    }
+
+    /// Whether the target has revisions of the source, so that it was restored from a snapshot of
+    /// the source. Compares the first keys of both clusters at ever older revisions, until the
+    /// comparison is before the target's own changes.
+    async fn shares_history(&self, newest: Revision) -> Result<bool, Stop> {
+        let newest = newest.min(self.source_revision().await?).0;
+        let first_keys = async |client: &Client, name: &str, revision: i64| match Pages::all(
+            client,
+            &self.options.prefix,
+            Revision(revision),
+        )
+        .next()
+        .await
+        {
+            Ok(page) => Ok(page.map(|page| page.kvs)),
+            Err(error) if error.is(EtcdError::Compacted) => Ok(None),
+            Err(error) => Err(Stop::of(name, &error)),
+        };
+        let distances = [0].into_iter().chain((0..62).map(|power| 1_i64 << power));
+        for revision in distances.map(|back| newest - back).take_while(|revision| *revision > 1) {
+            let Some(here) = first_keys(&self.target.client, TARGET, revision).await? else {
+                break;
+            };
+            let (there, is_later) = match first_keys(&self.source, SOURCE, revision).await? {
+                Some(there) => (there, false),
+                None => (first_keys(&self.source, SOURCE, 0).await?.unwrap_or_default(), true),
+            };
+            let is_same = |ours: &KeyValue| {
+                let theirs = there.iter().find(|theirs| theirs.key == ours.key)?;
+                let was_updated = is_later && theirs.mod_revision > ours.mod_revision;
+                Some(
+                    theirs == ours
+                        || (was_updated && theirs.create_revision == ours.create_revision),
+                )
+            };
+            // A few keys can have the same revisions by chance, or differ by later changes.
+            let common: Vec<bool> = here.iter().filter_map(is_same).collect();
+            if 2 * common.iter().filter(|is_same| **is_same).count() > common.len() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether the target's data comes from a cluster other than the current source. The cluster id
     /// is not enough to decide this, because all clusters with default addresses have the same id.
     /// So this function compares the data: the number of keys and the first page of keys. It reads
@@ -109,11 +172,9 @@ impl Import {
     async fn copy_or_follow(&self, position: Option<Revision>) -> Result<Start, Stop> {
         let has_gap = self.has_gap.replace(false);
         if has_gap && self.target.is_twin() {
-            return Err(Stop::Final(
-                "the source has compacted changes that the target lacks: restore a newer \
-                 snapshot, or use an empty cluster"
-                    .to_owned(),
-            ));
+            return Err(Stop::Final(format!(
+                "the source has compacted changes that the target lacks: {RESTORE_AGAIN}"
+            )));
         }
         self.leases.adopt().await?;
         self.leases.compare(None).await?;
@@ -127,7 +188,7 @@ impl Import {
     /// difference. The comparison includes the revisions of each key. Returns `None` if the data is
     /// equal, for example because the target was restored from a snapshot of the source.
     async fn difference_from_twin(&self, seen: &Seen) -> Result<Option<String>, Stop> {
-        if !self.options.follows || !self.options.prefix.is_empty() {
+        if !self.options.prefix.is_empty() {
             return Ok(Some(String::new()));
         }
         let revision = seen.revision;

@@ -33,7 +33,8 @@ impl Stop {
                 return Self::Again(format!("the {cluster} refuses a request: {cause}"));
             }
             Error::Refused(EtcdError::NoSpace) => ": raise --quota-backend-bytes of its members, \
-                                                   and run the same command again"
+                                                   or the --quota-bytes of its store, and run the \
+                                                   same command again"
                 .to_owned(),
             Error::Refused(EtcdError::TooManyOps | EtcdError::RequestTooLarge) => {
                 ": raise --max-txn-ops and --max-request-bytes of its members".to_owned()

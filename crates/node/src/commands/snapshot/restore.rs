@@ -8,14 +8,14 @@ use std::process::ExitCode;
 use serde::Serialize;
 
 use crate::commands::arguments::{Arguments, Flag, UsageError};
-use crate::commands::output::Format;
+use crate::commands::output::{Format, notice};
 use crate::commands::{Command, Failure};
 use crate::config::{self, Config, Invocation};
-use crate::restore::{Options, Restored, restore};
+use crate::restore::{Options, Provenance, Restored, restore_from};
 use crate::snapshot_file::HashCheck;
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
-const OWN_FLAGS: usize = 3;
+const OWN_FLAGS: usize = 4;
 /// The flags of this command. The first `OWN_FLAGS` flags belong only to this command. All others
 /// are also flags of a node, with the same names and meanings.
 const FLAGS: &[Flag] = &[
@@ -32,6 +32,7 @@ const FLAGS: &[Flag] = &[
         "mark-compacted",
         "Make all earlier revisions unreadable, so that watches start again.",
     ),
+    Flag::new("from-wal-dir", "DIR", "The --wal-dir of the stopped etcd, if it had one."),
     Flag::new("name", "NAME", "The name of this member. Default: default."),
     Flag::new("data-dir", "DIR", "The new data directory. Default: NAME.conclave."),
     Flag::new("wal-dir", "DIR", "The directory for the log. Default: inside the data directory."),
@@ -51,6 +52,8 @@ const FLAGS: &[Flag] = &[
         "The addresses at which other members reach this one.",
     ),
     Flag::new("engine", "ENGINE", "The consensus engine: raft or paxos. Default: raft."),
+    Flag::new("elect-quorum", "NUMBER", "As the node's flag. Default: a majority."),
+    Flag::new("commit-quorum", "NUMBER", "As the node's flag. Default: a majority."),
 ];
 
 pub(in crate::commands) const COMMAND: Command = Command {
@@ -67,6 +70,8 @@ pub(in crate::commands) const COMMAND: Command = Command {
 struct Report<'a> {
     data_dir: &'a Path,
     revision: i64,
+    /// The id in hexadecimal form.
+    cluster_id: String,
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -84,15 +89,26 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let options = Options { hash_check, revision_bump };
     let config = configuration(arguments)?;
-    let Restored { revision, from_log } =
-        restore(&config, Path::new(&arguments.operands()[0]), options)?;
+    let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
+    let (Restored { revision, from_log }, Provenance { cluster_id, log_end, etcd_voters }) =
+        restore_from(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
+    if etcd_voters > 1 && arguments.text("initial-cluster").is_none() {
+        notice(&format!(
+            "warning: etcd had {etcd_voters} members, but this member is now a cluster of its \
+             own; for one cluster, restore each member with the same --initial-cluster"
+        ));
+    }
     let data_dir = config.data_dir.as_path();
-    format.print(&Report { data_dir, revision }, || {
+    format.print(&Report { data_dir, revision, cluster_id: format!("{cluster_id:x}") }, || {
         let more = match from_log {
             0 => String::new(),
             changes => format!(", with {changes} changes that only the log had"),
         };
-        format!("Restored revision {revision} to {}{more}\n", data_dir.display())
+        let origin = log_end.map_or(String::new(), |end| {
+            let (term, index) = (end.term, end.index);
+            format!("Cluster id {cluster_id:x}; etcd's log ends at term {term}, index {index}\n")
+        });
+        format!("Restored revision {revision} to {}{more}\n{origin}", data_dir.display())
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -100,7 +100,7 @@ mod keys {
         /// not a terminal.
         before: Option<Termios>,
         pressed: Receiver<()>,
-        signals: [Signal; 2],
+        signals: [Signal; 3],
         /// Keeps the channel `pressed` open if the input is not a terminal, because a closed
         /// channel would end the command. Without a terminal, no thread reads keys, and only a
         /// signal ends the command.
@@ -109,7 +109,11 @@ mod keys {
 
     impl Keys {
         pub(super) fn open() -> io::Result<Self> {
-            let signals = [signal(SignalKind::terminate())?, signal(SignalKind::hangup())?];
+            let signals = [
+                signal(SignalKind::terminate())?,
+                signal(SignalKind::hangup())?,
+                signal(SignalKind::interrupt())?,
+            ];
             let (press, pressed) = channel(1);
             if io::stdin().is_terminal() {
                 let before = tcgetattr(io::stdin())?;
@@ -135,11 +139,12 @@ mod keys {
         }
 
         pub(super) async fn ended(&mut self) {
-            let [terminate, hangup] = &mut self.signals;
+            let [terminate, hangup, interrupt] = &mut self.signals;
             tokio::select! {
                 _ = self.pressed.recv() => {}
                 _ = terminate.recv() => {}
                 _ = hangup.recv() => {}
+                _ = interrupt.recv() => {}
             }
         }
     }

@@ -15,6 +15,19 @@ async fn change(client: &Client, lease: LeaseId) {
     client.put("last", "1").await.unwrap();
 }
 
+/// Starts a cluster from a new snapshot of `from`.
+async fn restored(from: &Cluster) -> Cluster {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("snapshot.db");
+    let line = format!("snapshot save --endpoints {} {}", from.endpoint(0), file.display());
+    assert_eq!(conclave(&line).await.code, 0);
+    Cluster::start(1, |config| {
+        let options = Options { hash_check: HashCheck::Required, revision_bump: 0 };
+        restore(config, &file, options).unwrap();
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_target_keeps_the_revisions_of_the_source() {
     let from = Cluster::start(1, |_| {}).await;
@@ -22,17 +35,7 @@ async fn a_restored_target_keeps_the_revisions_of_the_source() {
     change(&source, LeaseId(5)).await;
     source.grant(LeaseId(6), HOUR).await.unwrap();
     source.write(Put::new("leased", "1").with_lease(LeaseId(6))).await.unwrap();
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("snapshot.db");
-    let line = format!("snapshot save --endpoints {} {}", from.endpoint(0), file.display());
-    assert_eq!(conclave(&line).await.code, 0);
-    let restored = || {
-        Cluster::start(1, |config| {
-            let options = Options { hash_check: HashCheck::Required, revision_bump: 0 };
-            restore(config, &file, options).unwrap();
-        })
-    };
-    let to = restored().await;
+    let to = restored(&from).await;
     let target = client(&to);
     change(&source, LeaseId(7)).await;
     let (code, errors) = Running::start(&from, &to, "--follow --until-idle 1s").end().await;
@@ -51,4 +54,42 @@ async fn a_restored_target_keeps_the_revisions_of_the_source() {
     assert!(errors.contains("at the key \"last\""), "{errors}");
     from.stop().await;
     to.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_target_gets_lower_revisions_only_with_consent() {
+    // Without a lasting key, the end of the lease leaves the target empty.
+    for has_lasting_key in [true, false] {
+        let from = Cluster::start(1, |_| {}).await;
+        let source = client(&from);
+        source.grant(LeaseId(6), HOUR).await.unwrap();
+        source.write(Put::new("leased", "1").with_lease(LeaseId(6))).await.unwrap();
+        if has_lasting_key {
+            source.put("key", "0").await.unwrap();
+        }
+        let to = restored(&from).await;
+        client(&to).revoke(LeaseId(6)).await.unwrap();
+        for _ in 0..10 {
+            let revision = source.put("key", "1").await.unwrap();
+            if has_lasting_key {
+                source.compact(revision).await.unwrap();
+            }
+        }
+        for flags in ["", "--overwrite", "--overwrite --follow --until-idle 1s"] {
+            let (code, errors) = Running::start(&from, &to, flags).end().await;
+            assert!(code == 1 && errors.contains("from a new snapshot"), "{flags}: {errors}");
+            assert!(!errors.contains("--overwrite"), "{errors}");
+        }
+        assert_eq!(Running::start(&from, &to, "--overwrite --new-revisions").end().await.0, 0);
+        assert_equal(&source, &client(&to)).await;
+
+        // The advice keeps the revisions, also without `--follow`.
+        let again = restored(&from).await;
+        source.put("key", "2").await.unwrap();
+        assert_eq!(Running::start(&from, &again, "--overwrite").end().await, (0, String::new()));
+        assert_eq!(keys(&client(&again)).await, keys(&source).await);
+        for cluster in [from, to, again] {
+            cluster.stop().await;
+        }
+    }
 }
