@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::Result;
 use conclave_api::{
+    codec::ExactCodec,
     errors::EtcdError,
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
@@ -21,7 +22,9 @@ use conclave_tls::{
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tonic::{
-    Code, ConnectError, Request, Status,
+    Code, Request, Status,
+    client::Grpc,
+    codegen::http::uri::PathAndQuery,
     metadata::AsciiMetadataValue,
     transport::{Channel, Endpoint},
 };
@@ -45,6 +48,8 @@ pub const SERVER: &str = "server";
 
 const LOOPBACK: &str = "127.0.0.1";
 const AUTHORITY: &str = "trial";
+/// After this error, etcd's client for Go repeats even a write or a login.
+const NO_CONNECTION: &str = "there is no connection available";
 /// The pause of etcd's client for Go before it repeats a request.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
@@ -188,26 +193,28 @@ impl Target {
 pub struct Login(Option<AsciiMetadataValue>);
 
 impl Login {
-    /// Logs in. As etcd's client for Go does, this function asks again while the server answers
-    /// with `Unavailable`. The caller limits the time.
+    /// Logs in, with the retries of etcd's client for Go. The caller limits the time.
     ///
     /// # Errors
     /// Returns the error of the node or the network.
     pub async fn at(channel: &Channel) -> Result<Self, Status> {
         loop {
             let request = AuthenticateRequest { name: USER.into(), password: PASSWORD.into() };
-            match AuthClient::new(channel.clone()).authenticate(request).await {
+            match AuthClient::new(channel.clone()).authenticate(Self::default().sign(request)).await
+            {
                 Ok(answer) => return Ok(Self(answer.into_inner().token.parse().ok())),
-                Err(status) if status.code() == Code::Unavailable && is_answer(&status) => {}
+                Err(status) if is_repeated(&status) => {}
                 Err(status) => return Err(status),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// Adds the token to a request.
+    /// Adds the token to a request, and the metadata that marks etcd's client for Go.
     pub fn sign<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
+        let version = AsciiMetadataValue::from_static("3.7");
+        request.metadata_mut().insert("client-api-version", version);
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());
         }
@@ -228,8 +235,18 @@ pub(crate) fn is_answer(status: &Status) -> bool {
     status.source().is_none()
 }
 
-/// Whether the request had no connection. etcd's client for Go sends it to another node.
-pub(crate) fn is_unsent(status: &Status) -> bool {
-    std::iter::successors(status.source(), |&cause| cause.source())
-        .any(|cause| cause.is::<ConnectError>())
+/// Whether etcd's client for Go repeats any request after this error.
+pub(crate) fn is_repeated(status: &Status) -> bool {
+    status.code() == Code::Unavailable && status.message() == NO_CONNECTION
+}
+
+/// Whether the node serves the connection. etcd's client for Go sends no request before that.
+pub(crate) async fn is_connected(channel: &Channel) -> bool {
+    // A node refuses an unknown method at once, even while it starts.
+    let (mut client, path) = (Grpc::new(channel.clone()), PathAndQuery::from_static("/trial/Ping"));
+    if client.ready().await.is_err() {
+        return false;
+    }
+    let answer = client.unary::<(), (), _>(Request::new(()), path, ExactCodec::default()).await;
+    answer.err().is_none_or(|status| is_answer(&status))
 }

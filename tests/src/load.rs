@@ -20,6 +20,7 @@ use conclave_consensus::ProposalId;
 use conclave_sim::history::{
     Action, Answer, Ending, History, Key, Seen, key_bytes, key_of, value_bytes, value_of,
 };
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tonic::{
@@ -27,7 +28,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::access::{Login, NAMELESS, Target, USER, asks_for_login, is_unsent};
+use crate::access::{Login, NAMELESS, Target, USER, asks_for_login, is_connected, is_repeated};
 
 /// Number of keys that the clients share. With fewer keys, the history of each key would be too
 /// long to check. With more keys, the clients would rarely conflict.
@@ -90,10 +91,12 @@ impl Load {
                 excused: Mutex::default(),
                 stop: AtomicBool::new(false),
             });
+            let connect = |certificate| -> Result<Vec<Channel>> {
+                targets.iter().map(|target| target.channel_with(certificate, PATIENCE)).collect()
+            };
+            let (named, nameless) = (connect(USER)?, connect(NAMELESS)?);
             for client in 0..each {
-                let certificate = if client < each / 2 { USER } else { NAMELESS };
-                let nodes = targets.iter().map(|target| target.channel_with(certificate, PATIENCE));
-                let nodes = nodes.collect::<Result<_>>()?;
+                let nodes = if client < each / 2 { named.clone() } else { nameless.clone() };
                 load.clients.push(tokio::spawn(work(Arc::clone(&recorder), client, nodes, seed)));
             }
             load.recorders.push((targets[0].store.clone(), recorder));
@@ -162,17 +165,18 @@ impl Recorder {
     pub(crate) async fn finish(&self, targets: &[Target]) -> Result<(History, i64)> {
         let mut last = 0;
         for (node, target) in targets.iter().enumerate() {
-            let mut client = KvClient::new(target.channel(PATIENCE)?);
-            for key in 0..KEYS {
+            let client = &KvClient::new(target.channel(PATIENCE)?);
+            let reads = (0..KEYS).map(|key| async move {
                 let read = Action::Read { from: key, to: key + 1 };
-                let operation = self.call(u32::MAX, node as u64, read.clone());
-                let answer =
-                    ask(&mut client, &Login::default(), &read).await.with_context(|| {
-                        format!("reading {} at node {node} in the end", target.store)
-                    })?;
-                last = last.max(answer.revision);
+                let operation = self.call(u32::MAX - key, node as u64, read.clone());
+                let answer = ask(&mut client.clone(), &Login::default(), &read).await?;
+                let revision = answer.revision;
                 self.end(operation, Ok(answer));
-            }
+                anyhow::Ok(revision)
+            });
+            let context = || format!("reading {} at node {node} in the end", target.store);
+            last =
+                try_join_all(reads).await.with_context(context)?.into_iter().fold(last, i64::max);
         }
         Ok((std::mem::take(&mut *self.history.lock()), last))
     }
@@ -213,8 +217,11 @@ impl Recorder {
 async fn work(recorder: Arc<Recorder>, client: u32, nodes: Vec<Channel>, seed: u64) {
     let mut random =
         conclave_sim::rng::Rng::new(seed ^ u64::from(client).wrapping_mul(0x9e37_79b9));
-    let home = client as usize % nodes.len();
-    let (mut node, mut has_sent, mut login) = (home, false, Login::default());
+    let (mut node, mut login) = (client as usize % nodes.len(), Login::default());
+    // The node may be a new member that has not started yet.
+    while !recorder.stop.load(Ordering::Relaxed) && !is_connected(&nodes[node]).await {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     let mut known = vec![None; KEYS as usize];
     while !recorder.stop.load(Ordering::Relaxed) {
         let key = Key::try_from(random.below(u64::from(KEYS))).unwrap_or(0);
@@ -231,10 +238,9 @@ async fn work(recorder: Arc<Recorder>, client: u32, nodes: Vec<Channel>, seed: u
         let result =
             result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the client stopped waiting")));
         let failed = result.is_err();
-        let was_sent = !result.as_ref().is_err_and(is_unsent);
-        has_sent |= was_sent;
+        let repeats = result.as_ref().is_err_and(is_repeated);
         if let Err(status) = &result
-            && was_sent
+            && !repeats
             && *recorder.excused.lock() != Some(node)
             && (action.is_proposal() || status.code() != Code::Unavailable)
         {
@@ -255,8 +261,8 @@ async fn work(recorder: Arc<Recorder>, client: u32, nodes: Vec<Channel>, seed: u
             // After a failure, the client pauses and then uses the next node. Without this pause,
             // there would be too many operations with unknown results.
             tokio::time::sleep(Duration::from_millis(100)).await;
-            // The client of a node that has not started yet waits for this node.
-            node = if has_sent { (node + 1) % nodes.len() } else { home };
+            // The client stays at a node that is starting, to see its first answers.
+            node = (node + usize::from(!repeats)) % nodes.len();
         }
     }
 }

@@ -143,7 +143,12 @@ async fn open(
     channel: Channel,
     start_revision: i64,
 ) -> Result<Streaming<WatchResponse>, Status> {
-    let login = Login::at(issuer).await?;
+    // In a login, each of etcd's errors loses its code in the client for Go, and so ends the watch.
+    let login =
+        Login::at(issuer).await.map_err(|status| match EtcdError::from_text(status.message()) {
+            None | Some(EtcdError::NoLeader) => status,
+            Some(_) => Status::unknown(format!("the login has failed: {}", status.message())),
+        })?;
     let create = WatchCreateRequest {
         key: b"\0".as_slice().into(),
         range_end: b"\0".as_slice().into(),

@@ -85,15 +85,21 @@ async fn disconnect(trial: &Trial, node: usize) -> Result<()> {
 }
 
 /// Waits until a member that has just stopped answering needs a snapshot of each store.
-async fn leave_behind(load: &Load) {
+async fn leave_behind(load: &Load) -> Result<()> {
     // Wait until the other members consider the member inactive. Until then, they keep the log
     // entries that the member lacks. Afterwards, they keep only a few of the entries that are older
     // than the latest checkpoint.
     tokio::time::sleep(3 * ELECTION).await;
-    let before = load.acknowledged();
-    while load.acknowledged() < before + 1_500 {
-        pause(0.1).await;
+    more_writes(load, 1_200).await
+}
+
+/// Waits until each store has acknowledged `count` more writes.
+async fn more_writes(load: &Load, count: u64) -> Result<()> {
+    let enough = load.acknowledged() + count;
+    while load.acknowledged() < enough {
+        load.next_write(10 * ELECTION).await?;
     }
+    Ok(())
 }
 
 /// Checks that this part of a node's log reports a snapshot of each store.
@@ -152,7 +158,8 @@ async fn kill_all(setup: &Setup) -> Result<()> {
     let mut trial = Trial::start(setup).await?;
     let load = start_load(&trial, 2)?;
     for _ in 0..2 {
-        pause(2.0).await;
+        // With `small_steps`, each store writes a checkpoint meanwhile.
+        more_writes(&load, 500).await?;
         if setup.volatile {
             put_state_back(&mut trial)?;
         }
@@ -242,7 +249,7 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let away = (leader + 1) % 3;
     trial.cluster.servers_mut()[away].kill()?;
     let before = trial.log_text(away).len();
-    leave_behind(&load).await;
+    leave_behind(&load).await?;
     trial.restart_ended()?;
     pause(1.5).await;
     trial.check(load).await?;
@@ -692,7 +699,7 @@ async fn watches_go_on_over_a_snapshot() -> Result<()> {
     pause(1.0).await;
     trial.cluster.servers()[away].pause()?;
     let before = trial.log_text(away).len();
-    leave_behind(&load).await;
+    leave_behind(&load).await?;
     trial.cluster.servers()[away].resume()?;
     pause(2.0).await;
     check_watchers(&mut trial, load, watchers).await?;

@@ -8,6 +8,7 @@
 mod administration;
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     fs,
     ops::Range,
     path::PathBuf,
@@ -20,6 +21,7 @@ use conclave_api::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 use conclave_sim::check::{agree, check_dense_revisions, check_linearizability};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -105,6 +107,8 @@ pub struct Trial {
     pub engine: Engine,
     certificates: Option<Certificates>,
     flags: Vec<String>,
+    /// The connections for the status of a store at a node. They save many TLS handshakes.
+    channels: Mutex<BTreeMap<(usize, String), Channel>>,
     dir: TempDir,
     ports: Vec<Ports>,
 }
@@ -163,7 +167,8 @@ impl Trial {
         };
         let mut cluster = launch.start()?;
         wait_ready(&mut cluster, certificates.as_ref()).await?;
-        let trial = Self { cluster, proxies, engine, certificates, flags, dir, ports };
+        let channels = Mutex::default();
+        let trial = Self { cluster, proxies, engine, certificates, flags, channels, dir, ports };
         // Check that the program was built with the test features that the setup needs: the
         // test-only disk, or the deliberate bugs. A build without these features ignores the
         // settings, so the test would prove nothing.
@@ -366,7 +371,10 @@ impl Trial {
     }
 
     fn maintenance(&self, node: usize, store: &str) -> Result<MaintenanceClient<Channel>> {
-        Ok(MaintenanceClient::new(self.target(node, store).channel(ANSWER)?))
+        Ok(MaintenanceClient::new(match self.channels.lock().entry((node, store.to_owned())) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => new.insert(self.target(node, store).channel(ANSWER)?).clone(),
+        }))
     }
 
     /// Connects to the main store at one node, as [`ROOT`]. `limit` is the maximum duration of each

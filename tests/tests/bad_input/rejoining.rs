@@ -79,8 +79,8 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     for node in trial.nodes().filter(|node| *node != leader) {
         trial.cluster.servers_mut()[node].kill()?;
     }
-    // Use a short election timeout, because the member gives up after ten election timeouts.
-    flags.push("--election-timeout=500".to_owned());
+    // Use a short election timeout, because the member gives up after 60 election timeouts.
+    flags.extend(["--election-timeout=100", "--heartbeat-interval=10"].map(str::to_owned));
     check(
         &name,
         &url,
