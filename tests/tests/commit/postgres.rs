@@ -109,7 +109,7 @@ fn insert(id: i32) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_is_a_correct_participant() -> Result<()> {
     if programs().is_none() {
-        println!("PostgreSQL is not installed: left out");
+        xtask::skipped::record("PostgreSQL is not installed");
         return Ok(());
     }
     let mut databases = Databases::start().await?;

@@ -94,7 +94,8 @@ struct Bank {
 
 impl Bank {
     async fn open() -> Result<Self> {
-        let trial = Trial::start(&Setup::default()).await?;
+        // The example programs take no certificates.
+        let trial = Trial::start(&Setup::plain()).await?;
         let client = Client::connect(trial.endpoints())?;
         let stores = [create(&client, "eu").await?, create(&client, "us").await?];
         let database = tokio::task::block_in_place(Postgres::start)?;
@@ -159,7 +160,7 @@ async fn numbers(store: &Client, prefix: &'static str) -> Result<BTreeMap<String
 #[tokio::test(flavor = "multi_thread")]
 async fn money_moves_between_stores_and_postgres_or_not_at_all() -> Result<()> {
     if programs().is_none() {
-        println!("PostgreSQL is not installed: left out");
+        xtask::skipped::record("PostgreSQL is not installed");
         return Ok(());
     }
     let mut bank = Bank::open().await?;

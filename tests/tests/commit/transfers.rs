@@ -48,7 +48,7 @@ const AGE: &str = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - gr
 #[tokio::test(flavor = "multi_thread")]
 async fn the_total_stays_the_same_whichever_process_is_killed() -> Result<()> {
     if programs().is_none() {
-        println!("PostgreSQL is not installed: left out");
+        xtask::skipped::record("PostgreSQL is not installed");
         return Ok(());
     }
     let number =
@@ -132,7 +132,8 @@ struct Bank {
 
 impl Bank {
     async fn open() -> Result<Self> {
-        let trial = Trial::start(&Setup::default()).await?;
+        // The example programs take no certificates.
+        let trial = Trial::start(&Setup::plain()).await?;
         let (left, right) = tokio::task::block_in_place(|| {
             std::thread::scope(|scope| {
                 let left = scope.spawn(Postgres::start);
