@@ -1,5 +1,7 @@
 //! Tests the flag `--rejoin` on a member that cannot rejoin or does not need to rejoin.
 
+use std::time::Instant;
+
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     solo::{anywhere, refused},
@@ -81,6 +83,7 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     }
     // Use a short election timeout, because the member gives up after 60 election timeouts.
     flags.extend(["--election-timeout=100", "--heartbeat-interval=10"].map(str::to_owned));
+    let began = Instant::now();
     check(
         &name,
         &url,
@@ -88,5 +91,6 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
         &flags,
         "cannot rejoin: too few members are running to replace this one",
     )?;
+    ensure!(began.elapsed().as_secs() >= 5, "the member would give up during a long election");
     trial.restart_ended()
 }
