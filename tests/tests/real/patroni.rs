@@ -38,6 +38,9 @@ impl Database {
         let (ports, certificates) = (Ports::free(1)?[0], trial.certificates()?);
         let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
         let hosts = trial.ports().iter().map(|ports| format!("{STORE}.{DOMAIN}:{}", ports.client));
+        // The PATH may have links to only some of PostgreSQL's programs.
+        let linked = postgres::programs().context("install the server of PostgreSQL")?;
+        let initdb = linked.join("initdb").canonicalize()?;
         let settings = json!({
             "scope": "db",
             "name": name,
@@ -56,7 +59,7 @@ impl Database {
             "postgresql": {
                 "listen": sql,
                 "connect_address": sql,
-                "bin_dir": postgres::programs().context("install the server of PostgreSQL")?,
+                "bin_dir": initdb.parent(),
                 "data_dir": dir.join(name),
                 "pgpass": dir.join(format!("{name}.pgpass")),
                 "authentication": {
