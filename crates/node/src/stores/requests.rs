@@ -56,6 +56,17 @@ impl NodeStores {
         store.replicas.iter().any(|replica| replica.place() == self.place)
     }
 
+    /// The other members that may serve a store, in the order in which this node asks them.
+    pub(super) fn other_servers(&self, store: &Store) -> Vec<u64> {
+        let mut members = store.served_elsewhere(self.place.node);
+        // If all replicas move at once, the new ones serve before the catalog shows this.
+        if store.replicas.iter().all(|replica| store.arriving.contains(&replica.id)) {
+            let arriving = store.replicas.iter().map(|replica| replica.node);
+            members.extend(arriving.filter(|node| *node != self.place.node));
+        }
+        members
+    }
+
     /// Returns the catalog, after this node has applied all changes that were acknowledged before
     /// the call. Returns `None` if the cluster has no catalog.
     pub(super) async fn current_catalog(&self) -> Result<Option<&CatalogGroup>, EtcdError> {
@@ -95,7 +106,10 @@ impl NodeStores {
     /// store no longer exists.
     async fn change_entry(&self, name: &str, command: Command) -> Result<Store, StoreError> {
         match self.change(command).await {
-            Ok(Some(store)) => Ok(store),
+            Ok(Some(store)) => {
+                self.save_list_before_answer().await;
+                Ok(store)
+            }
             Ok(None) | Err(StoreError::Refused(Refusal::NotFound)) => {
                 Err(StoreError::NotFound(name.to_owned()))
             }
@@ -312,6 +326,10 @@ impl Stores for NodeStores {
         Some(backend)
     }
 
+    fn id(&self, name: &str) -> Option<u64> {
+        Some(self.catalog.get()?.reader.named(name)?.group)
+    }
+
     fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
         let name = name.to_owned();
         Box::pin(async move { self.open_store(&name).await })
@@ -339,7 +357,7 @@ impl Stores for NodeStores {
 
     fn elsewhere(&self, name: &str) -> Vec<u64> {
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
-        entry.map(|store| store.served_elsewhere(self.place.node)).unwrap_or_default()
+        entry.map(|store| self.other_servers(&store)).unwrap_or_default()
     }
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {
