@@ -29,7 +29,7 @@ use super::store_access::{self, StoreAccess};
 use super::stores::{OtherStores, STORE, check_access, refused};
 use crate::arriving::{LimitedBody, PREFIX_BYTES};
 use crate::backend::{Backend, StoreError};
-use crate::service::methods::{METHODS, Need, Server};
+use crate::service::methods::{METHODS, Need};
 
 /// The metadata of a forwarded call with the id of its store.
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
