@@ -231,7 +231,8 @@ impl Files {
     }
 
     fn save_store(&self, reader: &Reader, log: LogPosition) -> Result<(PathBuf, u64), BackupError> {
-        self.save(|file| {
+        // The state also contains replaced data, so the file can be smaller than the state.
+        self.save(reader.usage().size_bytes / 2, |file| {
             snapshot_file::save(file, |out| {
                 let mut export = snapshot_file::export(reader, log, &self.directory)?;
                 Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?)
@@ -260,7 +261,7 @@ impl Files {
 
     /// Saves a list of stores to a new file, and deletes old files.
     pub(crate) fn save_list(&self, list: &List) -> Result<PathBuf, BackupError> {
-        let saved = self.save(|file| {
+        let saved = self.save(0, |file| {
             let mut unfinished = file.as_os_str().to_owned();
             unfinished.push(UNFINISHED);
             layout::replace(Path::new(&unfinished), file, list)
@@ -274,11 +275,12 @@ impl Files {
     /// file, and the result of `write`. If the volume is full, [makes room](room) and tries again.
     fn save<T>(
         &self,
+        size_bytes_min: u64,
         write: impl Fn(&Path) -> Result<T, BackupError>,
     ) -> Result<(PathBuf, T), BackupError> {
         let name = format!("{}{}{}{}", self.prefix, names::now(), self.mark, self.ending);
         let file = self.directory.join(name);
-        let written = self.room.write(|| {
+        let written = self.room.write(size_bytes_min, || {
             // Remove the unfinished files of interrupted back-ups.
             for (_, unfinished) in self.find(&format!("{}{UNFINISHED}", self.ending))? {
                 remove(&unfinished)?;
@@ -292,12 +294,23 @@ impl Files {
         // If the clock was set back, older files can have a later date in their name than the new
         // file. Delete these files first.
         older.sort_by_key(|(_, path)| *path < file);
+        if !is_confirmed(&file)
+            && let Some(good) = older.iter().rposition(|(_, path)| is_confirmed(path))
+        {
+            older.remove(good);
+        }
         let surplus = (older.len() + 1).saturating_sub(self.keep as usize);
         for (_, old) in &older[..surplus] {
             remove(old)?;
         }
         Ok((file, written))
     }
+}
+
+/// Whether the file has all writes that were acknowledged before its time. An unconfirmed file
+/// never replaces the last confirmed one.
+fn is_confirmed(file: &Path) -> bool {
+    !file.file_stem().is_some_and(|stem| stem.to_string_lossy().ends_with(UNCONFIRMED))
 }
 
 fn remove(file: &Path) -> Result<(), BackupError> {
@@ -378,12 +391,14 @@ mod tests {
         let fail = |kind: io::ErrorKind| {
             Err::<(), _>(BackupError::Export(ExportError::Scratch(kind.into())))
         };
-        new.save(|_| fail(io::ErrorKind::PermissionDenied)).unwrap_err();
+        new.save(0, |_| fail(io::ErrorKind::PermissionDenied)).unwrap_err();
         assert_eq!(left(&a), [true; 3]);
         let full = || fail(io::ErrorKind::StorageFull);
-        new.save(|_| if a[0].exists() { full() } else { Ok(()) }).unwrap();
+        new.save(u64::MAX, |_| full()).unwrap_err();
+        assert_eq!(left(&a), [true; 3], "this file can never fit");
+        new.save(0, |_| if a[0].exists() { full() } else { Ok(()) }).unwrap();
         assert_eq!((left(&a), left(&b)), ([false, true, true], [true; 3]));
-        new.save(|_| full()).unwrap_err();
+        new.save(0, |_| full()).unwrap_err();
         assert_eq!((left(&a), left(&b)), ([false, false, true], [false, true, true]));
 
         // The other member makes the room that this member cannot make.
@@ -391,6 +406,20 @@ mod tests {
         assert_eq!(left(&others), [true; 3]);
         Room::new(dir.path(), 2).leave_for_others(0);
         assert_eq!(left(&others), [false, false, true]);
+    }
+
+    #[test]
+    fn unconfirmed_files_never_replace_the_last_confirmed_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = backups(dir.path(), 1).files;
+        let saved = ["", "", UNCONFIRMED, UNCONFIRMED, UNCONFIRMED].map(|mark| {
+            Files { mark, ..files.clone() }.save_store(&reader(), LogPosition::default()).unwrap().0
+        });
+        let left = || saved.each_ref().map(|file| file.exists());
+        assert_eq!(left(), [false, true, false, true, true]);
+        let full = || BackupError::Export(ExportError::Scratch(io::ErrorKind::StorageFull.into()));
+        files.save(0, |_| Err::<(), _>(full())).unwrap_err();
+        assert_eq!(left(), [false, true, false, false, true]);
     }
 
     #[test]

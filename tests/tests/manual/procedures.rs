@@ -39,7 +39,7 @@ const CHOOSE_BACKUP: &str = "newest=";
 const RESTORE_STORES: &str = "store restore";
 const IMPORT: &str = "conclave import";
 const MOVE_LOG: &str = "CONCLAVE_WAL_DIR";
-const UPGRADE: &str = "daemon-reload";
+const UPGRADE: &str = "/usr/local/bin/\nsudo systemctl restart";
 const WAIT_UNTIL_READY: &str = "/readyz";
 
 /// The blocks that each test must run.

@@ -106,6 +106,8 @@ impl Site {
         bash.env("HTTPS_PROXY", &self.proxy).env("NO_PROXY", "127.0.0.1");
         // Without this variable, a command would use the real port 2379.
         bash.env("ETCDCTL_ENDPOINTS", machine.adapt("127.0.0.1:2379")?);
+        // By default, etcdctl gives a login two seconds. These tests must not measure time.
+        bash.env("ETCDCTL_DIAL_TIMEOUT", "30s").env("ETCDCTL_COMMAND_TIMEOUT", "30s");
         self.shells += 1;
         Process::start(&mut bash, &machine.path(&format!("shell-{}", self.shells)))
     }

@@ -86,7 +86,6 @@ impl Service {
     pub(crate) fn systemctl(&mut self, machine: &Machine, arguments: &str) -> Result<()> {
         let words = arguments.split_whitespace().filter(|word| *word != "--no-block");
         match words.collect::<Vec<_>>()[..] {
-            ["daemon-reload"] => return Ok(()),
             ["stop", "conclave"] => return self.stop(),
             ["restart", "conclave"] => self.stop()?,
             ["start", "conclave"] | ["enable", "--now", "conclave"] => {}

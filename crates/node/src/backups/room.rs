@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::BackupError;
+use conclave_storage::DiskSpace;
+
 use super::list::List;
 use super::names::{self, DATA, Kind, LIST, Named, STORES, UNFINISHED_DATA};
+use super::{BackupError, is_confirmed};
 use crate::layout;
 use crate::snapshot_file::{HashCheck, SnapshotFile};
 
@@ -26,21 +28,36 @@ impl Room {
     }
 
     /// Calls `write` until it no longer fails for lack of space, or until no file can be deleted.
-    /// Each round deletes as many bytes as all rounds before it, so there are few rounds.
+    /// Each round deletes as many bytes as all rounds before it, so there are few rounds. If the
+    /// deletions cannot make room for `size_bytes_min`, nothing is deleted: one store that has
+    /// outgrown the volume must not cost all stores their older files.
     pub(super) fn write<T>(
         &self,
+        size_bytes_min: u64,
         mut write: impl FnMut() -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let mut freed_bytes = 0;
         loop {
             match write() {
-                Err(error) if error.is_full() => match self.free(freed_bytes.max(1)) {
-                    0 => return Err(error),
-                    bytes => freed_bytes += bytes,
-                },
+                Err(error) if error.is_full() && self.can_hold(size_bytes_min) => {
+                    match self.free(freed_bytes.max(1)) {
+                        0 => return Err(error),
+                        bytes => freed_bytes += bytes,
+                    }
+                }
                 written => return written,
             }
         }
+    }
+
+    /// Whether the volume would have this much space without this member's older files.
+    fn can_hold(&self, size_bytes: u64) -> bool {
+        let series = self.series();
+        let older = series.iter().flat_map(|(_, files)| {
+            files.iter().rev().filter(|file| file.member == self.member).skip(1)
+        });
+        let free_bytes = DiskSpace::of(&self.root).map_or(0, |space| space.free_bytes);
+        free_bytes.saturating_add(older.map(size).sum()) >= size_bytes
     }
 
     /// Leaves room for two of the largest files, if several members use the directory. Otherwise
@@ -115,6 +132,7 @@ fn size(file: &Named) -> u64 {
 
 /// The files of one store that are older than its newest intact file. After the clock was set back,
 /// the last file with a future time or the last file with a past time can be the newest. Both stay.
+/// The newest confirmed file stays too.
 fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
     let is_intact = |file: &Named| match kind == LIST {
         true => List::read(&file.path).is_ok(),
@@ -122,6 +140,14 @@ fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
     };
     let now = names::now();
     let (past, future) = files.split_at(files.partition_point(|file| file.time <= now));
-    let both = [past, future].into_iter();
-    both.flat_map(|files| &files[..files.iter().rposition(is_intact).unwrap_or(0)]).collect()
+    let mut spare = Vec::new();
+    for files in [past, future] {
+        let Some(newest) = files.iter().rposition(is_intact) else { continue };
+        let is_good = |at: &usize| {
+            is_confirmed(&files[*at].path) && (*at == newest || is_intact(&files[*at]))
+        };
+        let good = (0..=newest).rfind(is_good);
+        spare.extend((0..newest).filter(|at| Some(*at) != good).map(|at| &files[at]));
+    }
+    spare
 }

@@ -174,6 +174,13 @@ async fn saving_to(root: &Path, members: usize, interval: Duration) -> Cluster {
     .await
 }
 
+/// The arguments of the command that an output recommends.
+fn advice(output: &str) -> &str {
+    let command = output.split('`').nth(1).unwrap();
+    assert!(command.contains("--endpoints="), "{command}");
+    command.strip_prefix("conclave ").unwrap()
+}
+
 async fn clients(cluster: &Cluster, store: &str) -> serde_json::Value {
     let line = format!("store show {store} --json");
     shown(&expect(cluster, 0, &line).await)["client_cert_names"].take()
@@ -202,8 +209,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     let refused = expect(&new, 1, &restore).await.output;
     assert_eq!(clients(&new, "changed").await, json!(["a"]));
     assert_eq!(clients(&new, "reused").await, json!(["b"]));
-    let advice = refused.split('`').nth(1).unwrap().strip_prefix("conclave ").unwrap();
-    expect(&new, 0, &advice.replace("NAMES", "c")).await;
+    expect(&new, 0, &advice(&refused).replace("NAMES", "c")).await;
     expect(&new, 0, &restore).await;
     assert_eq!(clients(&new, "late").await, json!(["c"]));
     new.stop().await;
@@ -273,8 +279,11 @@ async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
     saved(&root.path().join("stores/new.16"), 0).await;
     let restore = format!("store restore {}", root.path().display());
     let refused = expect(&new, 1, &restore).await.output;
-    let advice = refused.split_whitespace().find(|word| word.starts_with("--list=")).unwrap();
-    expect(&new, 0, &format!("{restore} {advice}")).await;
+    let without = refused.split_whitespace().find(|word| word.starts_with("--list=")).unwrap();
+    expect(&new, 0, &format!("{restore} {without}")).await;
+    expect(&new, 1, "store show old").await;
+    expect(&new, 0, advice(&refused)).await;
+    expect(&new, 0, &restore).await;
     assert_eq!(clients(&new, "old").await, json!(["a"]));
     new.stop().await;
 }

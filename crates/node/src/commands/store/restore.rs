@@ -17,6 +17,7 @@ use self::plan::{Choices, Plan};
 use super::upload::Upload;
 use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, all};
 use crate::backups::list::Listed;
+use crate::commands::advice::with_connection;
 use crate::commands::arguments::{Arguments, Flag};
 use crate::commands::connection::{Connection, block_on};
 use crate::commands::output::{Format, notice, print};
@@ -120,6 +121,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let mut creating = creating.buffer_unordered(UPLOADS_MAX);
             while let Some((name, created)) = creating.next().await {
                 let (file, error) = (created.clone().ok(), created.err());
+                let error = error.map(|text| with_connection(&text, arguments));
                 if format == Format::Table {
                     print(&format!("{name}: {}\n", error.as_deref().unwrap_or("restored")))?;
                     if let Some(file) = &file {

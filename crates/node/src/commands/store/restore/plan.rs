@@ -3,7 +3,7 @@
 //! A store is restored only with the settings from a list of stores. Without them, nobody knows
 //! which clients may use the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use conclave_catalog::check_name;
 
 use crate::backups::list::{List, Listed};
 use crate::backups::names::{self, DATA, LIST, Named, STORES, at};
+use crate::layout::quoted;
 
 /// What the operator has decided.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,14 +40,17 @@ struct Saved {
 }
 
 impl Saved {
-    /// Reads a `--backup-dir`, and each subdirectory that is a `--backup-dir` too.
+    /// Reads a `--backup-dir`. If `root` is none, reads each subdirectory that is one.
     fn find(root: &Path) -> io::Result<Self> {
-        let below = names::entries(root, |name, path| {
-            // Volumes have such directories of their own, which are often unreadable.
-            (name != "lost+found" && !name.starts_with('.') && path.is_dir()).then_some(path)
-        })?;
+        let directories = match root.join(STORES).is_dir() {
+            true => vec![root.to_owned()],
+            false => names::entries(root, |name, path| {
+                // Volumes have such directories of their own, which are often unreadable.
+                (name != "lost+found" && !name.starts_with('.') && path.is_dir()).then_some(path)
+            })?,
+        };
         let mut saved = Self::default();
-        for directory in below.iter().map(PathBuf::as_path).chain([root]) {
+        for directory in directories {
             let directory = directory.join(STORES);
             match names::files(&directory, LIST) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -66,12 +70,30 @@ impl Saved {
         Ok(saved)
     }
 
+    /// The newest list of each directory to which only other clusters have written. Their stores
+    /// can have the same names and ids as the stores of `list`.
+    fn foreign_lists(&self, list: &List) -> Vec<PathBuf> {
+        let (mut own, mut foreign) = (BTreeSet::new(), BTreeMap::new());
+        for file in self.lists.iter().filter(|_| list.origin.is_known()) {
+            let origin = List::read(&file.path).unwrap_or_default().origin;
+            if origin.cluster == list.origin.cluster {
+                own.insert(file.path.parent());
+            } else if origin.is_known() {
+                foreign.insert(file.path.parent(), file.path.clone());
+            }
+        }
+        foreign.retain(|directory, _| !own.contains(directory));
+        foreign.into_values().collect()
+    }
+
     /// The last list of each cluster that has used the directories, the newest cluster first.
     fn last_lists(&self) -> io::Result<Vec<(&Named, List)>> {
         let mut clusters: Vec<(&Named, List)> = Vec::new();
         for file in self.lists.iter().rev() {
             let mut list = match List::read(&file.path) {
-                Ok(list) if clusters.is_empty() || list.origin.is_known() => list,
+                Ok(list) if list.origin.is_known() => list,
+                // All lists of older versions count as those of one cluster.
+                Ok(list) if clusters.iter().all(|(_, last)| last.origin.is_known()) => list,
                 // An older list must not replace a damaged one, because it may admit more clients.
                 Err(error) if clusters.is_empty() => {
                     let why = format!("{}; choose another with --list", at(&file.path, &error));
@@ -118,9 +140,14 @@ impl Plan {
     /// Fails if a directory or the list cannot be read. The kind of the error is `NotFound` if
     /// there are no back-ups.
     pub(super) fn make(root: &Path, choices: Choices<'_>) -> io::Result<Self> {
-        let (saved, mut plan) = (Saved::find(root)?, Self::default());
+        let (mut saved, mut plan) = (Saved::find(root)?, Self::default());
         if let Some(file) = choices.list {
             let list = List::read(file).map_err(|error| io::Error::other(at(file, &error)))?;
+            for directory in saved.foreign_lists(&list).iter().filter_map(|file| file.parent()) {
+                for files in saved.data.values_mut() {
+                    files.retain(|file| !file.path.starts_with(directory));
+                }
+            }
             plan.add_listed(&saved, &list, choices);
             return Ok(plan);
         }
@@ -129,16 +156,25 @@ impl Plan {
             plan.add_unlisted(&saved, &List::default(), "");
             return Ok(plan);
         };
+        if let Some(foreign) = saved.foreign_lists(list).first() {
+            return Err(io::Error::other(format!(
+                "they come from several clusters: choose one with --list={} or --list={}",
+                quoted(&file.path),
+                quoted(foreign)
+            )));
+        }
         plan.add_listed(&saved, list, choices);
         // A restored cluster can write to the same directory before it has got all stores back.
         for (earlier_file, earlier) in lists.iter().skip(1).filter(|_| list.origin.is_known()) {
             let is_deleted = |name: &str| list.deleted.iter().any(|store| store.name == name);
             for store in earlier.stores.iter().filter(|store| !is_deleted(&store.name)) {
+                let Ok(data) = saved.file(earlier, store, true) else { continue };
                 let why = format!(
-                    "only an earlier cluster had this store: restore it with --list={} or leave it \
+                    "only the earlier list {} has this store: restore it with `{}`, or leave it \
                      out with --list={}",
                     earlier_file.path.display(),
-                    file.path.display()
+                    command_to_create(store, &data),
+                    quoted(&file.path)
                 );
                 plan.stores.entry(store.name.clone()).or_insert(Err(why));
             }
@@ -191,7 +227,7 @@ impl Plan {
                     Ok(()) => format!(
                         "the back-ups do not say which clients may use this store: run `conclave \
                          store create {name} --snapshot={} --client-cert-name=NAMES`",
-                        file.path.display()
+                        quoted(&file.path)
                     ),
                 };
                 self.stores.insert(name.clone(), Err(why));
@@ -202,6 +238,20 @@ impl Plan {
             }
         }
     }
+}
+
+/// The command that restores one store with its settings.
+fn command_to_create(store: &Listed, file: &Path) -> String {
+    let Listed { name, engine, quota_bytes, replica_count, client_names, .. } = store;
+    let clients = match client_names.is_empty() {
+        true => String::new(),
+        false => format!(" --client-cert-name={}", quoted(client_names.join(","))),
+    };
+    format!(
+        "conclave store create {name} --snapshot={} --engine={engine} --quota-bytes={quota_bytes} \
+         --replicas={replica_count}{clients}",
+        quoted(file)
+    )
 }
 
 #[cfg(test)]
@@ -286,6 +336,35 @@ mod tests {
         assert!(is_refused(), "the list has an earlier store of this name");
         root.list(1, 23, &json!("damaged"));
         assert!(Plan::make(root.0.path(), Choices::default()).is_err());
+    }
+
+    #[test]
+    fn the_files_of_two_clusters_are_not_mixed() {
+        let root = Root::new();
+        let list = |id: &str| {
+            let stores = [json!({"id": 16, "name": "a"})];
+            json!({"origin": {"cluster": id, "incarnations": [id]}, "stores": stores})
+        };
+        let (chosen, file) = (root.list(1, 21, &list("1")), root.data("a.16", 1, 20));
+        root.list(2, 20, &list("2"));
+        root.data("a.16", 2, 22);
+        let plan = |list| Plan::make(root.0.path(), Choices { list, ..Choices::default() });
+        assert!(plan(None).unwrap_err().to_string().contains("several clusters"));
+        assert_eq!(plan(Some(chosen.as_path())).unwrap().stores["a"].as_ref().unwrap().1, file);
+
+        // A `--backup-dir` can contain the directory of another cluster.
+        let own = root.0.path().join(STORES);
+        fs::rename(chosen.parent().unwrap(), &own).unwrap();
+        assert!(root.store("a").unwrap().1.starts_with(own));
+    }
+
+    #[test]
+    fn a_new_list_does_not_hide_the_stores_of_an_older_version() {
+        let root = Root::new();
+        root.list(1, 20, &json!({"stores": [{"id": 16, "name": "a", "client_names": ["c"]}]}));
+        root.data("a.16", 1, 20);
+        root.list(1, 21, &json!({"origin": {"incarnations": ["1"]}}));
+        assert!(root.store("a").unwrap_err().contains("--client-cert-name=c`"));
     }
 
     #[test]
