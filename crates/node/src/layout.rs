@@ -29,6 +29,9 @@ pub(crate) const UNFINISHED_RESTORE: &str = "interrupted-restore";
 
 /// The directory in which etcd keeps its data.
 pub(crate) const ETCD_MEMBER: &str = "member";
+/// The recommended restore creates this subdirectory in etcd's data directory. A path outside of
+/// that directory might be on another volume, which a container loses.
+pub(crate) const BESIDE_ETCD: &str = "conclave";
 /// A node converts a restore of etcd in this directory.
 pub(crate) const UNFINISHED_ADOPTION: &str = "interrupted-adoption";
 /// This text and a number name a directory with data that a restore of etcd has replaced.

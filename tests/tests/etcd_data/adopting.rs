@@ -69,7 +69,15 @@ async fn a_fresh_restore_is_adopted_once_and_older_data_is_set_aside() -> Result
     let data_dir = directory.path().join(NAME);
     fs::create_dir(&data_dir)?;
     fs::write(data_dir.join("config"), "of another program")?;
-    place_member("3.4/restored", &data_dir)?;
+    // This job has copied the contents of `member`, instead of the directory itself.
+    workspace::copy_dir(&sample("3.4/restored/member"), &data_dir)?;
+    let (logs, two) = (tempfile::tempdir()?, Ports::free(2)?);
+    let mut flags = member_flags(directory.path(), 0, &two);
+    flags.extend([flag("data-dir", &data_dir), "--initial-cluster-state=existing".to_owned()]);
+    let mut refused = Solo::launch_at(logs.path(), two[0], &flags)?;
+    follow(&refused.ended(0)?.line)?;
+    let told = refused.restart_refused()?.line;
+    ensure!(told.contains("the flags describe a larger cluster"), "{told}");
     let mut solo = Solo::start(directory.path())?;
     let ports = solo.ports();
     serves_snapshot(ports).await?;
@@ -86,9 +94,16 @@ async fn a_fresh_restore_is_adopted_once_and_older_data_is_set_aside() -> Result
     solo.kill()?;
     ensure!(data_dir.join("config").exists() && !data_dir.join("member").exists());
     let older = data_dir.join("set-aside-2");
-    let _older = Solo::launch_at(directory.path(), ports, &[flag("data-dir", &older)])?.ready()?;
+    let of_older =
+        Solo::launch_at(directory.path(), ports, &[flag("data-dir", &older)])?.ready()?;
     ensure!(root.get("later").await?.is_some(), "the older data is lost");
-    Ok(())
+
+    // Damaged data does not prevent a restore.
+    drop(of_older);
+    fs::remove_dir_all(data_dir.join("log"))?;
+    place_member("3.7/restored", &data_dir)?;
+    solo.restart()?;
+    serves_snapshot(ports).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

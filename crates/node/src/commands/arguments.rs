@@ -101,6 +101,8 @@ pub(super) enum UsageError {
 #[derive(Debug, Default)]
 pub(super) struct Arguments {
     values: BTreeMap<&'static str, String>,
+    /// The flags that the command line sets. The other values come from variables.
+    typed: Vec<&'static str>,
     operands: Vec<String>,
 }
 
@@ -153,6 +155,7 @@ impl Arguments {
                 return Err(invalid(flag.name, value, "expected true or false"));
             }
             parsed.values.insert(flag.name, value.to_owned());
+            parsed.typed.push(flag.name);
         }
         if parsed.operands.len() != command.operands.len() {
             return Err(UsageError::Operands(command.usage()));
@@ -185,6 +188,11 @@ impl Arguments {
     /// The value of a flag, if it is given.
     pub(super) fn text(&self, flag: &str) -> Option<&str> {
         self.values.get(flag).map(String::as_str)
+    }
+
+    /// The value of a flag, if the command line sets it.
+    pub(super) fn typed(&self, flag: &str) -> Option<&str> {
+        self.text(flag).filter(|_| self.typed.contains(&flag))
     }
 
     /// The value of `--store`, unless it is `default`.

@@ -9,7 +9,8 @@ use super::{
     log_dir,
 };
 use crate::layout::{
-    self, ETCD_MEMBER, LOG, PEERS, SET_ASIDE, STATE, UNFINISHED_ADOPTION, UNFINISHED_RESTORE,
+    self, BESIDE_ETCD, ETCD_MEMBER, LOG, PEERS, SET_ASIDE, STATE, UNFINISHED_ADOPTION,
+    UNFINISHED_RESTORE,
 };
 
 /// The names that a new member must not find in its directory, because it would change or delete
@@ -61,6 +62,9 @@ pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), 
         return Ok(());
     }
     refuse_etcd(path)?;
+    if path.join("snap").join("db").exists() {
+        return Err(Unusable::LooseMember(path.to_owned()).for_data_dir(path));
+    }
     let (absolute, wal_dir) = (log_dir::absolute(path), wal_dir.map(log_dir::absolute));
     for name in RESERVED {
         let is_log_dir =
@@ -72,14 +76,22 @@ pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), 
     Ok(())
 }
 
-/// Refuses the directory of a new cluster if one of its subdirectories is a data directory.
-pub(super) fn refuse_parent(path: &Path) -> Result<(), DataDirError> {
+/// Refuses the directory of a new cluster if its parent or a subdirectory is a data directory.
+pub(super) fn refuse_near_data(path: &Path) -> Result<(), DataDirError> {
+    if let Some(parent) = log_dir::absolute(path).parent()
+        && (layout::is_in_use(parent) || (path.ends_with(BESIDE_ETCD) && has_etcd_data(parent)))
+    {
+        return Err(Unusable::DataNearby(parent.to_owned()).for_data_dir(path));
+    }
+    if !path.is_dir() {
+        return Ok(());
+    }
     for entry in fs::read_dir(path).map_err(failed("read the data directory", path))? {
         let entry = entry.map_err(failed("read the data directory", path))?;
         let (name, inner) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
         let has_data = layout::is_in_use(&inner) || has_etcd_data(&inner);
         if has_data && !is_unrelated(&name) && !is_of_adoption(&name) {
-            return Err(Unusable::DataInside(inner).for_data_dir(path));
+            return Err(Unusable::DataNearby(inner).for_data_dir(path));
         }
     }
     Ok(())

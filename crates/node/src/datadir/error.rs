@@ -160,13 +160,20 @@ pub(crate) enum Unusable {
         found = quoted(.found), log_dir = quoted(.log_dir)
     )]
     LogElsewhere { log_dir: PathBuf, found: PathBuf },
-    /// The directory is new, but one of its subdirectories is a data directory.
+    /// The directory is new, but its parent or one of its subdirectories is a data directory.
     #[error(
-        "it has no data, but one of its subdirectories has: start with --data-dir={}, or move \
-         that subdirectory away to start an empty cluster",
+        "it has no data, but {other} has: start with --data-dir={other}, or give a separate \
+         directory to start an empty cluster",
+        other = quoted(.0)
+    )]
+    DataNearby(PathBuf),
+    /// The contents of etcd's directory `member` are directly in the data directory.
+    #[error(
+        "etcd's files belong in the subdirectory member: correct --data-dir, or run `cd {} && \
+         mkdir -p member && mv snap wal member/`",
         quoted(.0)
     )]
-    DataInside(PathBuf),
+    LooseMember(PathBuf),
     /// There are two logs, and one of them is outdated.
     #[error("{} holds a log of this member too: move the older one away", .0.display())]
     TwoLogs(PathBuf),

@@ -36,7 +36,7 @@ use conclave_storage::RealDisk;
 use parking_lot::Mutex;
 
 pub(crate) use self::contents::has_etcd_data;
-use self::contents::{refuse_etcd, refuse_foreign, refuse_parent};
+use self::contents::{refuse_etcd, refuse_foreign, refuse_near_data};
 pub(crate) use self::default_quota::DefaultQuota;
 pub use self::error::DataDirError;
 pub(crate) use self::error::{Unusable, failed};
@@ -117,14 +117,15 @@ impl StoredMember {
     /// has used this directory yet. See [`stored_bootstrap`].
     pub(crate) fn find(path: &Path, config: &Config) -> Result<Option<Self>, DataDirError> {
         refuse_etcd(path)?;
-        if !path.is_dir() {
-            return Ok(None);
+        let mut record = None;
+        if path.is_dir() {
+            refuse_foreign(path, config.wal_dir.as_deref())?;
+            record = record::read(path)?;
         }
-        refuse_foreign(path, config.wal_dir.as_deref())?;
-        let Some(record) = record::read(path)? else {
+        let Some(record) = record else {
             // A member that joins a cluster gets its data from the other members.
             if !config.rejoin && config.initial_cluster_state == ClusterState::New {
-                refuse_parent(path)?;
+                refuse_near_data(path)?;
             }
             return Ok(None);
         };
@@ -197,8 +198,10 @@ impl DataDir {
         let missing = || failed("find the identity in", &self.path)(io::ErrorKind::NotFound.into());
         let record = record::read(&self.path)?.ok_or_else(missing)?;
         let bootstrap = record.bootstrap(&self.path)?;
-        self.wal_dir = log_dir::find(&self.path, record.wal_dir.as_deref(), None)?;
+        let wal_dir = log_dir::find(&self.path, record.wal_dir.as_deref(), None);
+        // Keep the record even if the log is missing, so that the caller can read its level.
         self.record = Some(Arc::new(Mutex::new(record)));
+        self.wal_dir = wal_dir?;
         Ok(bootstrap)
     }
 

@@ -226,8 +226,19 @@ fn files_of_other_programs_are_ignored() {
         drop(open(&path, &config("m1", "t")).unwrap_or_else(|error| panic!("{name}: {error}")));
         assert!(path.join(name).exists());
     }
-    for name in ["member/snap", "log", "removed", "state", "data/IDENTITY", "etcd/member/wal"] {
-        let path = root.path().join(name);
+    for name in [
+        "member/snap",
+        "log",
+        "removed",
+        "state",
+        "data/IDENTITY",
+        "etcd/member/wal",
+        "../IDENTITY",
+        "../member/wal",
+    ] {
+        let other = tempfile::tempdir().unwrap();
+        let path = other.path().join("conclave");
+        fs::create_dir(&path).unwrap();
         fs::create_dir_all(path.join(name)).unwrap();
         assert!(open(&path, &config("m1", "t")).is_err(), "{name}");
     }

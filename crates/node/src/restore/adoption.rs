@@ -18,6 +18,7 @@ use std::{
 
 use conclave_catalog::{CATALOG, Machine, catalog_replica};
 use conclave_consensus::{Membership, ReplicaId};
+use conclave_kv::feature::Feature;
 use conclave_storage::StateMachine as _;
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +67,13 @@ fn prepare(config: &Config) -> Result<DataDir, String> {
     if source.origin.restored_members().is_none() {
         return Err(used_by_etcd(&chosen, &source));
     }
+    if founders::is_alone_by_mistake(config, &chosen, &source) {
+        return Err("it has a restore of etcd for one member with another address, but the flags \
+                    describe a larger cluster: restore each member with etcdutl's --name, \
+                    --initial-cluster and --initial-advertise-peer-urls, or start only this one, \
+                    with --force-new-cluster"
+            .to_owned());
+    }
     let mut locked = DataDir::lock(path).map_err(|error| error.to_string())?;
     let stores = match named_store(&mut locked) {
         Ok(store) => store.map(|name| format!("the store {name:?}")),
@@ -102,15 +110,16 @@ fn used_by_etcd(chosen: &Config, source: &Source) -> String {
         count => format!(
             "stop all {count} members of etcd, {advice}; each member prints its own command, and \
              all these commands must report the same cluster id; if they do not, remove the new \
-             directories, and give each command a copy of the one directory of etcd whose log \
-             has the highest term, and in that term the highest index"
+             directories, and give all commands the same --initial-cluster and token, and a copy \
+             of the data and log of the one member whose log has the highest term, and in that \
+             term the highest index"
         ),
     };
     if layout::is_in_use(&chosen.data_dir) {
         let keep = keep_advice(&chosen.data_dir);
         return format!("both etcd and conclave have run on it: {keep}; for etcd's data, {advice}");
     }
-    let restored = chosen.data_dir.join(founders::BESIDE_ETCD);
+    let restored = chosen.data_dir.join(layout::BESIDE_ETCD);
     if layout::is_in_use(&restored) {
         let restored = quoted(restored);
         return format!(
@@ -119,19 +128,32 @@ fn used_by_etcd(chosen: &Config, source: &Source) -> String {
              {advice}"
         );
     }
-    format!("it is a data directory of etcd: {advice}")
+    format!(
+        "it is a data directory of etcd: {advice}; afterwards, restore jobs need the new path, \
+         and you may delete the subdirectory member, but not this directory"
+    )
 }
 
 /// The name of a store in the older data, other than `default`. Deleted stores and stores without a
 /// replica on this node count too.
 fn named_store(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
-    // Open nothing if there is no catalog, because damaged data is the usual reason for a restore.
-    if !data_dir.path().join(STATE).join(format!("group-{}", CATALOG.0)).exists() {
-        return Ok(None);
-    }
+    first_in_catalog(data_dir).or_else(|error| {
+        // Damaged data is the usual reason for a restore, so refuse only if it can have a catalog.
+        // The catalog gets its directory with its first checkpoint.
+        let has_level =
+            data_dir.required_level().is_some_and(|level| level.get() >= Feature::Stores.level());
+        let directory = data_dir.path().join(STATE).join(format!("group-{}", CATALOG.0));
+        if has_level || directory.exists() { Err(error) } else { Ok(None) }
+    })
+}
+
+fn first_in_catalog(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
     let bootstrap = data_dir.open_stored()?;
     let durable = Durable::open(&bootstrap, data_dir, None)?;
     let data = durable.group(CATALOG)?;
+    if data.has_no_data() {
+        return Ok(None);
+    }
     let replica = catalog_replica(ReplicaId(bootstrap.replica));
     let boot = data.boot_replica(replica, &Membership::default())?;
     let (mut machine, catalog) = Machine::open(Arc::clone(&data.state), None)?;

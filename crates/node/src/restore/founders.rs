@@ -16,12 +16,8 @@ use crate::{
         ClusterState, Config, addresses,
         url::{self, Members, Url},
     },
-    layout::quoted,
+    layout::{BESIDE_ETCD, quoted},
 };
-
-/// The subdirectory in which the recommended restore creates the new data directory. A directory
-/// beside the old one might be on another volume, which a container loses.
-pub(super) const BESIDE_ETCD: &str = "conclave";
 
 /// A member, as etcd stores it.
 #[derive(Deserialize)]
@@ -82,7 +78,6 @@ pub(super) fn choose(config: &Config, source: &Source) -> Config {
     let Some((name, urls)) = own.as_ref().and_then(|own| voters.get_key_value(own)) else {
         return config.clone();
     };
-    let places = |urls: &[Url]| urls.iter().map(addresses::normalize).collect::<BTreeSet<_>>();
     if places(urls) != places(advertised) && config.initial_cluster.len() >= voters.len() {
         return config.clone();
     }
@@ -94,6 +89,19 @@ pub(super) fn choose(config: &Config, source: &Source) -> Config {
         initial_cluster_token: format!("{:x}", source.origin.cluster_id),
         ..config.clone()
     }
+}
+
+fn places(urls: &[Url]) -> BTreeSet<String> {
+    urls.iter().map(addresses::normalize).collect()
+}
+
+/// Whether this member would start alone only because the restore had no flags for the members. If
+/// all members did this, each would become a cluster of its own.
+pub(super) fn is_alone_by_mistake(config: &Config, chosen: &Config, source: &Source) -> bool {
+    let has_others = config.initial_cluster.len() > 1 || config.discovery_srv.is_some();
+    let own = places(&config.initial_advertise_peer_urls);
+    let is_named = source.cluster.voters.values().any(|urls| places(urls) == own);
+    has_others && chosen.initial_cluster.len() == 1 && !is_named && !config.force_new_cluster
 }
 
 /// The advice to restore etcd's data in the data directory of `config` to a new directory, and to

@@ -81,10 +81,12 @@ impl Import {
             return self.copy_or_follow(Some(seen.revision)).await;
         };
         if !self.options.accepts_new_revisions && self.shares_history(seen.revision).await? {
+            let advice =
+                if self.options.prefix.is_empty() { RESTORE_AGAIN } else { "leave out --prefix" };
             return Err(Stop::Final(format!(
                 "the target was restored from the source, but cannot keep its revisions, because \
-                 it has data{difference}: {RESTORE_AGAIN}; only if no client remembers revisions \
-                 (Kubernetes does), see --new-revisions"
+                 it has data{difference}: {advice}; only if no client remembers revisions \
+                 (Kubernetes does), add --new-revisions"
             )));
         }
         if is_empty || self.options.overwrites {
