@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use http::Response;
 use http_body_util::{BodyExt, StreamBody};
@@ -23,7 +23,7 @@ const PREFIX_BYTES: usize = 5;
 pub(super) struct Responses {
     body: Body,
     /// Received bytes that `next` has not returned yet.
-    received: Bytes,
+    received: BytesMut,
     /// The call's error if it failed before the first message.
     refusal: Option<Status>,
 }
@@ -35,7 +35,7 @@ fn refusal(status: Option<Status>) -> Option<Status> {
 impl Responses {
     pub(super) fn new(answer: Response<Body>) -> Self {
         let refusal = refusal(Status::from_header_map(answer.headers()));
-        Self { body: answer.into_body(), received: Bytes::new(), refusal }
+        Self { body: answer.into_body(), received: BytesMut::new(), refusal }
     }
 
     /// The next response, or `None` after the last one.
@@ -49,8 +49,8 @@ impl Responses {
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };
             match frame?.into_data() {
-                Ok(data) if self.received.is_empty() => self.received = data,
-                Ok(data) => self.received = [&self.received[..], &data].concat().into(),
+                Ok(data) if self.received.is_empty() => self.received = data.into(),
+                Ok(data) => self.received.extend_from_slice(&data),
                 Err(frame) => {
                     let status = frame.trailers_ref().and_then(Status::from_header_map);
                     if let Some(refusal) = refusal(status) {
@@ -68,7 +68,7 @@ impl Responses {
             return None;
         }
         self.received.advance(PREFIX_BYTES);
-        Some(self.received.split_to(length))
+        Some(self.received.split_to(length).freeze())
     }
 }
 
