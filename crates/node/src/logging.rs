@@ -116,6 +116,13 @@ fn open(
     Ok((targets, lost_journal))
 }
 
+/// Whether a path names an ordinary file. A device or a pipe must not be renamed. Neither must the
+/// file behind an open descriptor, because the descriptor would still lead to the old file.
+fn may_rotate(path: &Path) -> bool {
+    let descriptors = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];
+    (path.is_file() || !path.exists()) && !descriptors.iter().any(|start| path.starts_with(start))
+}
+
 #[derive(Debug)]
 enum Target {
     Stderr,
@@ -132,8 +139,7 @@ impl Target {
             LogOutput::Stdout => return Ok(Self::Stdout),
             LogOutput::File(path) => path,
         };
-        // A device or a pipe must not be renamed.
-        let opened = match rotation.filter(|_| path.is_file() || !path.exists()) {
+        let opened = match rotation.filter(|_| may_rotate(path)) {
             Some(limits) => RotatingFile::open(path, limits).map(Mutex::new).map(Self::Rotating),
             None => OpenOptions::new().create(true).append(true).open(path).map(Self::File),
         };
@@ -326,6 +332,17 @@ mod tests {
         let mut buffer = [0; 128];
         let length = journal.recv(&mut buffer).unwrap();
         assert!(buffer[..length].ends_with(b"ready\n"));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn only_ordinary_files_are_rotated() {
+        use std::os::fd::AsRawFd;
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(may_rotate(file.path()));
+        assert!(!may_rotate(format!("/dev/fd/{}", file.as_raw_fd()).as_ref()));
+        assert!(!may_rotate(tempfile::tempdir().unwrap().path()));
     }
 
     #[test]

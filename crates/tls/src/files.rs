@@ -81,23 +81,23 @@ impl Contents {
             return Ok(None);
         };
         let chain = certificates(CERTIFICATE, certificate)?;
-        let private = keys::read(&key.bytes, provider).map_err(|why| unusable(KEY, key, why))?;
+        // If the kind of the key is the problem, the certificate tells more than the key file.
+        let explained = |error| {
+            let why = parsed(certificate).first().and_then(Certificate::why_unsupported_key);
+            why.map_or(error, |why| unusable(CERTIFICATE, certificate, why))
+        };
+        let private = keys::read(&key.bytes, provider);
+        let private = private.map_err(|why| explained(unusable(KEY, key, why)))?;
         let readable = Leaf::new(&chain[0]).readable().clone().into_owned();
-        match CertifiedKey::new(vec![readable], private.clone()).keys_match() {
-            Ok(()) => Ok(Some(CertifiedKey::new(chain, private))),
-            Err(error) => {
-                Err(match parsed(certificate).first().and_then(Certificate::why_unsupported) {
-                    Some(why) => unusable(CERTIFICATE, certificate, why),
-                    None if error == InconsistentKeys::KeyMismatch.into() => {
-                        TlsError::KeyMismatch {
-                            key: key.path.clone(),
-                            certificate: certificate.path.clone(),
-                        }
-                    }
-                    None => unusable(CERTIFICATE, certificate, broken_certificate(&error)),
-                })
-            }
-        }
+        let error = match CertifiedKey::new(vec![readable], private.clone()).keys_match() {
+            Ok(()) => return Ok(Some(CertifiedKey::new(chain, private))),
+            Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => TlsError::KeyMismatch {
+                key: key.path.clone(),
+                certificate: certificate.path.clone(),
+            },
+            Err(error) => unusable(CERTIFICATE, certificate, broken_certificate(&error)),
+        };
+        Err(explained(error))
     }
 
     /// The certificates in the file of trusted authorities. `None` if the settings specify no such

@@ -45,7 +45,7 @@ pub(crate) fn read(file: &[u8], provider: &CryptoProvider) -> Result<Arc<dyn Sig
             let readers = [on_p256, on_p384, on_p521, with_rsa];
             Some(Arc::new(readers.iter().find_map(|read| read(bytes))?) as _)
         })
-        .ok_or_else(|| format!("holds a key that cannot be used: use {KEYS}"))
+        .ok_or_else(|| format!("holds a key that cannot be used: use {KEYS} (RSA with two primes)"))
 }
 
 type Sign = dyn Fn(Scheme, &[u8]) -> Option<Vec<u8>> + Send + Sync;

@@ -44,7 +44,8 @@ fn invalid_flags_are_refused_with_a_hint() -> Result<()> {
 
 #[test]
 fn unsupported_flags_of_etcd_are_refused() -> Result<()> {
-    let why = "needs cluster discovery, which conclave does not support yet: remove it";
+    let why = "needs cluster discovery, which conclave does not support yet: remove it, and list \
+               all members in --initial-cluster";
     check(&["--discovery-token=a"], &[], 1, &format!("flag --discovery-token {why}"))?;
     check(
         &[],

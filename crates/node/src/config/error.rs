@@ -77,7 +77,7 @@ pub enum ConfigError {
         expected: String,
     },
     /// An etcd flag for a feature that conclave lacks.
-    #[error("{origin} needs {needs}, which conclave does not support yet: remove it")]
+    #[error("{origin} needs {needs}, which conclave does not support yet: {}", remedy(.needs))]
     NotServed {
         /// The source of the value.
         origin: Source,
@@ -243,6 +243,15 @@ fn bounds(least: u64, most: u64) -> String {
         format!("at least {least}")
     } else {
         format!("between {least} and {most}")
+    }
+}
+
+/// What to do with a setting that needs a missing feature.
+fn remedy(needs: &str) -> &'static str {
+    match needs {
+        // Without a list of members, each node would start a cluster of its own.
+        super::table::DISCOVERY => "remove it, and list all members in --initial-cluster",
+        _ => "remove it",
     }
 }
 

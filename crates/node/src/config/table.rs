@@ -4,7 +4,7 @@ use super::flag::{Flag, Group, Kind, Served};
 use Group::{Auth, Clustering, Logging, Maintenance, Member, Monitoring, Security, Unsafe};
 use Kind::{Bool, Duration as Span, Number, Text};
 
-const DISCOVERY: &str = "cluster discovery";
+pub(super) const DISCOVERY: &str = "cluster discovery";
 const TRACING: &str = "conclave sends no traces";
 const V2: &str = "the v2 API";
 // The texts of `MAX_SNAPSHOTS` and `V2_DEPRECATION` are exactly those that etcd logs.

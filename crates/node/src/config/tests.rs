@@ -222,7 +222,7 @@ fn unsupported_and_contradictory_settings_are_refused_with_a_remedy() {
         ],
         expect![[r#"
             1: --cert-file needs --key-file: give both or neither
-            1: flag --discovery-endpoints needs cluster discovery, which conclave does not support yet: remove it
+            1: flag --discovery-endpoints needs cluster discovery, which conclave does not support yet: remove it, and list all members in --initial-cluster
             1: multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery", "discovery-endpoints" or "discovery-srv"
             1: flag --enable-v2 needs the v2 API, which conclave does not support yet: remove it
             1: flag --proxy needs the v2 proxy, which conclave does not support yet: remove it
@@ -266,10 +266,10 @@ fn unsupported_and_contradictory_settings_are_refused_with_a_remedy() {
 fn variables_are_checked_like_flags() {
     let shown = |name, value| run(&[], &[(name, value)]).expect_err(name).to_string();
     expect![
-        "environment variable ETCD_MEMORY_MLOCK needs locked memory, which conclave does not \
-         support yet: remove it"
+        "environment variable ETCD_DISCOVERY_TOKEN needs cluster discovery, which conclave does \
+         not support yet: remove it, and list all members in --initial-cluster"
     ]
-    .assert_eq(&shown("ETCD_MEMORY_MLOCK", "true"));
+    .assert_eq(&shown("ETCD_DISCOVERY_TOKEN", "a"));
     expect![[r#"invalid value "x" for environment variable CONCLAVE_MAX_TXN_OPS: expected a whole number that is not negative"#]]
         .assert_eq(&shown("CONCLAVE_MAX_TXN_OPS", "x"));
 }

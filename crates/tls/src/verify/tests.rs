@@ -203,7 +203,7 @@ async fn each_other_form_gets_a_line_with_the_cause() {
         long-salt: CN=alice has an unsupported signature (id-RSASSA-PSS): sign it with SHA-256 and a salt as long as the hash
         short-authority: CN=authority has an unsupported key (RSA of another size): use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519
         authority-on-p224: CN=authority has an unsupported key (secp224r1): use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519
-        short-key: the key file /rsa1024.key holds a key that cannot be used: use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519
+        short-key: the certificate file /short-key has an unsupported key (RSA of another size): use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519
         encrypted-key: the key file /encrypted.key is encrypted: store it without a password
         version-1: the key in /java-p384.key does not belong to the certificate in /version-1
         key-p521: the key in /java-p384.key does not belong to the certificate in /key-p521
