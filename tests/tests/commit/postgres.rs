@@ -124,6 +124,7 @@ async fn postgres_is_a_correct_participant() -> Result<()> {
     changes_of_a_session_end_with_their_branch(&databases).await?;
     initial_settings_of_a_connection_stay(&databases).await?;
     custom_settings_and_users_of_a_connection_stay(&databases).await?;
+    a_commit_without_a_spare_connection_is_rolled_back(&databases).await?;
     a_server_that_crashes_keeps_its_promise(&mut databases).await?;
     a_commit_that_a_crash_has_lost_is_refused(&mut databases).await
 }
@@ -679,6 +680,17 @@ async fn custom_settings_and_users_of_a_connection_stay(databases: &Databases) -
         backends.dedup();
         ensure!(backends.len() == 1, "{statements}: the connection is not used again");
     }
+    Ok(())
+}
+
+async fn a_commit_without_a_spare_connection_is_rolled_back(databases: &Databases) -> Result<()> {
+    databases.look[0].batch_execute("CREATE ROLE lone LOGIN CONNECTION LIMIT 1").await?;
+    let mut login = config(&databases.server, "postgres")?;
+    let lone = Postgres::new("lone", LEFT, login.user("lone").clone())?;
+    let branch = lone.begin().await?;
+    let refused = lone.commit_one_phase(txn(1), Bytes::new(), branch.part(), Patience::None).await;
+    ensure!(matches!(refused, Err(ParticipantError::Refused(Refusal::Full))), "{refused:?}");
+    ensure!(told(&branch, "SELECT pg_current_xact_id_if_assigned()").await?.is_none());
     Ok(())
 }
 

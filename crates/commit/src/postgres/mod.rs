@@ -30,6 +30,7 @@
 //! - All coordinators use the same user for a database, because only the user that prepared a
 //!   transaction can finish it. A *branch*, which is one database's part of a transaction, can
 //!   switch to another role. The role is reset before the branch is prepared.
+//! - The server allows each participant eight connections in addition to those of its branches.
 //! - The user may call `pg_logical_emit_message`, as every user may by default.
 //!
 //! # Lost answers and canceled waits

@@ -112,10 +112,11 @@ impl Shared {
             End::Prepare => format!("PREPARE TRANSACTION '{gid}'"),
             End::Commit => match self.reserve_xid(&session).await {
                 Ok(()) => format!("{DURABLY}; COMMIT"),
-                Err(PostgresError::Postgres(error)) => {
-                    return refusal(&error).map_or_else(unconfirmed, Fate::Refused);
+                Err(error) => {
+                    // If this fails, the server rolls the branch back when the session ends.
+                    let _ = answer_to(&session, "ROLLBACK").await;
+                    return refusal_before_commit(&error).map_or_else(unconfirmed, Fate::Refused);
                 }
-                Err(_) => return unconfirmed(),
             },
         };
         let canceled = session.waits().canceled();
@@ -159,7 +160,7 @@ impl Shared {
     async fn reserve_xid(&self, session: &Session) -> Result<(), PostgresError> {
         let (began, statement) = (Instant::now(), format!("{DURABLY}; {LOG_NEW_XID}"));
         while let Err(error) = self.execute(&statement).await {
-            let is_refused = matches!(&error, PostgresError::Postgres(error) if is_answer(error));
+            let is_refused = refusal_before_commit(&error).is_some();
             if is_refused || session.is_closed() || began.elapsed() >= SILENCE_MAX {
                 return Err(error);
             }
@@ -476,6 +477,18 @@ async fn answer_to(
 /// Whether the server itself reported this error. In that case, the connection is still usable.
 fn is_answer(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error))
+}
+
+/// Why a commit cannot begin. `None` if a connection or the wait for a standby has failed.
+fn refusal_before_commit(error: &PostgresError) -> Option<Refusal> {
+    match error {
+        PostgresError::Busy => Some(Refusal::Full),
+        PostgresError::Postgres(error) if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => {
+            Some(Refusal::Full)
+        }
+        PostgresError::Postgres(error) => refusal(error),
+        _ => None,
+    }
 }
 
 /// The reason why the server rolled back the branch. `None` if the branch might still exist.
