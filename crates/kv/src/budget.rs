@@ -17,8 +17,16 @@ const CLIENT_BYTES_MAX: usize = 256 << 20;
 /// Like [`CLIENT_BYTES_MAX`], for one part of a transaction across stores. This limit is lower,
 /// because one node collects the answers of all parts.
 const PART_BYTES_MAX: usize = 32 << 20;
-/// Estimated memory for each key on its way to a client, in addition to the key and the value.
-const KEY_COST_BYTES: usize = 512;
+/// When the replies to a batch of log entries exceed this size, the remaining commands of the batch
+/// get only [`Need::Short`]. The replies stay in memory until the whole batch is applied.
+pub(crate) const BATCH_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a short answer. Any single value fits, with the default limit for requests.
+const SHORT_BYTES_MAX: usize = 2 << 20;
+/// Estimated memory for each key of an answer, in addition to the key and the value.
+const KEY_COST_BYTES: usize = 128;
+/// Like [`KEY_COST_BYTES`], for [`Need::Client`]. This budget allows so many keys that the memory
+/// for a conversion to JSON matters.
+const CLIENT_KEY_COST_BYTES: usize = 512;
 /// Minimum length of an encoded `KeyValue` in a list, without the key and the value. The framing of
 /// the message, the framing of the key, the revision and the version take two bytes each.
 const KEY_BYTES_MIN: usize = 8;
@@ -32,6 +40,8 @@ pub(crate) enum Need {
     Nothing,
     /// No client waits, but the store keeps a short answer for a repeated request.
     Outcome,
+    /// A client waits, but earlier answers still take much memory.
+    Short,
     /// A client waits for the answer to a part of a transaction across stores.
     Part,
     /// A client waits for the answer.
@@ -61,6 +71,7 @@ impl Budget {
         match self.need {
             Need::Nothing => false,
             Need::Outcome => self.total_bytes <= ANSWER_BYTES_MAX,
+            Need::Short => self.total_bytes <= SHORT_BYTES_MAX,
             Need::Part => self.total_bytes - self.largest_bytes <= PART_BYTES_MAX,
             Need::Client => self.total_bytes - self.largest_bytes <= CLIENT_BYTES_MAX,
             Need::List => true,
@@ -80,7 +91,12 @@ impl Budget {
     /// Counts the fixed cost of this number of keys. The caller need not know yet which keys these
     /// are.
     pub(crate) fn count_keys(&mut self, keys: usize) {
-        self.spend(keys * if self.need == Need::Outcome { KEY_BYTES_MIN } else { KEY_COST_BYTES });
+        let each = match self.need {
+            Need::Outcome => KEY_BYTES_MIN,
+            Need::Client => CLIENT_KEY_COST_BYTES,
+            _ => KEY_COST_BYTES,
+        };
+        self.spend(keys * each);
     }
 
     /// Counts the bytes of these keys. Also counts their values, unless `keys_only` is true.

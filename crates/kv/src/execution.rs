@@ -19,7 +19,7 @@ use parking_lot::RwLockWriteGuard;
 use crate::{
     alarms,
     auth::{self, Caller},
-    budget::Need,
+    budget::{BATCH_BYTES_MAX, Need},
     command::{self, AnyOperation, Decoded, KvError, Reply, Revision},
     feature,
     hash::Mark,
@@ -44,6 +44,8 @@ pub(crate) struct Execution<'a> {
     /// Whether a client of this replica waits for the reply to a command.
     pub(crate) waits: &'a dyn Fn(ProposalId) -> bool,
     pub(crate) late: &'a mut LateReplies,
+    /// The size of the replies that the current batch of entries has produced.
+    pub(crate) replied_bytes: &'a mut usize,
     /// The position of the entry that is being applied.
     pub(crate) slot: Slot,
 }
@@ -68,6 +70,11 @@ impl Execution<'_> {
         }
     }
 
+    /// Lowers the budget for a waiting client if the batch already has large replies.
+    pub(crate) fn afford(&self, need: Need) -> Need {
+        if *self.replied_bytes > BATCH_BYTES_MAX { Need::Short } else { need }
+    }
+
     pub(crate) fn is_awaited(&self, client: ProposalId) -> bool {
         !client.is_none() && (self.waits)(client)
     }
@@ -83,7 +90,7 @@ impl Execution<'_> {
         answers: bool,
     ) -> Option<Bytes> {
         let outcome = match command.id {
-            None if answers => self.command(state, slot, command, Need::Client),
+            None if answers => self.command(state, slot, command, self.afford(Need::Client)),
             None => self.command(state, slot, command, Need::Nothing),
             Some(id) => match self.named_command(state, (id, slot), command, answers) {
                 Ok(answer) => return answers.then_some(answer),
@@ -122,7 +129,7 @@ impl Execution<'_> {
         command: Decoded,
         answers: bool,
     ) -> Result<Bytes, StateError> {
-        let need = if answers { Need::Client } else { Need::Outcome };
+        let need = if answers { self.afford(Need::Client) } else { Need::Outcome };
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::RetryAppliedTwice.is_on() {
             return Ok(Reply::encode(&self.command(state, slot, command, need)));

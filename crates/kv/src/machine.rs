@@ -243,6 +243,7 @@ impl StateMachine for Machine {
         waits: &dyn Fn(ProposalId) -> bool,
         replies: &mut Replies,
     ) {
+        let mut replied_bytes = 0;
         for slice in entries.chunks(SLICE_ENTRIES) {
             // Handle entries without a command separately, so that they do not load an idle store's
             // keys into memory. Each new leader adds an entry without a command.
@@ -260,6 +261,7 @@ impl StateMachine for Machine {
                 outcomes: &mut self.outcomes,
                 waits,
                 late: &mut self.late,
+                replied_bytes: &mut replied_bytes,
                 slot: self.applied,
             };
             for entry in slice {
@@ -267,6 +269,7 @@ impl StateMachine for Machine {
                     continue;
                 }
                 if let Some(reply) = execution.apply(&mut state, entry) {
+                    *execution.replied_bytes += reply.len();
                     replies.push((entry.id, reply));
                 }
             }

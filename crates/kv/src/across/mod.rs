@@ -60,8 +60,9 @@
 //! Together they have at most [`BYTES_MAX`] bytes. If a limit is reached, the store refuses new
 //! parts. It also refuses commands that would have to wait.
 //!
-//! The response to a part has at most 32 MiB, not counting its largest list of keys. The store
-//! carries out a part with a larger response too, but drops the response.
+//! The response to a part has at most 32 MiB, not counting its largest list of keys. Each key
+//! counts 128 bytes extra. The store carries out a part with a larger response too, but drops the
+//! response.
 //!
 //! # Caveats
 //! * Revisions of different stores are not comparable. Reads at an old revision, serializable reads

@@ -173,7 +173,7 @@ impl Execution<'_> {
                 let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
                 #[cfg(feature = "mutants")]
                 let part = without_room(state, part);
-                let need = if answers { Need::Part } else { Need::Nothing };
+                let need = if answers { self.afford(Need::Part) } else { Need::Nothing };
                 let (ran, is_complete) = self.run_branch(state, &part, path, need);
                 response = is_complete.then_some(ran);
             }
@@ -259,7 +259,7 @@ impl Execution<'_> {
         let (own, kept) = match &outcome {
             Outcome::Abort => (vote.clone(), vote),
             Outcome::Commit(path) => {
-                let need = if answers { Need::Part } else { Need::Outcome };
+                let need = if answers { self.afford(Need::Part) } else { Need::Outcome };
                 let (mut response, is_complete) = self.run_branch(state, part, path, need);
                 if !is_complete {
                     response.responses.clear();

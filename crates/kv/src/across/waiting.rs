@@ -159,6 +159,7 @@ impl Execution<'_> {
     pub(super) fn reply_late(&mut self, clients: &[ProposalId], reply: &Bytes) {
         for client in clients {
             if self.is_awaited(*client) {
+                *self.replied_bytes += reply.len();
                 self.late.replies.push((*client, reply.clone()));
             }
         }

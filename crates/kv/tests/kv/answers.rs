@@ -198,3 +198,18 @@ fn commands_with_too_large_answers_take_effect_even_after_a_wait() {
     }
     assert_eq!(stored(&mut other), stored(&mut store.replica));
 }
+
+#[test]
+fn large_answers_of_one_batch_do_not_add_up() {
+    let (mut store, ..) = anchor();
+    large_values().for_each(|put| drop(store.replica.put(put).unwrap()));
+    store.prepared(txn(1), &writes("k", "locked"));
+    let list =
+        |end| command::txn(Revision::Next, &all_of([Request::RequestRange(range("k", end))]));
+    let large: Vec<_> = (0..12).map(|_| store.propose(list("l"))).collect();
+    let short = store.propose(list("k01"));
+    store.abort(txn(1));
+    assert_eq!(large.into_iter().filter(|id| store.outcome(*id).unwrap().is_ok()).count(), 8);
+    assert!(store.outcome(short).unwrap().is_ok());
+    assert!(store.replica.command(list("l")).is_ok(), "the next batch has a new budget");
+}

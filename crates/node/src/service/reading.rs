@@ -33,6 +33,8 @@ const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
 const SHORT_RANGE_KEYS: i64 = 1_000;
+/// Maximum number of comparisons and operations that a short transaction runs.
+const SHORT_TXN_OPS: usize = 16;
 /// A range request with a `limit` counts as short only if the store has at most this many keys. In
 /// a larger store, the request can take long, because it also counts all matching keys beyond the
 /// `limit`.
@@ -102,7 +104,7 @@ impl ReadRequest for RangeRequest {
 fn reads_single_keys(txn: &TxnRequest) -> bool {
     let reads_one_key = |op: &RequestOp| match &op.request {
         Some(request_op::Request::RequestRange(range)) => range.range_end.is_empty(),
-        Some(request_op::Request::RequestTxn(nested)) => reads_single_keys(nested),
+        Some(request_op::Request::RequestTxn(_)) => false,
         _ => true,
     };
     txn.compare.iter().all(|compare| compare.range_end.is_empty())
@@ -112,10 +114,10 @@ fn reads_single_keys(txn: &TxnRequest) -> bool {
 impl ReadRequest for TxnRequest {
     type Answer = TxnResponse;
 
-    /// A transaction is short if each operation reads a single key. The number of operations needs
-    /// no check, because a transaction has at most a few hundred operations.
+    /// A transaction is short if it has few operations, and each of them reads a single key.
     fn is_short(&self, _: &Reader) -> bool {
-        reads_single_keys(self)
+        let ops = self.compare.len() + self.success.len().max(self.failure.len());
+        ops <= SHORT_TXN_OPS && reads_single_keys(self)
     }
 
     fn ranges(&self) -> Vec<(Bytes, Bytes)> {
