@@ -8,10 +8,13 @@ trap 'export -p | grep " ETCDCTL_" > variables.$$; mv variables.$$ variables' EX
 
 sudo() (unset "${!ETCDCTL_@}" && "$@")
 
-# The program is built already.
+# The program is built already. The machines install a small script that starts it, because many
+# copies of the large program would keep the disk busy.
 cargo() {
-  [ "$1" = install ] && [ -f "$CHECKOUT/${!#}/src/main.rs" ] &&
-    ln -sf "$PROGRAM" ~/.cargo/bin/conclave
+  [ "$1" = install ] && [ -f "$CHECKOUT/${!#}/src/main.rs" ] || return
+  [ -e ~/conclave ] || ln "$PROGRAM" ~/conclave || cp "$PROGRAM" ~/conclave
+  printf '#!/bin/sh\nexec %s "$@"\n' ~/conclave > ~/.cargo/bin/conclave
+  chmod +x ~/.cargo/bin/conclave
 }
 
 useradd() { echo "${!#}" >> "$ROOT/etc/passwd"; }

@@ -177,7 +177,13 @@ fn a_secured_cluster_is_upgraded_and_its_members_are_replaced() -> Result<()> {
         let mut removed = site.services[3].process.take().context("n3 has no service")?;
         removed.prints("removed from the cluster")?;
         site.until(1, "conclave status --endpoints=10.0.0.1:2379")?;
-        let view = site.follow(1, TOP)?;
+        // The command also counts a slow disk as a problem, which depends on the test's machine.
+        let top = site.block(TOP)?;
+        let view = site.run(1, &format!("{top} || [ $? = 1 ]"))?;
+        let mut problems = view
+            .lines()
+            .filter(|line| line.starts_with("warning: ") || line.starts_with("critical: "));
+        ensure!(problems.all(|line| line.contains("slow disk")), "{view}");
         ensure!(view.contains("n4") && !view.contains("n3"), "{view}");
 
         // The two new members form a quorum, and have all data.
