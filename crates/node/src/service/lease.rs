@@ -14,7 +14,7 @@ use conclave_api::etcdserverpb::{
 use conclave_kv::auth::Access;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::{Granted, LEASE_TTL_MAX_SECONDS, Reply};
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::Serving;
@@ -152,9 +152,16 @@ impl Lease for LeaseService {
         let client = self.0.lease_client(&request);
         let serving = self.0.clone();
         let stopping = self.0.clone();
-        let renewals = request
-            .into_inner()
-            .take_until(async move { stopping.stopped().await })
+        let stops = Box::pin(async move { stopping.stopped().await });
+        let mut requests = request.into_inner().take_until(stops);
+        // A stop ends the stream with an error, so that the client renews at another member.
+        // Patroni gives up its leadership if a renewal ends with neither an answer nor an error.
+        let requests = stream::poll_fn(move |cx| {
+            requests.poll_next_unpin(cx).map(|request| {
+                request.or_else(|| requests.take_result().map(|()| Err(EtcdError::Stopped.into())))
+            })
+        });
+        let renewals = requests
             .map(move |request| {
                 renew(serving.clone(), credentials.clone(), client.clone(), request)
             })

@@ -135,6 +135,20 @@ async fn an_invalid_stream_gets_an_error() {
 }
 
 #[tokio::test]
+async fn a_stop_ends_a_stream_of_renewals_with_an_error() {
+    let running = start(|_| {});
+    running.grant(7).await;
+    let mut http = Http::connect(running.front.client_addr()).await;
+    http.send("POST /v3/lease/keepalive HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\n\r\n")
+        .await;
+    http.send("8\r\n{\"ID\":7}\r\n").await;
+    http.head().await;
+    assert_eq!(result(&http.chunk().await.unwrap())["TTL"], "60");
+    let (_, last) = tokio::join!(running.front.shutdown(), async move { http.chunk().await });
+    assert_eq!(serde_json::from_str::<Value>(&last.unwrap()).unwrap()["error"]["http_code"], 503);
+}
+
+#[tokio::test]
 async fn an_observer_sees_each_leader() {
     let running = start(|_| {});
     running.grant(7).await;
