@@ -251,7 +251,6 @@ fn refusals() -> Vec<(Json, &'static str)> {
         (json!({ "certManager": { "extraDnsNames": ["a"] } }), "needs certManager.enabled"),
         (json!({ "auth": { "rbac": { "rootPassword": "a" } } }), "need auth.rbac.create"),
         (json!({ "auth": { "token": key } }), "needs auth.token.type=jwt"),
-        (json!({ "backup": { "existingClaim": "a" } }), "needs backup.enabled"),
         (json!({ "startFromSnapshot": { "snapshotFilename": "a" } }), "all or none"),
         (shared, "new back-ups would replace"),
         (json!({ "enabled": false }), "condition: conclave.enabled"),

@@ -117,7 +117,7 @@ impl Release {
         };
         let folder = if store == "default" { String::new() } else { format!("stores/{store}.*/") };
         eventually(&format!("member {number} saves the store {store}"), || {
-            let ls = format!("ls {folder}backup-*.db");
+            let ls = format!("ls {folder}backup-*Z.db");
             let files = output(Command::new("sh").args(["-c", &ls]).current_dir(&own))?;
             let file = files.lines().last().context("no file")?;
             let mut status = Command::new(workspace::tested_node()?);
@@ -190,7 +190,7 @@ fn block(start: &str) -> Result<String> {
 fn moved_stores_are_restored_from_a_shared_volume() -> Result<()> {
     let mut release = Release::secured("backups")?;
     release.live_and_fail()?;
-    release.restore("--set backup.enabled=false,backup.existingClaim=")
+    release.restore("--set backup.enabled=false")
 }
 
 #[test]
@@ -215,5 +215,8 @@ fn the_job_gives_an_existing_root_the_password_of_a_secret() -> Result<()> {
     release.values["auth"]["rbac"] = json!({ "create": true, "existingSecret": "root" });
     release.helm(UPGRADE)?;
     release.put("default", NEW)?;
+    fs::write(release.pods.volume("root")?.join("etcd-root-password"), "another")?;
+    let refused = format!("{:?}", release.helm(UPGRADE));
+    ensure!(refused.contains("root cannot log in"), "{refused}");
     release.check("default")
 }

@@ -1,6 +1,6 @@
-# Adds the user `root` with the password $PASSWORD, and turns on authentication. Changes nothing if
-# authentication is on. $URL is the address of etcd's JSON API for users. The arguments are further
-# options for curl. After a failure, Kubernetes runs this script again.
+# Adds the user `root` with the password $PASSWORD, and turns on authentication. If authentication
+# is on, only checks the password. $URL is the address of etcd's JSON API for users. The arguments
+# are further options for curl. After a failure, Kubernetes runs this script again.
 
 # Sends the body $2 to the method $1. Only the answer to a successful call has a header.
 call() {
@@ -38,7 +38,12 @@ until call status '{}' "$@"; do
   echo "waiting for the members: $answer"
   sleep 2
 done
-case $answer in *'"enabled":true'*) exit 0 ;; esac
+case $answer in *'"enabled":true'*)
+  call authenticate "$root" "$@" && exit 0
+  echo "authentication is on, but root cannot log in with the password of auth.rbac: $answer" >&2
+  echo "if the password is wrong, correct the setting, or run 'etcdctl user passwd root'" >&2
+  exit 1
+esac
 
 if ! call user/add "$root" "$@"; then
   # An existing user may have a password that nobody knows.

@@ -51,14 +51,11 @@ would have less protection than the operator expects. */ -}}
 {{- end -}}
 
 {{- $backup := .Values.backup -}}
-{{- if and $backup.existingClaim (not $backup.enabled) -}}
-{{- fail "backup.existingClaim needs backup.enabled" -}}
-{{- end -}}
 {{- with .Values.startFromSnapshot -}}
 {{- if and (or .enabled .existingClaim .snapshotFilename) (not (and .enabled .existingClaim .snapshotFilename)) -}}
 {{- fail "set all or none of startFromSnapshot.enabled, startFromSnapshot.existingClaim and startFromSnapshot.snapshotFilename" -}}
-{{- else if and .enabled (eq .existingClaim $backup.existingClaim) -}}
-{{- fail "new back-ups would replace the files in startFromSnapshot.existingClaim: set backup.enabled=false and an empty backup.existingClaim until the restore is complete" -}}
+{{- else if and .enabled $backup.enabled (eq .existingClaim $backup.existingClaim) -}}
+{{- fail "new back-ups would replace the files in startFromSnapshot.existingClaim: set backup.enabled=false until the restore is complete" -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -25,7 +25,8 @@ spec:
         # The network policy lets pods with this label connect.
         {{ $name }}-client: "true"
     spec:
-      restartPolicy: OnFailure
+      # With OnFailure, Kubernetes would delete the log of a job that has failed.
+      restartPolicy: Never
       {{- include "conclave.pod" . | nindent 6 }}
       containers:
         - name: users
