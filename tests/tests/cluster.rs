@@ -75,8 +75,9 @@ fn connect(target: &Target) -> Result<Client> {
 /// Cuts all links of a node.
 async fn disconnect(trial: &Trial, node: usize) -> Result<()> {
     let proxies = trial.proxies.as_ref().context("the setup asks for proxies")?;
-    ensure!(proxies.dialed().len() == trial.nodes().len(), "links do not lead through the proxies");
     let ids = try_join_all(trial.nodes().map(|node| trial.member_id(node))).await?;
+    let dialed = proxies.dialed();
+    ensure!(ids.iter().all(|id| dialed.contains(id)), "links do not lead through the proxies");
     for other in trial.nodes().filter(|other| *other != node) {
         proxies.cut(ids[node], other);
         proxies.cut(ids[other], node);
