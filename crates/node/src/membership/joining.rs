@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use conclave_api::errors::EtcdError;
 use conclave_transport::{About, Connector, Enquiry, HandshakeError, enquire};
+use futures::future::join_all;
 use prost::Message as _;
 use thiserror::Error;
 use tokio::time::{Duration, Instant, sleep};
@@ -170,9 +171,13 @@ pub(super) async fn request_cluster_info(
     let mut newest: Option<ClusterAnswer> = None;
     let mut answered = BTreeSet::new();
     let mut why = None;
-    for url in urls {
-        let address = url.peer_address();
-        match enquire(connector, &address, &Enquiry::default(), ANSWER_TIMEOUT).await {
+    // Ask all members at once, so that the timeouts of silent members do not add up.
+    let ask = |address: String| async move {
+        (enquire(connector, &address, &Enquiry::default(), ANSWER_TIMEOUT).await, address)
+    };
+    let asking: Vec<_> = urls.iter().map(|url| ask(url.peer_address())).collect();
+    for (answer, address) in join_all(asking).await {
+        match answer {
             Ok(about) => {
                 let cluster = ClusterInfo::decode(about.about.clone()).unwrap_or_default();
                 answered.insert(about.node);
