@@ -78,8 +78,11 @@ pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), 
 
 /// Refuses the directory of a new cluster if its parent or a subdirectory is a data directory.
 pub(super) fn refuse_near_data(path: &Path) -> Result<(), DataDirError> {
+    // Check the parent only for the names that the systemd unit and the recommended restore use.
+    // With any other name, the operator has chosen to put one directory into the other.
     if let Some(parent) = log_dir::absolute(path).parent()
-        && (layout::is_in_use(parent) || (path.ends_with(BESIDE_ETCD) && has_etcd_data(parent)))
+        && ["data", BESIDE_ETCD].iter().any(|name| path.ends_with(name))
+        && (layout::is_in_use(parent) || has_etcd_data(parent))
     {
         return Err(Unusable::DataNearby(parent.to_owned()).for_data_dir(path));
     }
