@@ -32,12 +32,14 @@ use tonic::transport::Channel;
 use super::{
     disconnect, finish_watchers,
     leases::{channels, insist},
-    pause, small_steps, start_watchers,
+    pause, small_steps, start_watchers, until,
 };
 
 /// Time to live of a session. If an owner loses its connection to the cluster, another client can
 /// take over after this time.
 const TTL: Duration = Duration::from_secs(2);
+/// The owners of each service must write more often than this.
+const WRITES_MIN: usize = 50;
 
 /// A service of etcd in which one client at a time owns a name: as the holder of a lock, or as an
 /// elected leader.
@@ -176,6 +178,12 @@ async fn only_owners_write_and_watchers_see_it_all_whatever_happens_to_members()
         }));
     }
     disturb(&mut trial).await?;
+    // A slow machine needs more time for enough writes. `check` reports a wrong write.
+    for watchers in &watchers {
+        let lacks =
+            |name| fenced_writes(&watchers[0].seen(), name).is_ok_and(|count| count <= WRITES_MIN);
+        until("the owners write", || !lacks("lock") && !lacks("office")).await?;
+    }
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await?;
@@ -207,6 +215,6 @@ async fn check(trial: &Trial, store: &str, watchers: Vec<Watcher>) -> Result<()>
     let seen = finish_watchers(trial, store, watchers).await?;
     let (locks, offices) = (fenced_writes(&seen, "lock")?, fenced_writes(&seen, "office")?);
     println!("owners wrote {locks} times with a lock, {offices} times as elected leaders");
-    ensure!(locks > 50 && offices > 50, "too few writes to prove anything");
+    ensure!(locks > WRITES_MIN && offices > WRITES_MIN, "too few writes to prove anything");
     Ok(())
 }
