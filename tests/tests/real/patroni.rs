@@ -18,6 +18,10 @@ use crate::sandbox::{Process, for_store};
 use crate::{directory, output, programs};
 
 const STORE: &str = "patroni";
+/// A replica that moves away closes its watch streams with this error. etcd's Go client opens such
+/// a stream again silently. Patroni does the same, but logs the error.
+const MOVED: &str =
+    "watchprefix failed: <Unavailable error: 'etcdserver: server stopped', code: 14>";
 
 struct Database {
     process: Process,
@@ -110,7 +114,11 @@ impl Program for Pair {
                 if let Some((_, error)) =
                     line.split_once(" ERROR: ").filter(|it| !it.0.ends_with(']'))
                 {
-                    *counts.entry(format!("failed requests: {error}")).or_default() += 1;
+                    let name = match error {
+                        MOVED => "reopened watches".to_owned(),
+                        _ => format!("failed requests: {error}"),
+                    };
+                    *counts.entry(name).or_default() += 1;
                 }
             }
         }
