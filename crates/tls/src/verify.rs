@@ -262,5 +262,6 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-#[cfg(all(test, feature = "make"))]
+#[cfg(test)]
+#[cfg(feature = "make")]
 mod tests;
