@@ -9,6 +9,7 @@ use conclave_tests::{
     solo::{Solo, Written},
     trial::{Setup, Trial, program},
 };
+use futures::future::try_join_all;
 use prost::bytes::{Buf, BufMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -140,10 +141,9 @@ async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let load = trial.load(CLIENTS, 11)?;
     let terms = trial.status(0).await?.raft_term;
-    let mut silent = Vec::new();
-    for ports in trial.ports() {
-        silent.push(throw(&trial, ports.peer, &peer_garbage()).await?);
-    }
+    let all = peer_garbage();
+    let throws = trial.ports().iter().map(|ports| throw(&trial, ports.peer, &all));
+    let _silent = try_join_all(throws).await?;
     sleep(Duration::from_millis(500)).await;
     trial.check(load).await?;
     ensure!(trial.status(0).await?.raft_term == terms, "garbage caused an election");
@@ -158,10 +158,9 @@ async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
 async fn garbage_on_the_client_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let load = trial.load(CLIENTS, 12)?;
-    let mut silent = Vec::new();
-    for ports in trial.ports() {
-        silent.push(throw(&trial, ports.client, &client_garbage()).await?);
-    }
+    let all = client_garbage();
+    let throws = trial.ports().iter().map(|ports| throw(&trial, ports.client, &all));
+    let _silent = try_join_all(throws).await?;
     for target in trial.stores().iter().flat_map(|store| trial.targets(store)) {
         for (what, status) in malformed_calls(&target.channel(Duration::from_secs(5))?).await? {
             let said = status.message();
