@@ -341,8 +341,12 @@ fn helm_renders_the_same_objects_if_it_is_installed() -> Result<()> {
 
     let parent = tempfile::tempdir()?;
     workspace::copy_dir(&folder(), &parent.path().join("charts/conclave"))?;
-    let subchart = json!({ "name": "conclave", "version": "*", "alias": "my_DB", "condition": "my_DB.enabled" });
-    let about = json!({ "apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": [subchart] });
+    let subchart = json!({
+        "name": "conclave", "version": "*", "alias": "my_DB", "condition": "my_DB.enabled"
+    });
+    let about = json!({
+        "apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": [subchart]
+    });
     std::fs::write(parent.path().join("Chart.yaml"), about.to_string())?;
     let values = |enabled: bool| json!({ "my_DB": { "enabled": enabled }, "global": { "a": "b" } });
     assert!(template(parent.path(), &values(false))?.is_empty());
