@@ -153,11 +153,15 @@ impl Shared {
         }
     }
 
-    /// Waits until the client can try the next endpoint. Returns `None` if this wait would not end
-    /// before `deadline`.
+    /// Waits until the client can try the next endpoint. Returns `None` if this wait would leave too
+    /// little time before `deadline`.
     pub(crate) async fn attempt(&self, deadline: Option<Instant>) -> Option<Attempt> {
         let choice = self.endpoints.lock().choose(Moment::now());
-        if deadline.is_some_and(|deadline| Instant::now() + choice.pause >= deadline) {
+        // A retry just before the deadline would only turn a certain failure into an unknown
+        // outcome.
+        const RETRY_MIN: Duration = Duration::from_millis(50);
+        let needed = choice.pause + choice.pause.min(RETRY_MIN);
+        if deadline.is_some_and(|deadline| Instant::now() + needed >= deadline) {
             return None;
         }
         if !choice.pause.is_zero() {
