@@ -60,7 +60,7 @@ impl SlowCalls {
             return;
         }
         let Some(left_out) = self.lines.lock().admit(Instant::now()) else { return };
-        let from = from.map_or("a unix socket".to_owned(), |from| from.to_string());
+        let from = from.map_or("a member or a unix socket".to_owned(), |from| from.to_string());
         // The message and the names of the fields are the same as in etcd. The line leaves out the
         // contents of the request, because they do not belong in a log.
         tracing::warn!(
