@@ -153,8 +153,8 @@ impl Shared {
         }
     }
 
-    /// Waits until the client can try the next endpoint. Returns `None` if this wait would leave too
-    /// little time before `deadline`.
+    /// Waits until the client can try the next endpoint. Returns `None` if this wait would leave
+    /// too little time before `deadline`.
     pub(crate) async fn attempt(&self, deadline: Option<Instant>) -> Option<Attempt> {
         let choice = self.endpoints.lock().choose(Moment::now());
         // A retry just before the deadline would only turn a certain failure into an unknown
