@@ -194,7 +194,7 @@ async fn a_shutdown_does_not_wait_for_idle_streams() {
     let (_ask, mut answers) = keep_alive(&mut client).await;
     let began = std::time::Instant::now();
     let stop = tokio::spawn(running.front.shutdown());
-    assert!(answers.message().await.unwrap().is_none());
+    assert_eq!(answers.message().await.unwrap_err().message(), "etcdserver: server stopped");
     drop((answers, client));
     stop.await.unwrap();
     assert!(began.elapsed() < conclave_node::front::DRAIN_LIMIT);
