@@ -43,6 +43,8 @@ const WAITING: [&str; 5] = [
 const THREADS: &str = "RUST_TEST_THREADS";
 /// The time limit of each test program.
 const LIMIT_MINUTES: u64 = 10;
+/// The time limit of a program in the background, which gets only the idle time of the CPU.
+const BACKGROUND_LIMIT_MINUTES: u64 = 30;
 
 /// All tests. The stages in `background` can run at the same time as the other stages.
 struct Tests {
@@ -99,7 +101,8 @@ impl<'a> Program<'a> {
             let cores = thread::available_parallelism().map_or(1, |count| count.get());
             command.env(THREADS, (2 * cores).to_string());
         }
-        Stage::new(self.source.to_string_lossy(), LIMIT_MINUTES, command)
+        let limit_minutes = if self.computes() { BACKGROUND_LIMIT_MINUTES } else { LIMIT_MINUTES };
+        Stage::new(self.source.to_string_lossy(), limit_minutes, command)
     }
 }
 
