@@ -1,6 +1,6 @@
 //! Tests the flag `--rejoin` on a member that cannot rejoin or does not need to rejoin.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -80,6 +80,12 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     trial.cluster.check_alive()?;
     for node in trial.nodes().filter(|node| *node != leader) {
         trial.cluster.servers_mut()[node].kill()?;
+    }
+    // Until the leader has noticed the loss, it answers that the lost member is running.
+    let killed = Instant::now();
+    while trial.status(leader).await?.leader != 0 {
+        ensure!(killed.elapsed().as_secs() < 30, "the leader stays without a quorum");
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // Use a short election timeout, because the member gives up after 60 election timeouts.
     flags.extend(["--election-timeout=100", "--heartbeat-interval=10"].map(str::to_owned));
