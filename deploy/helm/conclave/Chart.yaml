@@ -4,5 +4,4 @@ description: A strongly consistent key-value server with the API of etcd
 type: application
 version: 0.1.1
 appVersion: 0.1.1
-home: https://github.com/conclave-kv/conclave
 keywords: [etcd, key-value, coordination, raft]
