@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Slot, Status, Time,
 };
-use conclave_kv::{KvError, Reader, Reply, command::is_transaction_step};
+use conclave_kv::{KvError, Reader, Reply};
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -58,16 +58,6 @@ impl Group {
     ) -> Result<(), CommandError> {
         Reply::decode(self.handle.propose_in(self.id, ballot, command).await?)?;
         Ok(())
-    }
-
-    /// Proposes a command. A step of a transaction across stores can wait briefly, so that it
-    /// travels with the next write that this node proposes to the store.
-    pub(crate) async fn propose_to_store(&self, command: Bytes) -> Result<Bytes, ProposeError> {
-        if is_transaction_step(&command) {
-            self.handle.propose_piggybacked(self.id, command).await
-        } else {
-            self.propose(command).await
-        }
     }
 
     /// Loads the store into memory if it was unloaded. Returns false if this fails.
@@ -122,11 +112,6 @@ impl<R> Group<R> {
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<Bytes, ProposeError> {
         self.handle.propose(self.id, command).await
-    }
-
-    /// Proposes a command that can wait for other commands while the machine is overloaded.
-    pub(crate) async fn propose_unhurried(&self, command: Bytes) -> Result<Bytes, ProposeError> {
-        self.handle.propose_unhurried(self.id, command).await
     }
 
     pub(crate) async fn reconfigure(

@@ -26,7 +26,6 @@
 //! console                          the page for operators, and its API
 //! service                          clients: etcd's services
 //! across                           transactions across stores
-//! pacing                           a limit for the requests of busy stores
 //! backend                          the traits behind the services
 //! auth                             clients: their users, by token or certificate
 //! load                             the requests of clients, as the console shows them
@@ -78,7 +77,6 @@ mod network;
 mod node;
 pub mod notify;
 pub mod open_files;
-mod pacing;
 mod peering;
 #[cfg(test)]
 #[path = "../tests/shared/ports.rs"]

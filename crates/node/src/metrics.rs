@@ -281,11 +281,9 @@ pub struct StoresMetrics {
     /// Number of replicas that this member has removed because their data was wrong. A member does
     /// this only for stores that it leads.
     pub wrong_replicas: u64,
-    /// Number of writes that this member has *paced* because their store was busy. A paced write
-    /// waits if its store already has too many writes in flight. Unlike the other numbers, this
-    /// number includes the store `default`.
+    /// Always 0, because the node delays no writes.
     pub paced_writes: u64,
-    /// Like `paced_writes`, for reads. A paced read can wait if the CPU cores are overloaded.
+    /// Always 0, because the node delays no reads.
     pub paced_reads: u64,
     /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups contain all writes
     /// from before the time `saved_at`. This holds for every store.

@@ -13,9 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
-use conclave_catalog::CATALOG;
-use conclave_consensus::{Entry, GroupId, Kind, NodeId};
-use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
+use conclave_consensus::{GroupId, NodeId};
+use conclave_kv::{Reader, feature::Feature};
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
 use conclave_transport::{PeerStats, TcpTransport};
@@ -38,7 +37,6 @@ use crate::{
         BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
         SnapshotMetrics,
     },
-    pacing::{Activity, Bursts, Pacer, ReadPacer},
     shared_tokens::SharedTokens,
     store::Store,
 };
@@ -48,39 +46,10 @@ use crate::{
 const EMPTY_STATE_BYTES: u64 = 16 << 10;
 
 /// Receives the events of the log and of all groups.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Observer {
     log_sync: Histogram,
     checkpoint: Histogram,
-    /// Tells which stores are busy. `None` if `pace_busy_stores` is off.
-    activity: Option<Activity>,
-    bursts: Bursts,
-    paced_writes: Counter,
-    paced_reads: Counter,
-}
-
-impl Observer {
-    pub(crate) fn new(config: &Config) -> Self {
-        Self {
-            log_sync: Histogram::default(),
-            checkpoint: Histogram::default(),
-            activity: config.pace_busy_stores.then(Activity::new),
-            bursts: Bursts::of_this_machine(),
-            paced_writes: Counter::default(),
-            paced_reads: Counter::default(),
-        }
-    }
-
-    /// Number of writes that this member has *paced* because their store was busy. A paced write
-    /// waits if its store already has too many writes in flight.
-    pub(crate) fn paced_writes(&self) -> u64 {
-        self.paced_writes.value()
-    }
-
-    /// Number of reads that this member has paced because their store was busy.
-    pub(crate) fn paced_reads(&self) -> u64 {
-        self.paced_reads.value()
-    }
 }
 
 impl WalObserver for Observer {
@@ -92,14 +61,6 @@ impl WalObserver for Observer {
 impl ShellObserver for Observer {
     fn checkpointed(&self, _: GroupId, took: Duration) {
         self.checkpoint.observe(took);
-    }
-
-    fn chosen(&self, group: GroupId, entries: &[Entry]) {
-        let Some(activity) = self.activity.as_ref().filter(|_| group != CATALOG) else { return };
-        let is_write =
-            |entry: &&Entry| entry.kind == Kind::Command && is_ordinary_write(&entry.payload);
-        let weight = |entry: &Entry| Activity::weight(entry.payload.len());
-        activity.record(group, entries.iter().filter(is_write).map(weight).sum());
     }
 }
 
@@ -120,8 +81,6 @@ pub(crate) struct Replicated {
     identity: Identity,
     pub(crate) store: Store,
     barriers_failed: Counter,
-    pacer: Pacer,
-    read_pacer: ReadPacer,
     /// The store's own quota in bytes. 0 means that the quota in the node's flags applies.
     quota_bytes: AtomicU64,
     /// Whether this node has stopped serving the store.
@@ -148,8 +107,6 @@ impl Replicated {
             node,
             store,
             barriers_failed: Counter::default(),
-            pacer: Pacer::new(),
-            read_pacer: ReadPacer::new(),
             quota_bytes: AtomicU64::new(0),
             stopped: watch::Sender::new(false),
             has_left: AtomicBool::new(false),
@@ -187,19 +144,14 @@ impl Replicated {
         drop(self.proposing.write().await);
     }
 
-    /// `can_wait` allows an overloaded node to hold the command back for the next wave.
-    async fn replicate(&self, command: Bytes, can_wait: bool) -> Result<Bytes, ProposeError> {
+    async fn replicate(&self, command: Bytes) -> Result<Bytes, ProposeError> {
         use conclave_replica::ProposeError as Failure;
         let group = &self.store.group;
         let _proposal = self.begin_proposal().ok_or(ProposeError::Stopped)?;
         if !group.load().await {
             return Err(ProposeError::Stopped);
         }
-        let outcome = match can_wait {
-            true => group.propose_unhurried(command).await,
-            false => group.propose_to_store(command).await,
-        };
-        outcome.map_err(|error| match error {
+        group.propose(command).await.map_err(|error| match error {
             Failure::Busy => ProposeError::Overloaded,
             Failure::NoLeader => ProposeError::NoLeader,
             Failure::LeaderChanged => ProposeError::Dropped,
@@ -245,25 +197,7 @@ impl Replicated {
 
 impl Backend for Replicated {
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
-        let Observer { activity, bursts, paced_writes, .. } = &*self.node.observer;
-        let store = self.store.group.id();
-        let is_busy = move || activity.as_ref().is_some_and(|activity| activity.is_busy(store));
-        let is_ordinary = is_ordinary_write(&command);
-        if is_ordinary && is_busy() {
-            paced_writes.increment();
-            // The pacer would mistake the wait for a wave for a slow disk, and lower its limit.
-            return Box::pin(self.pacer.run(bursts, is_busy, self.replicate(command, false)));
-        }
-        Box::pin(self.replicate(command, is_ordinary))
-    }
-
-    fn read_delay(&self) -> Option<Duration> {
-        let Observer { activity, bursts, paced_reads, .. } = &*self.node.observer;
-        if !activity.as_ref()?.record_read(self.store.group.id()) {
-            return None;
-        }
-        paced_reads.increment();
-        self.read_pacer.delay(bursts)
+        Box::pin(self.replicate(command))
     }
 
     fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {
@@ -469,7 +403,7 @@ impl Backend for Replicated {
         let counters = group.handle.counters();
         BackendMetrics {
             leader_changes: counters.leader_changes,
-            proposals_pending: (group.handle.proposals_pending() + self.pacer.queued()) as u64,
+            proposals_pending: group.handle.proposals_pending() as u64,
             proposals_failed: counters.proposals_failed,
             read_barriers_failed: self.barriers_failed.value(),
             wal_fsync: self.node.observer.log_sync.snapshot(),

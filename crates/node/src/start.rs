@@ -36,10 +36,6 @@ use crate::{
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which a shutdown checks whether a request still uses the disk.
 const RELEASE_PAUSE: Duration = Duration::from_millis(1);
-/// Maximum time for which a store's leader collects commands to propose them as one batch. Leaders
-/// do this only while many stores are busy. The same limit applies to the pause between two waves
-/// on an overloaded machine (`docs/decisions/0027-waves.md`).
-const GATHER_FOR: Duration = Duration::from_millis(50);
 
 /// The running parts of a node, without its services.
 pub(crate) struct Running {
@@ -148,7 +144,7 @@ fn open(
     bootstrap: &Bootstrap,
     data_dir: &mut DataDir,
 ) -> Result<(Opened, Machine), NodeError> {
-    let observer = Arc::new(Observer::new(config));
+    let observer = Arc::new(Observer::default());
     let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
     let data = durable.group(DATA)?;
     let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
@@ -307,7 +303,7 @@ fn shell_config(
             // nodes exchange at this interval.
             alive_every: Some(config.heartbeat_interval),
             alive_for: config.election_timeout,
-            gather_for: GATHER_FOR,
+            gather_for: Duration::ZERO,
             ..HostConfig::of(node, epoch)
         },
         checkpoint: CheckpointPolicy {

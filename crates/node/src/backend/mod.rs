@@ -50,8 +50,8 @@ pub trait Backend: Send + Sync {
     /// See [`ProposeError`]. The error says whether the command can still take effect.
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>>;
 
-    /// Call this once before each permitted read of a client. Returns the time for which the read
-    /// must wait, so that a busy store does not delay other stores. The default is `None`.
+    /// Has no effect, because the services do not call this method.
+    #[deprecated(since = "0.1.1", note = "reads are never delayed")]
     fn read_delay(&self) -> Option<Duration> {
         None
     }

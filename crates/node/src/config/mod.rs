@@ -224,8 +224,7 @@ pub struct Config {
     /// Whether to serve the console (a web page for operators) and the console's API. Default:
     /// true.
     pub console: bool,
-    /// Whether to limit the requests of a busy store while a much quieter store has writes.
-    /// Default: true.
+    /// Has no effect. The node never delays the requests of a busy store.
     pub pace_busy_stores: bool,
     /// Origins of the web pages that are allowed to read responses of the HTTP endpoints. An empty
     /// list allows all. Default: all.

@@ -102,7 +102,6 @@ impl Kv for KvService {
         let reader = self.0.backend.reader();
         let parts = reader.range_stream_at(&request, view).map_err(refusal)?;
         self.0.metrics.ranges.increment();
-        self.0.pace_read().await;
         let serving = self.0.clone();
         // Each part of the answer is read only when HTTP/2 has room for it. So the server holds at
         // most one part in memory for a slow client.

@@ -175,9 +175,6 @@ impl Serving {
             let (view, fresh_within) = self.choose_view(read, &request).await?;
             let caller = self.auth.caller(&read.credentials)?;
             let permit = request.authorize(reader, caller.as_ref())?;
-            if attempts == 1 {
-                self.pace_read().await;
-            }
             let outcome = if request.is_short(reader) {
                 request.read(reader, view)
             } else {
@@ -199,14 +196,6 @@ impl Serving {
             })?;
             self.confirm(permit)?;
             return Ok((answer, fresh_within));
-        }
-    }
-
-    /// Delays a read if its store is busy. Call this only after the check of the permissions.
-    /// Otherwise, a client without permission could slow down the other clients of the store.
-    pub(super) async fn pace_read(&self) {
-        if let Some(delay) = self.backend.read_delay() {
-            sleep(delay).await;
         }
     }
 

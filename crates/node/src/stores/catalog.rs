@@ -163,7 +163,7 @@ pub(super) async fn propose(
     command: Bytes,
     deadline: Instant,
 ) -> Result<Bytes, EtcdError> {
-    retry(deadline, || store.propose_to_store(command.clone())).await
+    retry(deadline, || store.propose(command.clone())).await
 }
 
 /// Calls `propose`. After an error, retries until the deadline, but only if the command certainly

@@ -11,7 +11,6 @@ mod forwarding;
 mod idle;
 mod importing;
 mod moves;
-mod pacing;
 mod plain_client;
 mod planned_work;
 mod purging;

@@ -136,9 +136,7 @@ impl NodeStores {
         let metrics = self.upkeep.usage.lock().collect(all, Instant::now());
         let wrong_replicas = self.upkeep.comparisons.wrong_replicas.value();
         let backups = self.node.config.backup.as_ref().map(|_| self.upkeep.backups.metrics());
-        let observer = &self.node.observer;
-        let (paced_writes, paced_reads) = (observer.paced_writes(), observer.paced_reads());
-        StoresMetrics { wrong_replicas, paced_writes, paced_reads, backups, ..metrics }
+        StoresMetrics { wrong_replicas, backups, ..metrics }
     }
 
     fn metrics_of(

@@ -81,8 +81,6 @@ pub(crate) struct Fake {
     /// One entry for each read barrier. The entry says how old the caller allowed the data to be.
     pub(crate) barriers: Mutex<Vec<Duration>>,
     pub(crate) state_age: Mutex<Option<Duration>>,
-    /// The time for which the next read must wait.
-    pub(crate) read_delay: Mutex<Option<Duration>>,
 }
 
 impl Fake {
@@ -123,7 +121,6 @@ impl Fake {
             missed: Mutex::default(),
             barriers: Mutex::default(),
             state_age: Mutex::default(),
-            read_delay: Mutex::default(),
         }
     }
 
@@ -226,10 +223,6 @@ impl Backend for Fake {
                 }
             }
         })
-    }
-
-    fn read_delay(&self) -> Option<Duration> {
-        self.read_delay.lock().unwrap().take()
     }
 
     fn state_age(&self) -> Option<Duration> {

@@ -106,20 +106,6 @@ async fn each_level_waits_only_for_what_it_promises() {
 }
 
 #[tokio::test]
-async fn a_read_of_a_busy_store_waits_at_each_level() {
-    let (running, delay) = (lagging().await, Duration::from_millis(100));
-    for way in WAYS {
-        for level in ["linearizable", "stale"] {
-            *running.fake.read_delay.lock().unwrap() = Some(delay);
-            let began = std::time::Instant::now();
-            read(&running, way, level).await.unwrap();
-            assert!(began.elapsed() >= delay, "{way:?} {level}");
-        }
-    }
-    running.front.shutdown().await;
-}
-
-#[tokio::test]
 async fn the_flag_of_etcd_matters_only_without_a_level() {
     let running = lagging().await;
     let serializable = || RangeRequest { serializable: true, ..get() };

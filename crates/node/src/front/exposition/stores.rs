@@ -50,16 +50,8 @@ pub(super) fn expose(out: &mut Exposition, stores: &StoresMetrics) {
         "The total number of replicas with wrong data that this member has removed.",
         stores.wrong_replicas,
     );
-    out.counter(
-        "conclave_stores_paced_writes_total",
-        "The total number of writes that this member has paced because their store was busy.",
-        stores.paced_writes,
-    );
-    out.counter(
-        "conclave_stores_paced_reads_total",
-        "The total number of reads that this member has paced because their store was busy.",
-        stores.paced_reads,
-    );
+    out.counter("conclave_stores_paced_writes_total", "Deprecated. Always 0.", stores.paced_writes);
+    out.counter("conclave_stores_paced_reads_total", "Deprecated. Always 0.", stores.paced_reads);
     if let Some(backups) = stores.backups {
         out.counter(
             "conclave_stores_backup_failures_total",

@@ -203,15 +203,3 @@ async fn every_method_accepts_exactly_the_users_with_its_permission() {
         running.front.shutdown().await;
     }
 }
-
-/// Otherwise, a client without permission could slow down the other clients of the store.
-#[tokio::test]
-async fn a_refused_read_does_not_count_for_the_pacing() {
-    let running = start_guarded().await;
-    let token = running.token("without-role").await;
-    *running.fake.read_delay.lock().unwrap() = Some(std::time::Duration::ZERO);
-    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    assert!(running.kv().range(by(&token, get)).await.is_err());
-    assert!(running.fake.read_delay.lock().unwrap().is_some());
-    running.front.shutdown().await;
-}
