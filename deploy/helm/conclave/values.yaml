@@ -9,6 +9,7 @@ initialClusterToken: etcd-cluster-k8s
 # cluster has started.
 rejoin: false
 
+# There is no published image. README.md says how to build one.
 image:
   registry: ""
   repository: conclave

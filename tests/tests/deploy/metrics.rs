@@ -108,7 +108,7 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
             }
         }
     }
-    let manual = std::fs::read_to_string(workspace::root().join("docs/operations.md"))?;
+    let manual = std::fs::read_to_string(workspace::root().join("docs/operations/health.md"))?;
     let is_entry = |line: &&str| !line.is_empty() && !line.starts_with('#');
     for line in USED_WITH_ETCD.lines().filter(is_entry) {
         if let Some(missing) = line.strip_prefix('-') {

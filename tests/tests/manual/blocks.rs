@@ -15,9 +15,15 @@ pub(crate) fn read(path: &str) -> Result<String> {
     fs::read_to_string(workspace::root().join(path)).with_context(|| path.to_owned())
 }
 
+/// The text of all pages of the manual.
+pub(crate) fn manual() -> Result<String> {
+    let pages = fs::read_dir(workspace::root().join("docs/operations"))?;
+    pages.map(|page| Ok(fs::read_to_string(page?.path())?)).collect()
+}
+
 /// All fenced blocks, whatever their language, without the indentation of a list.
 fn all() -> Result<Vec<String>> {
-    let manual = read("docs/operations.md")?;
+    let manual = manual()?;
     let is_fence = |line: &&str| ["```", "~~~"].iter().any(|fence| line.trim().starts_with(fence));
     let (mut lines, mut blocks) = (manual.lines(), Vec::new());
     while let Some(fence) = lines.find(is_fence) {
@@ -46,6 +52,17 @@ fn each_block_is_in_the_list_of_a_test() -> Result<()> {
     let listed = listed.map(|words| with(words)).collect::<Result<Vec<_>>>()?;
     for block in all()? {
         ensure!(listed.contains(&block), "no test in procedures.rs runs this block:\n{block}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_index_links_to_each_page() -> Result<()> {
+    let index = read("docs/operations/README.md")?;
+    for page in fs::read_dir(workspace::root().join("docs/operations"))? {
+        let name = page?.file_name().to_string_lossy().into_owned();
+        let is_listed = name == "README.md" || index.contains(&format!("]({name}"));
+        ensure!(is_listed, "the index lacks {name}");
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::blocks::read;
+use crate::blocks::{manual, read};
 use crate::machine::{Machine, Process, wait};
 
 /// The settings with which systemd creates a writable directory, and the parent of this directory.
@@ -125,8 +125,7 @@ impl Service {
 /// This test also covers the paths outside of code blocks.
 #[test]
 fn the_paths_of_the_manual_are_those_of_the_unit() -> Result<()> {
-    let (unit, manual) =
-        (Unit(read("deploy/systemd/conclave.service")?), read("docs/operations.md")?);
+    let (unit, manual) = (Unit(read("deploy/systemd/conclave.service")?), manual()?);
     for before in ["-dir=", "-dir ", "_DIR=", "--log-outputs=", "unix://", "unixs://", "\n| `"] {
         for (at, _) in manual.match_indices(&format!("{before}/")) {
             let mut words = manual[at + before.len()..].split([' ', '`', '\n']);
