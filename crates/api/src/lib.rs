@@ -6,6 +6,7 @@
 #[cfg(any(feature = "services", feature = "clients"))]
 pub mod codec;
 pub mod errors;
+pub mod metadata;
 #[cfg(test)]
 mod protos;
 mod secrets;

@@ -4,8 +4,6 @@
 //! A member checks each file before it gives the file its final name. So every file with a final
 //! name is complete. Members can share a directory, because each one deletes only its own files.
 
-pub(crate) mod list;
-pub(crate) mod names;
 mod room;
 
 use std::fs::{self, File};
@@ -22,9 +20,9 @@ use thiserror::Error;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use self::list::List;
-use self::names::{DATA, Kind, LIST, STORES};
 pub(crate) use self::room::Room;
+use crate::backup_list::List;
+use crate::backup_names::{self, DATA, Kind, LIST, STORES};
 use crate::config::Backup;
 use crate::group::Group;
 use crate::layout;
@@ -248,13 +246,13 @@ impl Files {
         &self,
         current: &List,
     ) -> Result<bool, BackupError> {
-        let lists = names::files(&self.directory, LIST).unwrap_or_default();
-        let is_other = |file: &names::Named| {
+        let lists = backup_names::files(&self.directory, LIST).unwrap_or_default();
+        let is_other = |file: &backup_names::Named| {
             List::read(&file.path).is_ok_and(|list| !list.origin.is_same(&current.origin))
         };
         let newest = lists.into_iter().rfind(|file| file.member == self.room.member);
         let Some(file) = newest.filter(is_other) else { return Ok(false) };
-        let name = format!("{}{}-{}{}", LIST.prefix, names::id(0), file.time, LIST.ending);
+        let name = format!("{}{}-{}{}", LIST.prefix, backup_names::id(0), file.time, LIST.ending);
         let renamed = fs::rename(&file.path, self.directory.join(name));
         renamed.map(|()| true).map_err(|source| BackupError::Directory { path: file.path, source })
     }
@@ -278,7 +276,7 @@ impl Files {
         size_bytes_min: u64,
         write: impl Fn(&Path) -> Result<T, BackupError>,
     ) -> Result<(PathBuf, T), BackupError> {
-        let name = format!("{}{}{}{}", self.prefix, names::now(), self.mark, self.ending);
+        let name = format!("{}{}{}{}", self.prefix, backup_names::now(), self.mark, self.ending);
         let file = self.directory.join(name);
         let written = self.room.write(size_bytes_min, || {
             // Remove the unfinished files of interrupted back-ups.

@@ -19,9 +19,9 @@ use conclave_storage::{
 };
 
 use crate::{
+    boot::{EngineError, boot_engine},
     datadir::DataDir,
     engine::Engine,
-    error::NodeError,
     identity::{Bootstrap, Identity},
     layout::{STATE, has_run},
     membership::has_no_data,
@@ -34,6 +34,35 @@ pub(crate) const DATA: GroupId = conclave_catalog::DEFAULT;
 /// Size of the cache for blocks of the state on disk, in bytes. The cache can hold the indices and
 /// filters for half a gigabyte of data.
 const BLOCK_CACHE_BYTES: u64 = 8 << 20;
+
+/// Why the log or the state of a group cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    /// The log's directory cannot be used.
+    #[error("cannot use the log directory {path}: {1}", path = .0.display())]
+    LogDir(PathBuf, std::io::Error),
+    /// The log cannot be read.
+    #[error(transparent)]
+    Log(#[from] conclave_storage::LogError),
+    /// A member has run on this data directory before, but its log is missing.
+    #[error("the log of the data directory {} was lost", .0.display())]
+    LogMissing(PathBuf),
+    /// The database with the applied data cannot be opened.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The key-value store cannot be loaded from the state.
+    #[error(transparent)]
+    Store(#[from] conclave_kv::OpenError),
+    /// The log and the state do not match, or belong to another node.
+    #[error(transparent)]
+    Boot(#[from] conclave_replica::BootError),
+    /// The quorum sizes do not fit the group's initial number of members.
+    #[error(transparent)]
+    Quorums(#[from] conclave_consensus::QuorumsError),
+    /// The consensus engine cannot start from the log and the state.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
 
 pub(crate) struct Durable {
     pub(crate) wal: Arc<Wal>,
@@ -66,7 +95,7 @@ impl Durable {
         bootstrap: &Bootstrap,
         data_dir: &DataDir,
         observer: Option<Arc<dyn WalObserver>>,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, OpenError> {
         let Identity { cluster_id, member_id } = bootstrap.identity;
         // The log always keeps the id of the member's first cluster, even after the member has left
         // that cluster.
@@ -82,7 +111,7 @@ impl Durable {
         // If the member has run before, but its log is empty, the log was lost. In this case, the
         // member no longer knows how it voted.
         if wal.state(HOST_GROUP).meta.is_empty() && has_run(path) {
-            return Err(NodeError::LogMissing(path.to_owned()));
+            return Err(OpenError::LogMissing(path.to_owned()));
         }
         let epoch = begin_epoch(wal.as_ref(), cluster_id, NodeId(member_id))?;
         let engine =
@@ -92,7 +121,7 @@ impl Durable {
     }
 
     /// Opens the state of a group.
-    pub(crate) fn group(&self, id: GroupId) -> Result<DurableGroup, NodeError> {
+    pub(crate) fn group(&self, id: GroupId) -> Result<DurableGroup, OpenError> {
         let generation = self.wal.state(id).reset.map_or(0, |reset| reset.generation);
         let state = self.engine.store(id, generation)?;
         let checkpoint = state.checkpoint().map(|checkpoint| checkpoint.meta);
@@ -127,7 +156,7 @@ impl DurableGroup {
     }
 
     /// The initial state of this member's replica of the store `default`.
-    pub(crate) fn boot(&self, bootstrap: &Bootstrap) -> Result<Boot, NodeError> {
+    pub(crate) fn boot(&self, bootstrap: &Bootstrap) -> Result<Boot, OpenError> {
         // A member that joins a running cluster gets the membership from the leader.
         let membership = if bootstrap.founding {
             Membership::of_voters(replicas(bootstrap)).with_quorums(bootstrap.quorums)?
@@ -144,7 +173,7 @@ impl DurableGroup {
         &self,
         replica: ReplicaId,
         initial: &Membership,
-    ) -> Result<Boot, NodeError> {
+    ) -> Result<Boot, OpenError> {
         let (log, checkpoint) = (self.wal.as_ref(), self.checkpoint.clone());
         Ok(boot_group(log, self.id, replica, checkpoint, initial, boot_time(), self.seed)?)
     }
@@ -157,9 +186,9 @@ impl DurableGroup {
         machine: impl StateMachine + 'static,
         engine: Engine,
         settings: Settings,
-    ) -> Result<GroupSetup, NodeError> {
+    ) -> Result<GroupSetup, OpenError> {
         let state = SnapshotMeta { generation: self.generation, ..boot.state.clone() };
-        let core = engine.boot(boot, settings)?;
+        let core = boot_engine(engine, boot, settings)?;
         Ok(GroupSetup { group: self.id, core, machine: Box::new(machine), state })
     }
 }
@@ -174,8 +203,8 @@ fn replicas(bootstrap: &Bootstrap) -> impl Iterator<Item = (ReplicaId, NodeId)> 
 ///
 /// With the Cargo feature `testing`, `CONCLAVE_TEST_DISK=volatile` selects a disk on which
 /// `kill -9` acts like a power failure.
-fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, NodeError> {
-    let failed = |source| NodeError::LogDir { path: path.to_owned(), source };
+fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, OpenError> {
+    let failed = |source| OpenError::LogDir(path.to_owned(), source);
     #[cfg(feature = "mutants")]
     if let Some(name) = std::env::var_os("CONCLAVE_MUTANT") {
         match name.to_str().and_then(conclave_consensus::Mutant::named) {

@@ -1,11 +1,8 @@
-//! Selects the consensus engine. Only this module depends on the crates of the engines.
+//! Names the consensus engines.
 
 use std::fmt;
 
-use conclave_consensus::{Boot, Consensus, Settings};
-use conclave_paxos::Paxos;
-use conclave_raft::Raft;
-use thiserror::Error;
+pub use crate::boot::EngineError;
 
 /// A consensus engine. A cluster always keeps the engine with which it was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,17 +11,6 @@ pub enum Engine {
     Raft,
     /// Multi-Paxos.
     Paxos,
-}
-
-/// The reasons why an engine cannot start from the data on disk.
-#[derive(Debug, Error)]
-pub enum EngineError {
-    /// Raft cannot start.
-    #[error(transparent)]
-    Raft(#[from] conclave_raft::BootError),
-    /// Multi-Paxos cannot start.
-    #[error(transparent)]
-    Paxos(#[from] conclave_paxos::BootError),
 }
 
 impl Engine {
@@ -44,18 +30,6 @@ impl Engine {
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|engine| engine.name() == name)
-    }
-
-    /// Creates the consensus core of a replica from the data on disk.
-    pub(crate) fn boot(
-        self,
-        boot: Boot,
-        settings: Settings,
-    ) -> Result<Box<dyn Consensus>, EngineError> {
-        Ok(match self {
-            Self::Raft => Box::new(Raft::new(boot, settings)?),
-            Self::Paxos => Box::new(Paxos::new(boot, settings)?),
-        })
     }
 }
 

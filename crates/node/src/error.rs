@@ -6,10 +6,11 @@ use conclave_transport::Refusal;
 use thiserror::Error;
 
 use crate::{
+    boot::EngineError,
     config::{ConfigError, Conflict},
     datadir::DataDirError,
     discovery::DiscoveryError,
-    engine::EngineError,
+    durable::OpenError,
     front::ListenError,
     identity::IdentityError,
     membership::JoinError,
@@ -100,10 +101,26 @@ impl From<conclave_consensus::QuorumsError> for NodeError {
     }
 }
 
+impl From<OpenError> for NodeError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::LogDir(path, source) => Self::LogDir { path, source },
+            OpenError::LogMissing(path) => Self::LogMissing(path),
+            OpenError::Log(error) => Self::Log(error),
+            OpenError::State(error) => Self::State(error),
+            OpenError::Store(error) => Self::Store(error),
+            OpenError::Boot(error) => Self::Boot(error),
+            OpenError::Quorums(error) => Self::Quorums(error),
+            OpenError::Engine(error) => Self::Engine(error),
+        }
+    }
+}
+
 impl From<PeeringError> for NodeError {
     fn from(error: PeeringError) -> Self {
         match error {
             PeeringError::Tls(error) => Self::Config(Conflict::Tls(error).into()),
+            PeeringError::Bind(error) => Self::Bind(error),
             PeeringError::Threads(error) => Self::Threads(error),
         }
     }

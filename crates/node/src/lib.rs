@@ -46,7 +46,10 @@ mod arriving;
 mod auth;
 pub mod awaited;
 pub mod backend;
+mod backup_list;
+mod backup_names;
 mod backups;
+mod boot;
 pub mod commands;
 mod compaction;
 mod comparison;
@@ -87,6 +90,7 @@ mod recovery;
 mod refusals;
 mod replicated;
 pub mod restore;
+mod restorer;
 mod run;
 mod service;
 mod shared_tokens;
@@ -97,6 +101,8 @@ mod stores;
 mod thread;
 pub mod tokens;
 mod turns;
+#[cfg(unix)]
+mod unix_socket;
 mod utc;
 
 pub use backend::Backend;

@@ -16,13 +16,17 @@ use tokio::{runtime::Handle, time::Instant};
 
 use crate::{
     config::{Config, url::Url},
-    error::NodeError,
-    front::Forwarded,
     identity::{Bootstrap, Identity},
     open_files,
-    peering::{OPEN_LIMIT, Peering},
+    peering::{OPEN_LIMIT, Peering, PeeringError},
     thread::Thread,
 };
+
+/// Serves the calls that other members forward to this member.
+pub(crate) trait TunnelServer: std::fmt::Debug + Send + Sync {
+    /// Serves the calls on one stream. Dropping the future ends all of them.
+    fn serve(&self, stream: Box<dyn Stream>) -> TunnelFuture<'_>;
+}
 
 /// A transport that has bound its addresses, and the thread that runs its tasks.
 pub(crate) struct Network {
@@ -47,7 +51,7 @@ struct DeferredDoorkeeper {
     real: OnceLock<Arc<dyn Doorkeeper>>,
     /// Serves the calls that other members forward. `None` while the server for clients does not
     /// run.
-    forwarded: Mutex<Option<Forwarded>>,
+    forwarded: Mutex<Option<Arc<dyn TunnelServer>>>,
 }
 
 /// Passes packets from peers to the `Shell`, whose threads run the groups. Drops packets that
@@ -69,7 +73,7 @@ impl Network {
         config: &Config,
         bootstrap: &Bootstrap,
         peering: &Arc<Peering>,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, PeeringError> {
         Self::listen_with(config, bootstrap, peering, VERSION_MAX).await
     }
 
@@ -80,7 +84,7 @@ impl Network {
         bootstrap: &Bootstrap,
         peering: &Arc<Peering>,
         version_max: u32,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, PeeringError> {
         let Identity { cluster_id, member_id } = bootstrap.identity;
         // If an address serves both plain text and TLS, the configuration lists it twice. The
         // transport binds it only once.
@@ -102,7 +106,7 @@ impl Network {
             versions: (VERSION_MIN, version_max),
             ..TcpOptions::new(NodeId(member_id), ClusterId(cluster_id), listen)
         };
-        let thread = Thread::start("conclave-net").map_err(NodeError::Threads)?;
+        let thread = Thread::start("conclave-net").map_err(PeeringError::Threads)?;
         let transport = Arc::new(thread.run(TcpTransport::bind(options)).await?);
         let is_known = |url: &Url| url.port() != 0 || url.socket().is_some();
         let is_found = config.listen_peer_urls.iter().any(is_known);
@@ -135,7 +139,7 @@ impl Network {
     }
 
     /// Begins to serve the calls that other members forward.
-    pub(crate) fn serve_forwarded(&self, forwarded: Forwarded) {
+    pub(crate) fn serve_forwarded(&self, forwarded: Arc<dyn TunnelServer>) {
         *self.doorkeeper.forwarded.lock() = Some(forwarded);
     }
 

@@ -24,6 +24,8 @@ use crate::peering::Peering;
 use crate::recovery;
 use crate::restore;
 use crate::start::{Running, start};
+use crate::{front::Forwarded, network::TunnelServer};
+use conclave_transport::{Stream, TunnelFuture};
 
 /// Maximum time to resolve the host names of this member's addresses, as in etcd.
 const RESOLVING_LIMIT: Duration = Duration::from_secs(30);
@@ -123,6 +125,16 @@ async fn rebuild(
     Ok(bootstrap)
 }
 
+/// Passes the calls of other members to the server for clients.
+#[derive(Debug)]
+struct Tunnels(Forwarded);
+
+impl TunnelServer for Tunnels {
+    fn serve(&self, stream: Box<dyn Stream>) -> TunnelFuture<'_> {
+        Box::pin(self.0.serve(stream))
+    }
+}
+
 /// A running node. The node stops immediately, as in a crash, if it is dropped without
 /// [`shutdown`](Self::shutdown).
 pub struct Node {
@@ -202,7 +214,7 @@ impl Node {
         let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
         let stores = Arc::clone(&running.stores) as _;
         let front = Front::serve_stores(listeners, config, backend, stores);
-        network.serve_forwarded(front.forwarded());
+        network.serve_forwarded(Arc::new(Tunnels(front.forwarded())));
         Ok(Self { front, running, network, data_dir })
     }
 

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use conclave_consensus::{NodeId, Status};
 
 use crate::{
+    boot::boot_engine,
     config::Config,
     datadir::DataDir,
     durable::{DATA, Durable},
@@ -53,7 +54,7 @@ pub(crate) async fn force_new_cluster(
         tracing::warn!("--force-new-cluster has no effect: this member has no data");
         return Ok(data_dir.record_recovery()?);
     }
-    let mut core = config.engine.boot(data.boot(bootstrap)?, config.consensus_settings())?;
+    let mut core = boot_engine(config.engine, data.boot(bootstrap)?, config.consensus_settings())?;
     let Status { config: membership, last, .. } = core.status();
     if !is_sole_member(&membership, node) {
         data_dir.leave_cluster(identity::new_incarnation())?;
@@ -105,13 +106,12 @@ mod tests {
     fn write_log(config: &Config, bootstrap: &Bootstrap, entries: Vec<Entry>) {
         let data_dir = DataDir::open(&config.data_dir, bootstrap, config).unwrap();
         let durable = Durable::open(bootstrap, &data_dir, None).unwrap();
-        let mut core = config
-            .engine
-            .boot(
-                durable.group(DATA).unwrap().boot(bootstrap).unwrap(),
-                config.consensus_settings(),
-            )
-            .unwrap();
+        let mut core = boot_engine(
+            config.engine,
+            durable.group(DATA).unwrap().boot(bootstrap).unwrap(),
+            config.consensus_settings(),
+        )
+        .unwrap();
         // The test calls `force_sole_member` only to get a vote record, and ignores the other
         // records.
         core.force_sole_member(NodeId(bootstrap.identity.member_id)).unwrap();
@@ -135,13 +135,12 @@ mod tests {
         let bootstrap = datadir::stored_bootstrap(&config.data_dir, config).unwrap().unwrap();
         let data_dir = DataDir::open(&config.data_dir, &bootstrap, config).unwrap();
         let durable = Durable::open(&bootstrap, &data_dir, None).unwrap();
-        let core = config
-            .engine
-            .boot(
-                durable.group(DATA).unwrap().boot(&bootstrap).unwrap(),
-                config.consensus_settings(),
-            )
-            .unwrap();
+        let core = boot_engine(
+            config.engine,
+            durable.group(DATA).unwrap().boot(&bootstrap).unwrap(),
+            config.consensus_settings(),
+        )
+        .unwrap();
         (bootstrap, core.status())
     }
 

@@ -285,7 +285,7 @@ fn boot_group(
         first = boot.first.0,
         "opened log and state"
     );
-    data.setup(boot, machine, config.engine, config.consensus_settings())
+    Ok(data.setup(boot, machine, config.engine, config.consensus_settings())?)
 }
 
 /// The settings for all groups of the node.

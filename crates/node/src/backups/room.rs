@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use conclave_storage::DiskSpace;
 
-use super::list::List;
-use super::names::{self, DATA, Kind, LIST, Named, STORES, UNFINISHED_DATA};
 use super::{BackupError, is_confirmed};
+use crate::backup_list::List;
+use crate::backup_names::{self, DATA, Kind, LIST, Named, STORES, UNFINISHED_DATA};
 use crate::layout;
 use crate::snapshot_file::{HashCheck, SnapshotFile};
 
@@ -24,7 +24,7 @@ pub(crate) struct Room {
 
 impl Room {
     pub(crate) fn new(root: &Path, member_id: u64) -> Self {
-        Self { root: root.to_owned(), member: names::id(member_id) }
+        Self { root: root.to_owned(), member: backup_names::id(member_id) }
     }
 
     /// Calls `write` until it no longer fails for lack of space, or until no file can be deleted.
@@ -74,7 +74,7 @@ impl Room {
     /// may never save these stores again. No back-up of such a store may run during the call.
     pub(crate) fn remove_unfinished(&self) {
         for directory in self.stores() {
-            let files = names::files(&directory, UNFINISHED_DATA).unwrap_or_default();
+            let files = backup_names::files(&directory, UNFINISHED_DATA).unwrap_or_default();
             for file in files.iter().filter(|file| file.member == self.member) {
                 // The next back-up reports it if the directory is not writable.
                 let _ = layout::remove(&file.path);
@@ -83,7 +83,7 @@ impl Room {
     }
 
     fn stores(&self) -> impl Iterator<Item = PathBuf> {
-        let stores = names::stores(&self.root.join(STORES)).unwrap_or_default();
+        let stores = backup_names::stores(&self.root.join(STORES)).unwrap_or_default();
         stores.into_iter().map(|(_, _, path)| path)
     }
 
@@ -91,7 +91,8 @@ impl Room {
     fn series(&self) -> Vec<(Kind, Vec<Named>)> {
         let fixed = [(DATA, self.root.clone()), (LIST, self.root.join(STORES))];
         let all = self.stores().map(|path| (DATA, path)).chain(fixed);
-        all.map(|(kind, path)| (kind, names::files(&path, kind).unwrap_or_default())).collect()
+        all.map(|(kind, path)| (kind, backup_names::files(&path, kind).unwrap_or_default()))
+            .collect()
     }
 
     /// Deletes old files until their total size reaches `wanted_bytes`. Returns this total.
@@ -138,7 +139,7 @@ fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
         true => List::read(&file.path).is_ok(),
         false => SnapshotFile::open(&file.path, HashCheck::Required).is_ok(),
     };
-    let now = names::now();
+    let now = backup_names::now();
     let (past, future) = files.split_at(files.partition_point(|file| file.time <= now));
     let mut spare = Vec::new();
     for files in [past, future] {

@@ -104,6 +104,7 @@ pub(super) struct Arguments {
     /// The flags that the command line sets. The other values come from variables.
     typed: Vec<&'static str>,
     operands: Vec<String>,
+    pub(super) restorer: Option<&'static dyn crate::restorer::Restorer>,
 }
 
 impl Arguments {

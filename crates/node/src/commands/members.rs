@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 use super::Failure;
 use super::connection::Connection;
 use super::output::first_cause;
-use crate::service::{FEATURE_LEVEL_HEADER, VERSION_HEADER};
+use conclave_api::metadata::{FEATURE_LEVEL_HEADER, VERSION_HEADER};
 
 /// Maximum time to wait for one member. The command asks all members at the same time.
 pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);

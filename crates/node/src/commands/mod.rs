@@ -86,13 +86,14 @@ pub fn run(
         Err(error) => return Some(fail(&error, &Arguments::default())),
     };
     let rest = &arguments[command.name.split(' ').count()..];
-    let parsed = match Arguments::parse(command, rest, environment) {
+    let mut parsed = match Arguments::parse(command, rest, environment) {
         Ok(Some(parsed)) => parsed,
         Ok(None) => {
             return Some(print(&command.help()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
         }
         Err(error) => return Some(fail(&error, &Arguments::default())),
     };
+    parsed.restorer = Some(&crate::restore::NodeRestorer);
     Some((command.run)(&parsed).unwrap_or_else(|error| fail(&*error, &parsed)))
 }
 

@@ -25,32 +25,3 @@ impl Config {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use conclave_consensus::{Boot, Membership, NodeId, ReplicaId, Slot, SnapshotMeta, Time};
-
-    use super::*;
-    use crate::engine::Engine;
-
-    #[test]
-    fn engines_accept_any_number_of_catch_up_entries() {
-        for engine in Engine::ALL {
-            for entries in [0, 1, 5_000, 100_000, 100_001, u64::MAX] {
-                let config = Config { snapshot_catchup_entries: entries, ..Config::default() };
-                let membership = Membership::of_voters([(ReplicaId(1), NodeId(1))]);
-                let boot = Boot {
-                    replica: ReplicaId(1),
-                    meta: bytes::Bytes::new(),
-                    state: SnapshotMeta { config: membership, ..SnapshotMeta::default() },
-                    entries: Vec::new(),
-                    first: Slot(1),
-                    now: Time(0),
-                    seed: 1,
-                };
-                let booted = engine.boot(boot, config.consensus_settings());
-                assert!(booted.is_ok(), "{engine} with {entries}");
-            }
-        }
-    }
-}

@@ -73,7 +73,7 @@ impl ListenerSecurity {
         stream: std::os::unix::net::UnixStream,
     ) -> io::Result<Option<Opened>> {
         let stream = tokio::net::UnixStream::from_std(stream)?;
-        let Some(first) = sockets::first_byte(&stream).await? else { return Ok(None) };
+        let Some(first) = crate::unix_socket::first_byte(&stream).await? else { return Ok(None) };
         Ok(self.admit(stream, first, None).await)
     }
 

@@ -55,8 +55,6 @@ use self::dispatch::Dispatch;
 pub(crate) use self::forwarded::Forwarded;
 use self::listeners::Bound;
 pub use self::listeners::{ListenError, Listeners};
-#[cfg(unix)]
-pub(crate) use self::sockets::first_byte;
 pub use crate::auth::Secured;
 use crate::backend::{Backend, OnlyDefault, Stores};
 use crate::config::Config;

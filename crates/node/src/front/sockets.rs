@@ -6,10 +6,7 @@ use std::net::SocketAddr;
 use conclave_transport::Listening;
 use tokio::net::TcpStream;
 #[cfg(unix)]
-use tokio::{
-    io::Interest,
-    net::{UnixListener, UnixStream},
-};
+use tokio::net::UnixListener;
 
 /// A listening socket.
 #[derive(Debug)]
@@ -60,20 +57,4 @@ pub(super) fn register_tcp(stream: std::net::TcpStream) -> io::Result<(TcpStream
     stream.set_nodelay(true)?;
     let from = stream.peer_addr()?;
     Ok((TcpStream::from_std(stream)?, SocketAddr::new(from.ip().to_canonical(), from.port())))
-}
-
-/// Waits for the first byte on a Unix socket. A later read returns this byte again. `None` means
-/// that the client closed the connection.
-#[cfg(unix)]
-pub(crate) async fn first_byte(stream: &UnixStream) -> io::Result<Option<u8>> {
-    use rustix::net::{RecvFlags, recv};
-    let mut byte = [0];
-    loop {
-        stream.readable().await?;
-        let peek = || Ok(recv(stream, &mut byte[..], RecvFlags::PEEK)?.0);
-        match stream.try_io(Interest::READABLE, peek) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            read => return Ok((read? > 0).then_some(byte[0])),
-        }
-    }
 }

@@ -60,6 +60,8 @@ pub(crate) const OPEN_LIMIT: Duration = CONNECT_LIMIT.saturating_add(HANDSHAKE_L
 pub(crate) enum PeeringError {
     #[error(transparent)]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    Bind(#[from] conclave_transport::BindError),
     #[error("cannot start a thread: {0}")]
     Threads(io::Error),
 }

@@ -12,7 +12,7 @@ use conclave_transport::Stream;
 use tokio::net::UnixStream;
 
 use super::{Peering, run_handshake};
-use crate::front::first_byte;
+use crate::unix_socket::first_byte;
 
 /// The name that a certificate for a Unix socket must contain.
 const HOST: &str = "localhost";

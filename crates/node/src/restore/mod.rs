@@ -27,7 +27,7 @@ use std::{
 use conclave_consensus::{Ballot, LogOp, Slot, SnapshotMeta};
 use conclave_kv::{
     feature,
-    snapshot_file::{self, ImportError, LogError, LogPosition},
+    snapshot_file::{self, ImportError, LogError},
 };
 use conclave_storage::{LogError as OwnLogError, LogStore as _};
 use sha2::{Digest as _, Sha256};
@@ -35,6 +35,7 @@ use thiserror::Error;
 
 pub(crate) use self::adoption::adopt;
 use self::source::Source;
+pub use crate::restorer::{Options, Restored};
 use crate::{
     config::Config,
     datadir::{DataDir, DataDirError},
@@ -42,7 +43,11 @@ use crate::{
     error::NodeError,
     identity::{self, Bootstrap, IdentityError},
     layout::{IDENTITY, LOG, STATE, UNFINISHED_RESTORE, is_in_use},
-    snapshot_file::{HashCheck, SnapshotFileError},
+    snapshot_file::SnapshotFileError,
+};
+use crate::{
+    durable::OpenError,
+    restorer::{Provenance, Restorer},
 };
 
 /// The reasons why a restore can fail.
@@ -102,6 +107,12 @@ pub enum RestoreError {
     OwnLog(#[from] OwnLogError),
 }
 
+impl From<OpenError> for RestoreError {
+    fn from(error: OpenError) -> Self {
+        Self::Node(error.into())
+    }
+}
+
 /// Returns advice for an operator if the log of an etcd member cannot be applied.
 fn remedy(error: &LogError) -> &'static str {
     match error {
@@ -117,25 +128,6 @@ fn remedy(error: &LogError) -> &'static str {
     }
 }
 
-/// Settings of a restore, apart from the settings of the member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
-    /// Whether to require and verify the checksum of a snapshot's file.
-    pub hash_check: HashCheck,
-    /// The number that the restore adds to the newest revision. If the number is not 0, all
-    /// revisions before the resulting revision count as compacted.
-    pub revision_bump: u64,
-}
-
-/// The result of a restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
-    /// The newest revision in the restored data.
-    pub revision: i64,
-    /// The number of changes that were in etcd's log but not yet in its database.
-    pub from_log: usize,
-}
-
 /// Creates the data directory of `config` from a snapshot, or from the data directory of a stopped
 /// etcd. A node that is started with the same configuration serves the data.
 ///
@@ -145,18 +137,24 @@ pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restore
     restore_from(config, from, None, options).map(|(restored, _)| restored)
 }
 
-/// What an operator needs to compare the restores of several members.
-pub(crate) struct Provenance {
-    /// The id of the new cluster.
-    pub(crate) cluster_id: u64,
-    /// The end of etcd's log. `None` for a snapshot.
-    pub(crate) log_end: Option<LogPosition>,
-    /// The number of voters that etcd's data directory lists. 0 for a snapshot.
-    pub(crate) etcd_voters: usize,
+/// Restores data directories for the command `conclave snapshot restore`.
+#[derive(Debug)]
+pub(crate) struct NodeRestorer;
+
+impl Restorer for NodeRestorer {
+    fn restore(
+        &self,
+        config: &Config,
+        from: &Path,
+        from_wal_dir: Option<&Path>,
+        options: Options,
+    ) -> Result<(Restored, Provenance), Box<dyn std::error::Error + Send + Sync>> {
+        Ok(restore_from(config, from, from_wal_dir, options)?)
+    }
 }
 
 /// Like [`restore`]. `from_wal_dir` is the value of etcd's flag `--wal-dir`.
-pub(crate) fn restore_from(
+fn restore_from(
     config: &Config,
     from: &Path,
     from_wal_dir: Option<&Path>,
@@ -267,7 +265,7 @@ mod tests {
     use conclave_storage::{MemoryEngine, StateEngine as _};
 
     use super::*;
-    use crate::datadir::stored_bootstrap;
+    use crate::{datadir::stored_bootstrap, snapshot_file::HashCheck};
 
     #[test]
     fn members_with_different_revisions_belong_to_different_clusters() {
@@ -276,8 +274,12 @@ mod tests {
         let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
         let reader = Machine::open(store, conclave_kv::Options::default()).unwrap().1;
         crate::snapshot_file::save(&file, |out| {
-            let mut export =
-                crate::snapshot_file::export(&reader, LogPosition::default(), root.path()).unwrap();
+            let mut export = crate::snapshot_file::export(
+                &reader,
+                snapshot_file::LogPosition::default(),
+                root.path(),
+            )
+            .unwrap();
             crate::snapshot_file::write(&mut export, out).unwrap();
             Ok::<_, SnapshotFileError>(())
         })

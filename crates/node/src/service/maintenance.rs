@@ -11,6 +11,7 @@ use conclave_api::etcdserverpb::{
     DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
     MoveLeaderResponse, SnapshotRequest, StatusRequest, StatusResponse,
 };
+use conclave_api::metadata::{FEATURE_LEVEL_HEADER, TIME_HEADER, VERSION_HEADER};
 use conclave_kv::Reader;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, async_trait};
@@ -20,14 +21,6 @@ use super::{DISK_FULL, Serving};
 use crate::backend::Room;
 use crate::config::{API_VERSION, CONCLAVE_VERSION};
 use crate::utc;
-
-/// Metadata of the answer to `Status`: Conclave's own version. etcd's message contains only the
-/// version of the API.
-pub(crate) const VERSION_HEADER: &str = "conclave-version";
-/// Metadata of the answer to `Status`: the feature level of the store.
-pub(crate) const FEATURE_LEVEL_HEADER: &str = "conclave-feature-level";
-/// Metadata of the answer to `Status`: this machine's time, in milliseconds since 1970.
-pub(crate) const TIME_HEADER: &str = "conclave-time-ms";
 
 /// Serves the supported methods. The module `front` refuses calls of the other methods before they
 /// reach this service.

@@ -35,9 +35,7 @@ pub(crate) use health::HealthService;
 pub(crate) use kv::KvService;
 pub(crate) use lease::LeaseService;
 pub(crate) use lock::LockService;
-pub(crate) use maintenance::{
-    FEATURE_LEVEL_HEADER, MaintenanceService, TIME_HEADER, VERSION_HEADER,
-};
+pub(crate) use maintenance::MaintenanceService;
 pub(crate) use nodes::NodesService;
 pub(crate) use serving::{DISK_FULL, Serving, check_read};
 pub(crate) use stores::{OwnNames, StoresService, state_text, store_below};

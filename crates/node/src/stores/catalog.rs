@@ -29,7 +29,7 @@ use super::{
     NodeStores, PAUSE, ReplicaError,
     replicas::{hurried, sleeping},
 };
-use crate::{backend::StoreError, error::NodeError, group::Group, membership::has_no_data};
+use crate::{backend::StoreError, durable::OpenError, group::Group, membership::has_no_data};
 
 /// The group of the catalog on this node.
 pub(crate) type CatalogGroup = Group<conclave_catalog::Reader>;
@@ -119,7 +119,7 @@ impl NodeStores {
             }
             let (machine, reader) = Machine::open(Arc::clone(&data.state), Some(observer))?;
             let (engine, settings) = (node.config.engine, sleeping(&node.config));
-            Ok::<_, NodeError>((data.setup(boot, machine, engine, settings)?, reader))
+            Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader))
         });
         let (setup, reader) = opening.await??;
         self.handle.add_group(setup).await?;

@@ -17,11 +17,9 @@ use super::{
     saving::{REST, THE_LIST, apply_all},
 };
 use crate::{
-    backups::{
-        BackupError, Files,
-        list::{List, Listed, Origin},
-        names::id,
-    },
+    backup_list::{List, Listed, Origin},
+    backup_names::id,
+    backups::{BackupError, Files},
     config::Backup,
     engine::Engine,
 };

@@ -76,7 +76,7 @@ use self::{
 };
 use crate::{
     backend::StoreError,
-    error::NodeError,
+    durable::OpenError,
     identity::Bootstrap,
     leadership,
     questions::Questions,
@@ -118,7 +118,7 @@ pub(crate) struct NodeStores {
 enum ReplicaError {
     /// The log or the state cannot be opened.
     #[error(transparent)]
-    Node(#[from] NodeError),
+    Open(#[from] OpenError),
     /// The shell refused the replica.
     #[error(transparent)]
     Add(#[from] AddError),

@@ -9,8 +9,8 @@ use conclave_replica::BootError;
 use conclave_storage::{LogStore as _, StateError, StateMachine as _, is_destroyed};
 
 use crate::{
-    config::Config, durable::Durable, engine::Engine, error::NodeError, group::is_sole_member,
-    identity::Bootstrap, membership::has_no_data,
+    boot::boot_engine, config::Config, durable::Durable, durable::OpenError, engine::Engine,
+    group::is_sole_member, identity::Bootstrap, membership::has_no_data,
 };
 
 /// Makes this member the only member of the catalog, and of each store that has a replica on this
@@ -23,7 +23,7 @@ pub(crate) fn continue_alone(
     config: &Config,
     bootstrap: &Bootstrap,
     durable: &Durable,
-) -> Result<(), NodeError> {
+) -> Result<(), OpenError> {
     if has_no_data(&durable.wal.state(CATALOG)) {
         return Ok(());
     }
@@ -73,7 +73,7 @@ fn force_catalog(
     config: &Config,
     bootstrap: &Bootstrap,
     durable: &Durable,
-) -> Result<Vec<Arc<Store>>, NodeError> {
+) -> Result<Vec<Arc<Store>>, OpenError> {
     let data = durable.group(CATALOG)?;
     let replica = catalog_replica(ReplicaId(bootstrap.replica));
     let boot = data.boot_replica(replica, &Membership::default())?;
@@ -93,8 +93,8 @@ fn force(
     group: GroupId,
     boot: Boot,
     node: NodeId,
-) -> Result<(), NodeError> {
-    let mut core = engine.boot(boot, config.consensus_settings())?;
+) -> Result<(), OpenError> {
+    let mut core = boot_engine(engine, boot, config.consensus_settings())?;
     if !is_sole_member(&core.status().config, node) {
         conclave_replica::force_sole_member(durable.wal.as_ref(), group, core.as_mut(), node)?;
     }
@@ -104,10 +104,10 @@ fn force(
 /// Whether the error means that the data of a single group is damaged. The member then continues
 /// without this group. Any other error concerns the whole node, so the start of the node fails, and
 /// the operator can try it again.
-fn is_damaged(error: &NodeError) -> bool {
+fn is_damaged(error: &OpenError) -> bool {
     matches!(
         error,
-        NodeError::State(StateError::Damaged(_) | StateError::NoGeneration(_))
-            | NodeError::Boot(BootError::Gap { .. } | BootError::LogBehind { .. })
+        OpenError::State(StateError::Damaged(_) | StateError::NoGeneration(_))
+            | OpenError::Boot(BootError::Gap { .. } | BootError::LogBehind { .. })
     )
 }

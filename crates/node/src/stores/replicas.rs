@@ -39,8 +39,8 @@ use super::{
 use crate::{
     backend::Backend as _,
     config::{Config, Quota},
+    durable::OpenError,
     engine::Engine,
-    error::NodeError,
     group::Group,
     quota::Enforcement,
     replicated::Replicated,
@@ -213,7 +213,7 @@ impl NodeStores {
             // clients.
             machine.unload();
             let setup = data.setup(boot, machine, engine, sleeping(&node.config))?;
-            Ok::<_, NodeError>((setup, open))
+            Ok::<_, OpenError>((setup, open))
         });
         let (setup, open) = opening.await??;
         self.handle.add_group(setup).await?;
@@ -332,6 +332,6 @@ impl NodeStores {
     async fn remove_state(&self, group: GroupId) -> Result<(), ReplicaError> {
         let node = Arc::clone(&self.node);
         let removing = spawn_blocking(move || node.durable.remove_state(group));
-        Ok(removing.await?.map_err(NodeError::State)?)
+        Ok(removing.await?.map_err(OpenError::State)?)
     }
 }

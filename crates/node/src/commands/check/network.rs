@@ -12,8 +12,8 @@ use crate::commands::Failure;
 use crate::commands::connection::Connection;
 use crate::commands::members::{self, MEMBER_TIMEOUT, Member};
 use crate::config::url::Url;
-use crate::service::TIME_HEADER;
 use crate::utc::{self, CLOCK_DIFFERENCE_MAX};
+use conclave_api::metadata::TIME_HEADER;
 
 /// Number of requests to each member.
 const REQUESTS: usize = 10;

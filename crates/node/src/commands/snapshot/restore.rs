@@ -11,7 +11,7 @@ use crate::commands::arguments::{Arguments, Flag, UsageError};
 use crate::commands::output::{Format, notice};
 use crate::commands::{Command, Failure};
 use crate::config::{self, Config, Invocation};
-use crate::restore::{Options, Provenance, Restored, restore_from};
+use crate::restorer::{Options, Provenance, Restored};
 use crate::snapshot_file::HashCheck;
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
@@ -90,8 +90,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let options = Options { hash_check, revision_bump };
     let config = configuration(arguments)?;
     let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
+    let restorer = arguments.restorer.ok_or("this program cannot restore")?;
     let (Restored { revision, from_log }, Provenance { cluster_id, log_end, etcd_voters }) =
-        restore_from(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
+        restorer.restore(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
     if etcd_voters > 1 && arguments.text("initial-cluster").is_none() {
         notice(&format!(
             "warning: etcd had {etcd_voters} members, but this member is now a cluster of its \

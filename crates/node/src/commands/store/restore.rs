@@ -16,7 +16,7 @@ use serde::Serialize;
 use self::plan::{Choices, Plan};
 use super::upload::Upload;
 use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, all};
-use crate::backups::list::Listed;
+use crate::backup_list::Listed;
 use crate::commands::advice::with_connection;
 use crate::commands::arguments::{Arguments, Flag};
 use crate::commands::connection::{Connection, block_on};

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use conclave_catalog::check_name;
 
-use crate::backups::list::{List, Listed};
-use crate::backups::names::{self, DATA, LIST, Named, STORES, at};
+use crate::backup_list::{List, Listed};
+use crate::backup_names::{self, DATA, LIST, Named, STORES, at};
 use crate::layout::quoted;
 
 /// What the operator has decided.
@@ -44,7 +44,7 @@ impl Saved {
     fn find(root: &Path) -> io::Result<Self> {
         let directories = match root.join(STORES).is_dir() {
             true => vec![root.to_owned()],
-            false => names::entries(root, |name, path| {
+            false => backup_names::entries(root, |name, path| {
                 // Volumes have such directories of their own, which are often unreadable.
                 (name != "lost+found" && !name.starts_with('.') && path.is_dir()).then_some(path)
             })?,
@@ -52,13 +52,13 @@ impl Saved {
         let mut saved = Self::default();
         for directory in directories {
             let directory = directory.join(STORES);
-            match names::files(&directory, LIST) {
+            match backup_names::files(&directory, LIST) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 lists => saved.lists.extend(lists?),
             }
-            for (name, id, path) in names::stores(&directory)? {
+            for (name, id, path) in backup_names::stores(&directory)? {
                 let files = saved.data.entry((name, id)).or_default();
-                files.extend(names::files(&path, DATA)?);
+                files.extend(backup_names::files(&path, DATA)?);
                 files.sort();
             }
         }
