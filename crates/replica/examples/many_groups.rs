@@ -1,39 +1,96 @@
-//! Measures the costs of many groups in one process. First it measures the CPU time and the memory
-//! of idle groups. Then it measures the cost of a put when 1 group or 100 groups are active.
+//! Measures the CPU time and the memory of idle groups.
 //!
-//! `cargo run --release -p conclave-replica --example many_groups`
+//! `cargo run --release -p conclave-replica --example many_groups -- [SECONDS] [GROUPS ...]`
 //!
-//! Three nodes run in one thread, with a network and a log that take no time. So the example
-//! measures only the hosts, the consensus engines, and the transfer of packets between them. The
-//! example passes each put to a host separately, and carries out the effects before the next put.
-//! So the results do not include any savings from batching.
+//! Three nodes run in one process. Each node has its own threads. The nodes communicate over TCP on
+//! the loopback interface. Each node syncs its log to a temporary directory. The state machine is
+//! etcd's data model, in memory. Idle groups sleep and send no heartbeats. Instead, the nodes
+//! exchange their own heartbeats.
 //!
-//! The output shows the CPU time of a put in two columns:
-//!
-//! - `one a ms in each`: every active group gets one put per millisecond. This column shows how the
-//!   cost of a put grows with the number of groups.
-//! - `32 a ms in all`: the active groups share 32 puts per millisecond. Here a put costs less if
-//!   few groups are active, because a busy leader reports the commit slot together with the next
-//!   entries.
+//! Each `GROUPS` argument is a number of groups, and starts a separate measurement.
 
-#[path = "../tests/support/cluster.rs"]
-mod cluster;
+use std::{
+    error::Error,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use std::time::Duration;
-
-use cluster::{Cluster, ENGINES, Engine};
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId, Settings};
+use conclave_kv::{Machine, Options};
+use conclave_raft::Raft;
+use conclave_replica::{
+    GroupSetup, Handle, Prepared, Shell, ShellConfig, begin_epoch, boot_group, boot_time,
+};
+use conclave_storage::{Disk, LogStore, MemoryEngine, RealDisk, StateEngine, Wal, WalOptions};
+use conclave_transport::{ClusterId, TcpOptions, TcpTransport};
+use tokio::runtime::{Builder, Runtime};
 
 const NODES: u64 = 3;
-const IDLE: Duration = Duration::from_secs(60);
-const PUTS: u64 = 200_000;
-/// Number of puts per simulated millisecond, in all groups together.
-const AT_ONCE: u64 = 32;
+/// Pause before a measurement. Idle groups fall asleep during this pause.
+const PAUSE: Duration = Duration::from_secs(5);
 
-/// The CPU time of this process.
+type Failure = Box<dyn Error>;
+
+struct Node {
+    shell: Shell,
+    transport: Arc<TcpTransport>,
+    network: Runtime,
+}
+
+/// Starts the nodes and connects them.
+fn start(directory: &Path, groups: u64) -> Result<Vec<Node>, Failure> {
+    let members = Membership::of_voters((1..=NODES).map(|n| (ReplicaId(n), NodeId(n))));
+    let mut nodes = Vec::new();
+    for n in 1..=NODES {
+        nodes.push(start_one(&directory.join(n.to_string()), n, groups, &members)?);
+    }
+    for node in &nodes {
+        for (n, other) in (1..).zip(&nodes) {
+            if let Some(address) = other.transport.addresses().first() {
+                node.transport.set_peer(NodeId(n), &[address.to_string()]);
+            }
+        }
+    }
+    Ok(nodes)
+}
+
+fn start_one(directory: &Path, n: u64, groups: u64, members: &Membership) -> Result<Node, Failure> {
+    std::fs::create_dir_all(directory)?;
+    let network =
+        Builder::new_multi_thread().worker_threads(1).thread_name("net").enable_all().build()?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(directory)?);
+    let log: Arc<dyn LogStore> =
+        Arc::new(Wal::open(disk, WalOptions { log_id: n, ..WalOptions::default() })?);
+    let epoch = begin_epoch(log.as_ref(), 1, NodeId(n))?;
+    let engine = MemoryEngine::new();
+    let mut setups = Vec::new();
+    for group in (1..=groups).map(GroupId) {
+        let (machine, _) = Machine::open(engine.store(group, 0)?, Options::default())?;
+        let seed = group.0 * 64 + n;
+        let boot = boot_group(log.as_ref(), group, ReplicaId(n), None, members, boot_time(), seed)?;
+        let state = boot.state.clone();
+        let config = Settings { quiesce: true, ..Settings::default() };
+        let core = Box::new(Raft::new(boot, config)?);
+        setups.push(GroupSetup { group, core, machine: Box::new(machine), state });
+    }
+    let mut config = ShellConfig::of(NodeId(n), epoch);
+    config.host.alive_every = Some(Duration::from_millis(100));
+    let prepared = Prepared::new(config, setups, None);
+    let options = TcpOptions::new(NodeId(n), ClusterId(1), vec!["127.0.0.1:0".to_owned()]);
+    let transport = Arc::new(network.block_on(TcpTransport::bind(options))?);
+    transport.start(prepared.inbound());
+    let shell = prepared.start(log, Arc::clone(&transport) as _, network.handle())?;
+    Ok(Node { shell, transport, network })
+}
+
+/// The CPU time of all threads.
 fn cpu() -> Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
+    let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    tasks
+        .filter_map(|task| std::fs::read_to_string(task.path().join("schedstat")).ok())
+        .filter_map(|text| text.split(' ').next()?.parse().ok().map(Duration::from_nanos))
+        .sum()
 }
 
 /// The resident memory of this process in bytes.
@@ -43,66 +100,58 @@ fn resident_bytes() -> u64 {
     line.and_then(|line| line.trim().split(' ').next()?.parse::<u64>().ok()).unwrap_or(0) * 1024
 }
 
-fn idle((name, engine): (&str, Engine), groups: u64, quiesce: bool) {
+/// The number of packets that all nodes have sent.
+fn sent_packets(nodes: &[Node]) -> u64 {
+    let peers = nodes.iter().flat_map(|node| node.transport.stats().peers);
+    peers.map(|peer| peer.consensus.sent_packets).sum()
+}
+
+/// Waits until every node knows every group's leader.
+async fn led(handles: &[Handle], groups: u64) -> Result<(), Failure> {
+    for group in (1..=groups).map(GroupId) {
+        for mut role in handles.iter().filter_map(|handle| handle.role(group)) {
+            role.wait_for(|role| role.leader.is_some()).await?;
+        }
+    }
+    Ok(())
+}
+
+fn stop(nodes: Vec<Node>) {
+    for Node { shell, network, .. } in nodes {
+        shell.stop();
+        network.shutdown_background();
+    }
+}
+
+fn idle(groups: u64, lasting: Duration) -> Result<(), Failure> {
+    let directory = tempfile::tempdir()?;
     let before = resident_bytes();
-    let mut cluster = Cluster::with(engine, NODES, groups, quiesce);
-    cluster.run(Duration::from_secs(20));
+    let nodes = start(directory.path(), groups)?;
+    let handles: Vec<Handle> = nodes.iter().map(|node| node.shell.handle()).collect();
+    Builder::new_current_thread().enable_all().build()?.block_on(led(&handles, groups))?;
+    std::thread::sleep(PAUSE);
     let bytes = resident_bytes().saturating_sub(before) / (NODES * groups);
-    cluster.take_tally();
-    let began = cpu();
-    cluster.run(IDLE);
-    let share = (cpu() - began).as_secs_f64() / IDLE.as_secs_f64() / NODES as f64 * 100.0;
-    let tally = cluster.take_tally();
-    let packets = (tally.alive + tally.other) / IDLE.as_secs();
-    let led = (1..=groups).filter(|group| cluster.leader(GroupId(*group)).is_some()).count();
-    println!(
-        "{name:>11} | {groups:>7} | {quiesce:>5} | {share:>11.4} % | {packets:>9} | {bytes:>13} | \
-         {led:>6}"
-    );
+    let (began, used, sent) = (Instant::now(), cpu(), sent_packets(&nodes));
+    std::thread::sleep(lasting);
+    let seconds = began.elapsed().as_secs_f64() * NODES as f64;
+    let share = (cpu() - used).as_secs_f64() / seconds * 100.0;
+    let packets = (sent_packets(&nodes) - sent) as f64 / seconds;
+    println!("{groups:>6} | {share:>11.3} % | {packets:>17.1} | {bytes:>13}");
+    stop(nodes);
+    Ok(())
 }
 
-/// Puts `at_once` values per simulated millisecond. The active groups receive the puts in turn.
-/// Returns the CPU time per put in microseconds.
-fn put(hosted: u64, active: u64, at_once: u64) -> f64 {
-    let mut cluster = Cluster::new(NODES, hosted, true);
-    cluster.run(Duration::from_secs(20));
-    let leaders: Vec<_> = (1..=active)
-        .filter_map(|group| Some((GroupId(group), cluster.leader(GroupId(group))?)))
-        .collect();
-    let (mut used, mut turns) = (Duration::ZERO, 0);
-    // The first pass wakes the groups, so the result is the time of the second pass.
-    for _ in 0..2 {
-        cluster.take_tally();
-        turns = PUTS / at_once;
-        let mut turn = leaders.iter().cycle();
-        let began = cpu();
-        for _ in 0..turns {
-            for (group, leader) in turn.by_ref().take(at_once as usize) {
-                cluster.propose(*leader, *group);
-            }
-            cluster.run(Duration::from_millis(1));
-        }
-        used = cpu() - began;
+fn main() -> Result<(), Failure> {
+    let mut arguments = std::env::args().skip(1);
+    let lasting = Duration::from_secs_f64(arguments.next().map_or(Ok(5.0), |text| text.parse())?);
+    let mut groups: Vec<String> = arguments.collect();
+    if groups.is_empty() {
+        groups = ["1", "100", "10000"].map(str::to_owned).to_vec();
     }
-    let (applied, expected) = (cluster.take_tally().commands, turns * at_once * NODES);
-    assert!(applied.abs_diff(expected) <= at_once * NODES, "{applied} of {expected} were applied");
-    used.as_secs_f64() * 1e6 / (turns * at_once) as f64
-}
-
-fn main() {
-    println!("{NODES} nodes, each with a replica of each group");
-    println!("     engine |  groups | sleep | CPU of a node | packets/s | bytes/replica |    led");
-    for engine in ENGINES {
-        for groups in [1, 100, 10_000] {
-            for quiesce in [true, false] {
-                idle(engine, groups, quiesce);
-            }
-        }
+    println!("{NODES} nodes, each with a replica of each group, without requests");
+    println!("groups | CPU of a node |    packets/node/s | bytes/replica");
+    for groups in groups {
+        idle(groups.parse()?, lasting)?;
     }
-    println!("\nCPU of a put on all nodes, us");
-    println!(" hosted | active | one a ms in each | {AT_ONCE} a ms in all");
-    for (hosted, active) in [(1, 1), (100, 1), (100, 100), (10_000, 100)] {
-        let (each, all) = (put(hosted, active, active), put(hosted, active, AT_ONCE));
-        println!("{hosted:>7} | {active:>6} | {each:>16.2} | {all:>12.2}");
-    }
+    Ok(())
 }

@@ -155,6 +155,18 @@ impl Host {
         self.effects.splice(place..place, notes);
     }
 
+    /// Asks the leader whether it supports bindings, unless it has already said so. A new or
+    /// restarted replica has missed that notification. Without a binding, even a planned change of
+    /// the leader can leave the outcome of a forwarded command unknown.
+    pub(super) fn begin_to_follow(&mut self, group: GroupId) {
+        if let Some(g) = self.groups.get(group)
+            && g.in_flight.leads_in(g.ballot).is_none()
+            && let Some(to) = g.leader.and_then(|leader| g.addresses.of(leader))
+        {
+            self.effects.push(HostEffect::Send { to, packet: Note::missed_leads(group).packet() });
+        }
+    }
+
     /// Reminds a node that this leader supports [bindings](super::in_flight), because the node has
     /// forwarded commands without a binding. Sends at most one reminder per [`ANNOUNCE_EVERY`].
     /// Otherwise a node of an earlier release would get a reminder for every batch, because such a
@@ -184,6 +196,12 @@ impl Host {
             // group now.
             self.touched.add(group, g);
             self.have_filled(group);
+        }
+        if note.missed_leads
+            && let Some(leads) = self.groups.get(group).and_then(|g| g.in_flight.leads_in(g.ballot))
+        {
+            let packet = Note::leads(group, leads).packet();
+            self.effects.push(HostEffect::Send { to: from, packet });
         }
         if note.absent {
             self.absent(from, group);

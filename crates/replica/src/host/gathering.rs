@@ -6,8 +6,7 @@
 //! overhead per batch would exceed the cost of the commands.
 //!
 //! Each group has its own pause, in which the host waits for more commands. A common pause for all
-//! groups would halve the rate of puts under moderate load. So the shell adds a common pause only
-//! while the CPU cores are overloaded (`shell::waves`).
+//! groups would halve the rate of puts under moderate load.
 //!
 //! # Rules
 //!
@@ -144,7 +143,7 @@ impl Busy {
 
 impl Host {
     /// Whether gathering is turned on, and enough groups are busy for it.
-    pub(crate) fn gathers(&self) -> bool {
+    fn gathers(&self) -> bool {
         !self.config.gather_for.is_zero() && self.busy.groups() >= self.config.gather_groups_min
     }
 

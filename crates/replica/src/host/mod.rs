@@ -98,9 +98,6 @@ pub struct HostConfig {
     /// together. The host gathers commands only while many groups are busy. The actual wait is
     /// usually much shorter than this maximum. With zero, the default, the host proposes each
     /// command immediately.
-    ///
-    /// The same maximum applies to the wait of
-    /// [`Handle::propose_unhurried`](crate::Handle::propose_unhurried).
     pub gather_for: Duration,
     /// The host gathers commands while at least this number of groups are busy at the same time.
     /// Default 8.
@@ -614,6 +611,8 @@ impl Host {
         self.scratch = scratch;
         if leads {
             self.begin_to_lead(group, place);
+        } else if has_changed {
+            self.begin_to_follow(group);
         }
         if let Some(g) = self.groups.get_mut(group) {
             decided.extend(g.in_flight.decided(g.ballot));

@@ -143,11 +143,18 @@ pub(super) struct Note {
     /// Whether the sender runs no replica of the group.
     #[prost(bool, tag = "5")]
     pub(super) absent: bool,
+    /// Asks the leader to send [`Leads`] again.
+    #[prost(bool, tag = "6")]
+    pub(super) missed_leads: bool,
 }
 
 impl Note {
     pub(super) fn leads(group: GroupId, leads: Leads) -> Self {
         Self { group: group.0, leads: Some(leads), ..Self::default() }
+    }
+
+    pub(super) fn missed_leads(group: GroupId) -> Self {
+        Self { group: group.0, missed_leads: true, ..Self::default() }
     }
 
     pub(super) fn declined(group: GroupId, declined: Declined) -> Self {

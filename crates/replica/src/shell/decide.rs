@@ -22,27 +22,21 @@ use super::{
     mailbox::Alarm,
     proposals::Proposals,
     shared::{Added, Shared, ShellInput},
-    waves::{Waves, is_wave},
 };
 use crate::{ApplyWork, Host, HostEffect, HostInput, ProposeError, groups::Groups, host::PANICKED};
 
 /// Interval at which the task restarts read barriers that have failed.
 const READS_EVERY: Duration = Duration::from_millis(50);
 
-pub(super) async fn run(shared: Arc<Shared>, host: Host, groups: Vec<Arc<Group>>, waves: Waves) {
+pub(super) async fn run(shared: Arc<Shared>, host: Host, groups: Vec<Arc<Group>>) {
     let groups = groups.into_iter().map(|group| (group.id, group)).collect();
-    step_on(&shared, host, groups, waves).await;
+    step_on(&shared, host, groups).await;
     // The mailbox is closed now. Drop its last inputs, so that their callers stop waiting for an
     // answer.
     shared.inbox.clear();
 }
 
-async fn step_on(
-    shared: &Arc<Shared>,
-    mut host: Host,
-    mut groups: Groups<Arc<Group>>,
-    mut waves: Waves,
-) {
+async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Group>>) {
     let mut inputs = Vec::new();
     let mut ends = Vec::new();
     // Groups to check for waiting reads. A group is added when a read barrier is requested for it.
@@ -67,11 +61,7 @@ async fn step_on(
             host.drain(&mut effects);
             continue;
         }
-        let wave_at = waves.deadline();
-        shared.holds_proposals.store(wave_at.is_some(), Ordering::Relaxed);
-        let deadline =
-            [host.next_deadline(), wave_at, proposals.deadline()].into_iter().flatten().min();
-        let mut wait = deadline.map(|at| at.since(clock::now()));
+        let mut wait = host.next_deadline().map(|at| at.since(clock::now()));
         reading.retain(|group| groups.get(*group).is_some_and(|of| of.gate.is_waiting()));
         if !reading.is_empty() {
             wait = Some(wait.map_or(READS_EVERY, |wait| wait.min(READS_EVERY)));
@@ -82,7 +72,6 @@ async fn step_on(
         // Read the clock only after the inputs have arrived. A time that was read earlier could
         // make an expired lease or timeout look valid.
         let now = clock::now();
-        let mut meets_wave = false;
         for input in inputs.drain(..) {
             match input {
                 ShellInput::Host(HostInput::Propose { group, batch }) => {
@@ -90,23 +79,9 @@ async fn step_on(
                         host.step(now, full);
                     }
                 }
-                ShellInput::Unhurried { group, proposal } => {
-                    if let Some(full) = proposals.hold(now, group, proposal) {
-                        host.step(now, full);
-                    }
-                }
-                ShellInput::Piggybacked { group, proposal } => {
-                    if let Some(full) = proposals.piggyback(now, group, proposal) {
-                        host.step(now, full);
-                    }
-                }
                 ShellInput::Host(input) => {
-                    match &input {
-                        HostInput::ReadBarrier { group, .. } => drop(reading.insert(*group)),
-                        HostInput::Packets { packets, .. } if wave_at.is_some() => {
-                            meets_wave |= is_wave(packets);
-                        }
-                        _ => {}
+                    if let HostInput::ReadBarrier { group, .. } = &input {
+                        reading.insert(*group);
                     }
                     host.step(now, input);
                 }
@@ -147,14 +122,8 @@ async fn step_on(
                 ShellInput::End { group, why } => ends.push(Ending { group, why }),
             }
         }
-        while let Some(joined) = proposals.next_urgent(now) {
+        while let Some(joined) = proposals.next() {
             host.step(now, joined);
-        }
-        if waves.is_due(now, proposals.size(), meets_wave) {
-            waves.sent(now, proposals.size(), host.gathers());
-            while let Some(joined) = proposals.next() {
-                host.step(now, joined);
-            }
         }
         if host.next_deadline().is_some_and(|at| at <= now) {
             host.step(now, HostInput::Tick);

@@ -1,10 +1,7 @@
 //! The handle through which services use a [`Shell`](super::Shell), which runs the groups of a
 //! node.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -20,7 +17,6 @@ use super::{
     reads::{Baton, WaitingRead},
     shared::{Shared, ShellInput},
     waiters::PendingAnswer,
-    waves,
 };
 use crate::{HostCounters, HostInput, ProposeError, ReconfigureError, Room};
 
@@ -46,41 +42,30 @@ impl Handle {
         .await
     }
 
-    /// Like [`propose`](Self::propose), but for a command that is not urgent. While the machine is
-    /// overloaded with commands for many groups, the shell holds this command back, and sends it
-    /// together with other commands. The command waits for at most
-    /// [`gather_for`](crate::HostConfig::gather_for). A later call of `propose` for the same group
-    /// ends the wait, so the commands keep their order.
+    /// The same as [`propose`](Self::propose).
     ///
     /// # Errors
     /// See [`ProposeError`].
+    #[deprecated(since = "0.1.1", note = "use `propose`")]
     pub async fn propose_unhurried(
         &self,
         group: GroupId,
         payload: Bytes,
     ) -> Result<Bytes, ProposeError> {
-        if payload.len() > waves::COMMAND_BYTES_MAX {
-            return self.propose(group, payload).await;
-        }
-        self.submit(group, |id| ShellInput::Unhurried { group, proposal: Proposal { id, payload } })
-            .await
+        self.propose(group, payload).await
     }
 
-    /// Like [`propose`](Self::propose), but lets the command share the messages and the syncs of
-    /// other commands. If this node has recently got many [unhurried](Self::propose_unhurried)
-    /// commands for the group, the command can wait for the next of them, for up to about 5 ms. A
-    /// later call of `propose` for the same group also ends the wait, so the commands keep their
-    /// order.
+    /// The same as [`propose`](Self::propose).
     ///
     /// # Errors
     /// See [`ProposeError`].
+    #[deprecated(since = "0.1.1", note = "use `propose`")]
     pub async fn propose_piggybacked(
         &self,
         group: GroupId,
         payload: Bytes,
     ) -> Result<Bytes, ProposeError> {
-        let input = |id| ShellInput::Piggybacked { group, proposal: Proposal { id, payload } };
-        self.submit(group, input).await
+        self.propose(group, payload).await
     }
 
     /// Like [`propose`](Self::propose), but never forwards the command to another node. This node
@@ -112,12 +97,7 @@ impl Handle {
         let (_counted, others) = self.count_proposal(group);
         let place: PendingAnswer<Result<Bytes, ProposeError>> =
             self.shared.waiters.wait(group, others).ok_or(ProposeError::Busy)?;
-        let input = input(place.id);
-        let can_wait = matches!(input, ShellInput::Unhurried { .. });
-        // No wake-up is lost. The host's task stores `holds_proposals` before it locks and checks
-        // the mailbox, and `urgent` runs while the mailbox is locked and has the proposal.
-        let urgent = || !(can_wait && self.shared.holds_proposals.load(Ordering::Relaxed));
-        match self.shared.inbox.offer_ringing_if(input, urgent) {
+        match self.shared.inbox.offer(input(place.id)) {
             Ok(()) => place.answer().await.unwrap_or(Err(ProposeError::Stopped)),
             Err(Refused::Full) => Err(ProposeError::Busy),
             Err(Refused::Closed) => Err(ProposeError::Stopped),

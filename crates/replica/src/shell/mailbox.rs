@@ -56,17 +56,7 @@ impl<T, B: Bell> Mailbox<T, B> {
 
     /// Adds an item. Returns an error if the queue is full or closed.
     pub(crate) fn offer(&self, item: T) -> Result<(), Refused> {
-        self.offer_ringing_if(item, || true)
-    }
-
-    /// Like [`offer`](Self::offer), but wakes the receiver only if `urgent` returns true or the
-    /// queue is half full. `urgent` is called after the item was added.
-    pub(crate) fn offer_ringing_if(
-        &self,
-        item: T,
-        urgent: impl FnOnce() -> bool,
-    ) -> Result<(), Refused> {
-        self.put(item, self.items_max, urgent)
+        self.put(item, self.items_max)
     }
 
     /// Adds an item even if the queue is full. Use this only for items that must not be lost. The
@@ -74,7 +64,7 @@ impl<T, B: Bell> Mailbox<T, B> {
     /// is limited.
     pub(crate) fn push(&self, item: T) {
         // If the mailbox is closed, there is no receiver that needs the item.
-        let _ = self.put(item, usize::MAX, || true);
+        let _ = self.put(item, usize::MAX);
     }
 
     /// Adds several items in order, like [`push`](Self::push), but locks the queue and wakes the
@@ -108,7 +98,7 @@ impl<T, B: Bell> Mailbox<T, B> {
         }
     }
 
-    fn put(&self, item: T, items_max: usize, urgent: impl FnOnce() -> bool) -> Result<(), Refused> {
+    fn put(&self, item: T, items_max: usize) -> Result<(), Refused> {
         let mut state = self.state.lock();
         if state.closed {
             return Err(Refused::Closed);
@@ -117,9 +107,7 @@ impl<T, B: Bell> Mailbox<T, B> {
             return Err(Refused::Full);
         }
         state.items.push(item);
-        if state.items.len() >= self.items_max / 2 || urgent() {
-            self.wake(state);
-        }
+        self.wake(state);
         Ok(())
     }
 
@@ -285,18 +273,6 @@ mod tests {
             mailbox.clear();
             taken.clear();
         }
-    }
-
-    #[tokio::test]
-    async fn offers_that_are_not_urgent_wake_the_receiver_before_the_mailbox_is_full() {
-        let mailbox = Mailbox::<_, Notify>::new(6);
-        let (alarm, mut taken) = (&mut Alarm::new(), Vec::new());
-        let mut taking = std::pin::pin!(mailbox.take(alarm, None, &mut taken));
-        for _ in 0..3 {
-            assert!(futures::poll!(&mut taking).is_pending());
-            assert_eq!(mailbox.offer_ringing_if(7, || false), Ok(()));
-        }
-        assert!(futures::poll!(&mut taking).is_ready());
     }
 
     #[tokio::test]

@@ -32,7 +32,6 @@ mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
-mod piggyback;
 mod proposals;
 mod reads;
 mod setup;
@@ -41,7 +40,6 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod waiters;
-mod waves;
 
 pub use self::{
     calls::{Answerer, Responder},

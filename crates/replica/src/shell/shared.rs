@@ -8,9 +8,7 @@ use std::{
     },
 };
 
-use conclave_consensus::{
-    Consensus, GroupId, NodeId, Proposal, ProposalId, ReplicaId, Slot, Status,
-};
+use conclave_consensus::{Consensus, GroupId, NodeId, ProposalId, ReplicaId, Slot, Status};
 use conclave_storage::LogStore;
 use conclave_transport::{Inbound, Packet, Transport};
 use parking_lot::Mutex;
@@ -50,9 +48,6 @@ pub(super) struct Shared {
     reads_max: usize,
     pub(super) checkpoint: CheckpointPolicy,
     pub(super) inbox: Arc<Mailbox<ShellInput, Notify>>,
-    /// Whether the host's task holds proposals back for the next [wave](super::waves). The task
-    /// then has a timer, so an unhurried proposal does not need to wake it.
-    pub(super) holds_proposals: AtomicBool,
     pub(super) logs: Mailbox<LogJob>,
     pub(super) applies: Mailbox<ApplyJob>,
     /// The last result of [`Host::awaits_applied`](crate::Host::awaits_applied). While it is false,
@@ -86,16 +81,6 @@ impl fmt::Debug for Shared {
 #[derive(Debug)]
 pub(super) enum ShellInput {
     Host(HostInput),
-    /// A proposal that can wait for the next [wave](super::waves).
-    Unhurried {
-        group: GroupId,
-        proposal: Proposal,
-    },
-    /// A proposal that can [wait](super::piggyback) for the next proposal of its group.
-    Piggybacked {
-        group: GroupId,
-        proposal: Proposal,
-    },
     /// The [`Room`] of this node has changed: its disks have more or less free space.
     Room(Room),
     /// The group must remove its log entries below a slot, because they take too much disk space.
@@ -156,7 +141,6 @@ impl Shared {
             reads_max: config.reads_max,
             checkpoint: config.checkpoint,
             inbox: Arc::new(inbox),
-            holds_proposals: AtomicBool::new(false),
             logs: Mailbox::new(usize::MAX),
             applies: Mailbox::new(usize::MAX),
             applies_awaited: AtomicBool::new(true),

@@ -9,7 +9,6 @@ use futures::FutureExt as _;
 use super::{
     Answerer, GroupSetup, Handle, ShellConfig, apply, catchup, checkpoint, decide, log, setup,
     shared::{Inlet, Shared},
-    waves::Waves,
 };
 use crate::{Applier, Host};
 
@@ -50,17 +49,6 @@ impl Prepared {
     /// In the second case, the error contains a [`SetupError`](super::SetupError).
     pub fn start(
         self,
-        log: Arc<dyn LogStore>,
-        transport: Arc<dyn Transport>,
-        runtime: &tokio::runtime::Handle,
-    ) -> std::io::Result<Shell> {
-        let waves = Waves::new(&self.config.host);
-        self.start_with(waves, log, transport, runtime)
-    }
-
-    pub(super) fn start_with(
-        self,
-        waves: Waves,
         log: Arc<dyn LogStore>,
         transport: Arc<dyn Transport>,
         runtime: &tokio::runtime::Handle,
@@ -106,7 +94,7 @@ impl Prepared {
                 return Err(error);
             }
         }
-        let deciding = decide::run(Arc::clone(&shared), host, known, waves);
+        let deciding = decide::run(Arc::clone(&shared), host, known);
         let deciding = std::panic::AssertUnwindSafe(deciding).catch_unwind();
         let of = Arc::clone(&shared);
         runtime.spawn(async move {

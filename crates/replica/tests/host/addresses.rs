@@ -34,7 +34,10 @@ fn a_replica_without_a_membership_answers_its_senders() {
     fixture.emit(role(Some(2)));
     assert!(matches!(
         drained(&mut fixture)[..],
-        [HostEffect::Role { leader: Some(NodeId(20)), .. }]
+        [
+            HostEffect::Role { leader: Some(NodeId(20)), .. },
+            HostEffect::Send { to: NodeId(20), packet: Packet::Response { .. } }
+        ]
     ));
     assert_eq!(receivers(&fixture.step(Time(0), propose(1))), [20]);
     fixture.emit(Effect::FetchSnapshot { at_least: Slot(9), from: vec![ReplicaId(2)] });

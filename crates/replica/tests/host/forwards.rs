@@ -73,6 +73,31 @@ fn hand_over(net: &mut Net, target: NodeId) {
     assert_eq!(net.roles().map(|(leader, _)| leader), Some(target));
 }
 
+/// A leader of an earlier release does not repeat its announcement, so the outcome stays unknown.
+#[test]
+fn a_follower_that_missed_the_election_loses_no_command_in_a_transfer() {
+    for (engine, repeats) in Engine::ALL.into_iter().flat_map(|of| [(of, true), (of, false)]) {
+        let (mut net, late) = (Net::new(engine, 1), NodeId(3));
+        net.rule(
+            move |from, to, _| if from == late || to == late { Fate::Lost } else { Fate::Arrives },
+        );
+        let (_, followers) = net.elect();
+        net.rule(move |from, _, packet| match packet {
+            _ if from == late && is_note(packet) && !repeats => Fate::Lost,
+            Packet::Forward { .. } => Fate::Kept,
+            _ => Fate::Arrives,
+        });
+        net.run(ELECTION);
+        let id = net.propose(late);
+        net.rule(|_, _, _| Fate::Arrives);
+        hand_over(&mut net, followers[0]);
+        net.release();
+        net.run(ELECTION);
+        assert_eq!(net.failed.get(&id), (!repeats).then_some(&ProposeError::Unknown), "{engine:?}");
+        assert_eq!(net.times(id), [usize::from(repeats); 3], "{engine:?}");
+    }
+}
+
 #[test]
 fn a_reelected_leader_does_not_apply_a_late_copy() {
     for engine in Engine::ALL {

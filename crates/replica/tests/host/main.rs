@@ -4,7 +4,6 @@
 mod addresses;
 mod changes;
 mod checkpoints;
-#[path = "../support/cluster.rs"]
 mod cluster;
 mod fixture;
 mod forwards;
