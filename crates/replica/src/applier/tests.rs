@@ -1,3 +1,7 @@
+#[macro_use]
+#[path = "../../tests/support/machines.rs"]
+mod machines;
+
 use conclave_consensus::{Ballot, Epoch, NodeId};
 use conclave_storage::LateReplies;
 
@@ -222,27 +226,7 @@ impl StateMachine for Scripted {
         replies.append(&mut self.0);
     }
 
-    fn pending_bytes(&self) -> usize {
-        0
-    }
-
-    fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
-        None
-    }
-
-    fn checkpointed(&mut self) {}
-
-    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        None
-    }
-
-    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        Err(StateError::NoGeneration(generation))
-    }
-
-    fn install(&mut self, _: &SnapshotMeta) -> Result<(), StateError> {
-        Ok(())
-    }
+    no_snapshots!(or checkpoints);
 }
 
 #[test]
@@ -306,27 +290,7 @@ impl StateMachine for Postponing {
         std::mem::take(&mut self.late)
     }
 
-    fn pending_bytes(&self) -> usize {
-        0
-    }
-
-    fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
-        None
-    }
-
-    fn checkpointed(&mut self) {}
-
-    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        None
-    }
-
-    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        Err(StateError::NoGeneration(generation))
-    }
-
-    fn install(&mut self, _: &SnapshotMeta) -> Result<(), StateError> {
-        Ok(())
-    }
+    no_snapshots!(or checkpoints);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use conclave_replica::{Answerer, Responder};
 use conclave_transport::MemoryNetwork;
 use parking_lot::Mutex;
 
-use crate::fixture::{start_one, until, within};
+use crate::fixture::{Node, start_one, until, within};
 
 /// Stores requests without answering them.
 #[derive(Debug, Default)]
@@ -20,20 +20,18 @@ impl Answerer for Kept {
     }
 }
 
+/// Starts two nodes. The second node keeps the requests that it gets.
+fn pair(network: &MemoryNetwork) -> (Node, Node, Arc<Kept>) {
+    let members = Membership::of_voters([1, 2].map(|n| (ReplicaId(n), NodeId(n))));
+    let kept = Arc::new(Kept::default());
+    let start = |n, answerer| start_one(network, n, ReplicaId(n), &members, &|_| {}, answerer);
+    (start(1, None), start(2, Some(Arc::clone(&kept) as _)), kept)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_can_be_answered_later_from_any_thread_or_never() {
     let network = MemoryNetwork::new();
-    let members = Membership::of_voters([1, 2].map(|n| (ReplicaId(n), NodeId(n))));
-    let kept = Arc::new(Kept::default());
-    let asker = start_one(&network, 1, ReplicaId(1), &members, &|_| {}, None);
-    let _other = start_one(
-        &network,
-        2,
-        ReplicaId(2),
-        &members,
-        &|_| {},
-        Some(Arc::clone(&kept) as Arc<dyn Answerer>),
-    );
+    let (asker, _other, kept) = pair(&network);
     let ask = |question: &'static [u8]| {
         let handle = asker.handle.clone();
         tokio::spawn(async move { handle.ask(NodeId(2), Bytes::from_static(question)).await })
@@ -58,17 +56,7 @@ async fn a_request_can_be_answered_later_from_any_thread_or_never() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unanswered_requests_are_limited() {
     let network = MemoryNetwork::new();
-    let members = Membership::of_voters([1, 2].map(|n| (ReplicaId(n), NodeId(n))));
-    let kept = Arc::new(Kept::default());
-    let asker = start_one(&network, 1, ReplicaId(1), &members, &|_| {}, None);
-    let _other = start_one(
-        &network,
-        2,
-        ReplicaId(2),
-        &members,
-        &|_| {},
-        Some(Arc::clone(&kept) as Arc<dyn Answerer>),
-    );
+    let (asker, _other, kept) = pair(&network);
     // The caller drops each request without waiting for the answer. So the caller never reaches its
     // limit of open requests, but the receiving node reaches its own limit.
     for _ in 0..1_100 {

@@ -47,27 +47,7 @@ impl StateMachine for Sum {
         }
     }
 
-    fn pending_bytes(&self) -> usize {
-        0
-    }
-
-    fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
-        None
-    }
-
-    fn checkpointed(&mut self) {}
-
-    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        None
-    }
-
-    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        Err(StateError::NoGeneration(generation))
-    }
-
-    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
-        Err(StateError::NoGeneration(meta.generation))
-    }
+    no_snapshots!(or checkpoints);
 }
 
 /// A log that a test can control: the test can block its syncs, make them fail, or simulate a full

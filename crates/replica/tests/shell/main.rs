@@ -3,6 +3,10 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+#[macro_use]
+#[path = "../support/machines.rs"]
+mod machines;
+
 mod calls;
 mod checkpoints;
 mod fixture;

@@ -6,10 +6,7 @@ use bytes::Bytes;
 use conclave_consensus::{
     Entry, Epoch, GroupId, Membership, NodeId, ProposalId, ReplicaId, Slot, SnapshotMeta,
 };
-use conclave_replica::{
-    GroupSetup, Job, Prepared, Replies, SetupError, ShellConfig, SnapshotSink, SnapshotSource,
-    StateMachine,
-};
+use conclave_replica::{GroupSetup, Job, Prepared, Replies, SetupError, ShellConfig, StateMachine};
 use conclave_storage::{MemoryLog, StateError};
 use conclave_transport::MemoryNetwork;
 
@@ -26,27 +23,7 @@ impl StateMachine for Silent {
         self.0
     }
 
-    fn pending_bytes(&self) -> usize {
-        0
-    }
-
-    fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
-        None
-    }
-
-    fn checkpointed(&mut self) {}
-
-    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        None
-    }
-
-    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        Err(StateError::NoGeneration(generation))
-    }
-
-    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
-        Err(StateError::NoGeneration(meta.generation))
-    }
+    no_snapshots!(or checkpoints);
 }
 
 fn members(nodes: impl IntoIterator<Item = u64>) -> Membership {

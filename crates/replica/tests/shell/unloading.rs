@@ -13,9 +13,7 @@ use std::{
 use conclave_consensus::{
     Entry, GroupId, Membership, NodeId, ProposalId, ReplicaId, Slot, SnapshotMeta,
 };
-use conclave_replica::{
-    GroupEnd, GroupSetup, Job, ProposeError, Replies, SnapshotSink, SnapshotSource, StateMachine,
-};
+use conclave_replica::{GroupEnd, GroupSetup, Job, ProposeError, Replies, StateMachine};
 use conclave_storage::{LogStore as _, StateError};
 use parking_lot::Mutex;
 
@@ -88,17 +86,7 @@ impl StateMachine for Lazy {
 
     fn checkpointed(&mut self) {}
 
-    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        None
-    }
-
-    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        Err(StateError::NoGeneration(generation))
-    }
-
-    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
-        Err(StateError::NoGeneration(meta.generation))
-    }
+    no_snapshots!();
 }
 
 /// Starts a node with an unloaded group. Also returns a counter of the `unload` calls, and a
