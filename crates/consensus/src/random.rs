@@ -23,9 +23,54 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
+    /// A random number below `end`, or 0 if `end` is 0.
+    pub fn below(&mut self, end: u64) -> u64 {
+        self.number().checked_rem(end).unwrap_or(0)
+    }
+
+    /// Like [`below`](Self::below), for an index or a length.
+    pub fn index(&mut self, end: usize) -> usize {
+        self.below(end as u64) as usize
+    }
+
+    /// Returns `true` with the probability `1 / count`.
+    pub fn one_in(&mut self, count: usize) -> bool {
+        self.index(count) == 0
+    }
+
+    /// A random element, or `None` if `all` is empty.
+    pub fn pick<'a, T>(&mut self, all: &'a [T]) -> Option<&'a T> {
+        if all.is_empty() { None } else { all.get(self.index(all.len())) }
+    }
+
+    /// Returns `length` random bytes.
+    pub fn bytes(&mut self, length: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(length.next_multiple_of(8));
+        while bytes.len() < length {
+            bytes.extend_from_slice(&self.number().to_le_bytes());
+        }
+        bytes.truncate(length);
+        bytes
+    }
+
     /// A random duration in `[low, high)`, or `low` if the range is empty.
     pub fn between(&mut self, low: Duration, high: Duration) -> Duration {
         let width = u64::try_from(high.saturating_sub(low).as_nanos()).unwrap_or(u64::MAX);
         if width == 0 { low } else { low + Duration::from_nanos(self.number() % width) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_methods_follow_the_sequence_of_splitmix64() {
+        let first = 0xe220_a839_7b1d_cdaf;
+        assert_eq!(Random::new(0).number(), first);
+        assert_eq!(Random::new(0).below(1_000), first % 1_000);
+        assert_eq!(Random::new(0).below(0), 0);
+        assert_eq!(Random::new(0).pick(&['a', 'b']), Some(&'b'));
+        assert_eq!(Random::new(0).bytes(3), [0xaf, 0xcd, 0x1d]);
     }
 }

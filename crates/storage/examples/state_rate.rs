@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use conclave_consensus::{Ballot, GroupId, Membership, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, GroupId, Membership, Random, Slot, SnapshotMeta};
 use conclave_storage::{Checkpoint, LsmEngine, LsmOptions, StateEngine, StateStore};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
@@ -61,14 +61,14 @@ fn load(directory: &Path, run: u64, runs: u64) -> Outcome<()> {
 fn overwrite(directory: &Path) -> Outcome<()> {
     let (keys, run, runs) = (262_144, 65_536, 50);
     println!("\n{runs} runs of {run} out of {keys} keys, without pauses");
-    let mut random = Random(1);
+    let mut random = Random::new(1);
     let store = open(directory)?;
     let (started, cpu) = (Instant::now(), cpu()?);
     let mut disk_max = 0;
     for slot in 0..runs {
         let mut chosen = BTreeSet::new();
         while chosen.len() < run {
-            chosen.insert(random.next() % keys);
+            chosen.insert(random.number() % keys);
         }
         ingest(&store, slot, chosen.into_iter().map(key).collect())?;
         disk_max = disk_max.max(disk_bytes(directory)?);
@@ -103,7 +103,7 @@ fn open(directory: &Path) -> Outcome<Arc<dyn StateStore>> {
 }
 
 fn ingest(store: &Arc<dyn StateStore>, slot: u64, keys: Vec<Bytes>) -> Outcome<()> {
-    let mut random = Random(slot + 1);
+    let mut random = Random::new(slot + 1);
     let count = keys.len();
     let mut pairs: Vec<(Bytes, Option<Bytes>)> =
         keys.into_iter().map(|key| (key, Some(value(&mut random)))).collect();
@@ -149,11 +149,11 @@ fn wait_for_merges(store: &Arc<dyn StateStore>) -> Outcome<()> {
 
 fn gets(store: &Arc<dyn StateStore>, keys: u64, what: &str) -> Outcome<()> {
     let count = 100_000_u32;
-    let mut random = Random(99);
+    let mut random = Random::new(99);
     for (kind, absent) in [("present", false), ("absent", true)] {
         let (started, mut found) = (Instant::now(), 0_u32);
         for _ in 0..count {
-            let mut key = key(random.next() % keys);
+            let mut key = key(random.number() % keys);
             if absent {
                 key = [&key[..], b"?"].concat().into();
             }
@@ -189,23 +189,9 @@ fn key(n: u64) -> Bytes {
 fn value(random: &mut Random) -> Bytes {
     let mut value = BytesMut::with_capacity(256);
     for _ in 0..32 {
-        value.put_u64(random.next());
+        value.put_u64(random.number());
     }
     value.freeze()
-}
-
-/// The generator SplitMix64. Source: Steele, Lea, Flood: *Fast splittable pseudorandom number
-/// generators*, OOPSLA '14.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
 }
 
 fn millis(since: Instant) -> f64 {

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use conclave_catalog::{
     CATALOG, Command, Machine, NameError, Node, Place, REPLICAS_MAX, Refusal, check_name, plan,
 };
-use conclave_consensus::{Ballot, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, Random, Slot, SnapshotMeta};
 use conclave_storage::{Checkpoint, MemoryEngine, StateEngine, StateError, StateMachine};
 
-use crate::harness::{Catalog, Rng, create, everything, on};
+use crate::harness::{Catalog, create, everything, on};
 
 #[test]
 fn only_labels_of_host_names_are_names() {
@@ -59,7 +59,7 @@ fn invalid_commands_have_no_effect() {
 
 #[test]
 fn damaged_commands_never_panic_and_give_equal_copies() {
-    let mut rng = Rng(1);
+    let mut rng = Random::new(1);
     let commands = [
         create("b", on([1, 2, 3])),
         Command::Move { group: 16, version: 4, places: on([1, 2, 4]) },
@@ -85,14 +85,14 @@ fn damaged_commands_never_panic_and_give_equal_copies() {
 }
 
 /// One of the inputs, usually with a few changed, missing or additional bytes.
-fn damaged(rng: &mut Rng, inputs: &[Bytes]) -> Bytes {
+fn damaged(rng: &mut Random, inputs: &[Bytes]) -> Bytes {
     let mut bytes = rng.pick(inputs).unwrap().to_vec();
-    for _ in 0..rng.below(4) {
-        let at = rng.below(bytes.len().max(1));
-        match rng.below(3) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << rng.below(8),
+    for _ in 0..rng.index(4) {
+        let at = rng.index(bytes.len().max(1));
+        match rng.index(3) {
+            0 if at < bytes.len() => bytes[at] ^= 1 << rng.index(8),
             1 => bytes.truncate(at),
-            _ => bytes.insert(at, rng.bits() as u8),
+            _ => bytes.insert(at, rng.number() as u8),
         }
     }
     bytes.into()
@@ -108,15 +108,15 @@ fn a_damaged_checkpoint_is_an_error_or_a_readable_catalog() {
     let record = store.checkpoint().unwrap().record;
     let scan = store.scan(std::ops::Bound::Unbounded, std::ops::Bound::Unbounded, false);
     let pairs: Vec<(Bytes, Bytes)> = scan.map(Result::unwrap).collect();
-    let mut rng = Rng(2);
+    let mut rng = Random::new(2);
     let mut errors = 0;
     for _ in 0..2_000 {
         let mut pairs = pairs.clone();
         let mut record = record.clone();
-        match rng.below(3) {
+        match rng.index(3) {
             0 => record = damaged(&mut rng, &[record]),
             part => {
-                let at = rng.below(pairs.len());
+                let at = rng.index(pairs.len());
                 let (key, value) = &mut pairs[at];
                 let bytes = if part == 1 { key } else { value };
                 *bytes = damaged(&mut rng, std::slice::from_ref(bytes));
@@ -159,10 +159,10 @@ fn a_snapshot_that_is_not_complete_and_intact_is_refused() {
         rest.remove(skipped);
         assert!(receive(&rest).is_err(), "without piece {skipped}");
     }
-    let mut rng = Rng(3);
+    let mut rng = Random::new(3);
     for _ in 0..1_000 {
         let mut damaged_pieces = pieces.clone();
-        let at = rng.below(pieces.len());
+        let at = rng.index(pieces.len());
         damaged_pieces[at] = damaged(&mut rng, &pieces[at..=at]);
         // Piece 0 contains the header, which has no checksum. So the receiver might not notice
         // damage in this piece.

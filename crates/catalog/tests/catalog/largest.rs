@@ -2,8 +2,10 @@
 
 use conclave_catalog::{NODES_MAX, Node};
 
+use conclave_consensus::Random;
+
 use crate::{
-    harness::{Catalog, Rng},
+    harness::Catalog,
     moves::{change, complete_moves},
     places::{led, loads, with, zones},
 };
@@ -37,8 +39,8 @@ fn check(catalog: &Catalog) {
 #[test]
 fn sixty_four_nodes_keep_their_shares_while_nodes_leave_and_return() {
     for seed in 0..4 {
-        let mut rng = Rng(seed);
-        let mut weight = || 500 * (1 + rng.below(4) as u32);
+        let mut rng = Random::new(seed);
+        let mut weight = || 500 * (1 + rng.index(4) as u32);
         let nodes: Vec<_> =
             ZONES.iter().cycle().take(NODES_MAX).map(|zone| (*zone, weight())).collect();
         let mut catalog = with(&nodes);
@@ -52,7 +54,7 @@ fn sixty_four_nodes_keep_their_shares_while_nodes_leave_and_return() {
         );
         check(&catalog);
 
-        let drained = 1 + rng.below(NODES_MAX) as u64;
+        let drained = 1 + rng.index(NODES_MAX) as u64;
         let lost = 1 + drained % NODES_MAX as u64;
         type Change = fn(&mut Node);
         let events: [(u64, Change); 4] = [

@@ -14,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_catalog::{
     Action, Command, FIRST, Here, Listing, Node, Place, Step, Steward, Store, next_step, plan,
 };
-use conclave_consensus::{Ballot, Entry, GroupId, Membership, Progress, ReplicaId, Slot, Status};
+use conclave_consensus::{
+    Ballot, Entry, GroupId, Membership, Progress, Random, ReplicaId, Slot, Status,
+};
 use conclave_storage::StateMachine;
 
-use crate::harness::{Catalog, Rng, create, entry};
+use crate::harness::{Catalog, create, entry};
 
 /// A rule that a test can leave out. The rules belong to the [`Steward`] and to the code that
 /// carries out its actions.
@@ -81,7 +83,7 @@ struct Group {
 }
 
 struct World {
-    rng: Rng,
+    rng: Random,
     without: Option<Rule>,
     /// All chosen entries of the catalog. The catalog in the field `newest` has applied all of
     /// them.
@@ -99,7 +101,7 @@ type Violation = String;
 impl World {
     fn new(seed: u64, without: Option<Rule>) -> Self {
         let mut world = Self {
-            rng: Rng(seed),
+            rng: Random::new(seed),
             without,
             log: Vec::new(),
             newest: Catalog::new(),
@@ -144,7 +146,7 @@ impl World {
     fn catch_up(&mut self, at: usize, fully: bool) {
         let from = self.members[at].catalog.machine.applied().0 as usize;
         let left = self.log.len() - from;
-        let count = if fully { left } else { self.rng.below(left + 1) };
+        let count = if fully { left } else { self.rng.index(left + 1) };
         let entries = &self.log[from..from + count];
         self.members[at].catalog.machine.apply(entries, &|_| false, &mut Vec::new());
     }
@@ -382,14 +384,14 @@ impl World {
     }
 
     fn event(&mut self) -> Result<(), Violation> {
-        let at = self.rng.below(self.members.len());
+        let at = self.rng.index(self.members.len());
         let stores = self.newest.reader.stores();
         // `any` can also be a group whose store no longer exists.
         let next = self.groups.keys().next_back().copied().unwrap_or(FIRST.0);
-        let any = FIRST.0 + self.rng.below((next - FIRST.0 + 1) as usize) as u64;
+        let any = FIRST.0 + self.rng.index((next - FIRST.0 + 1) as usize) as u64;
         let listed = self.rng.pick(&stores).map(|store| store.group);
         let group = listed.filter(|_| !self.rng.one_in(5)).unwrap_or(any);
-        match self.rng.below(40) {
+        match self.rng.index(40) {
             0..=4 => self.catch_up(at, false),
             5 if self.members[at].is_up => {
                 self.catch_up(at, true);
@@ -416,7 +418,7 @@ impl World {
         if self.proposed.is_empty() {
             return;
         }
-        let at = self.rng.below(self.proposed.len());
+        let at = self.rng.index(self.proposed.len());
         let command = self.proposed[at].clone();
         if !self.rng.one_in(4) {
             self.proposed.remove(at);
@@ -445,14 +447,14 @@ impl World {
         let mut places: Vec<Place> = reader.nodes().iter().map(Node::place).collect();
         let count = if self.rng.one_in(4) { 1 } else { 3 };
         while places.len() > count {
-            places.remove(self.rng.below(places.len()));
+            places.remove(self.rng.index(places.len()));
         }
         if stores.len() < STORES {
-            let name = format!("s{}", self.rng.below(3));
+            let name = format!("s{}", self.rng.index(3));
             self.proposed.push(create(&name, places));
         } else if let Some(store) = self.rng.pick(&stores) {
             let (group, version) = (store.group, store.version);
-            self.proposed.push(match self.rng.below(60) {
+            self.proposed.push(match self.rng.index(60) {
                 0 => Command::Delete { group, purge_at: 0 },
                 1 => Command::Purge { group, version },
                 _ => Command::Move { group, version, places },

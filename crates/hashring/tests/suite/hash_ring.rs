@@ -32,7 +32,7 @@ fn answers_never_change() {
 /// the same nodes.
 #[test]
 fn the_history_of_a_ring_does_not_matter() {
-    let mut rng = Rng(3);
+    let mut rng = Rng::new(3);
     let mut ring = HashRing::new();
     let mut nodes: Vec<(u64, f64)> = Vec::new();
     for event in 0..300 {
@@ -115,7 +115,7 @@ fn a_ring_refuses_nodes_that_need_too_much_memory() {
 /// that a shorter result of `get_n` is a prefix of a longer one.
 #[test]
 fn several_nodes_are_spread_over_the_zones() {
-    let mut rng = Rng(8);
+    let mut rng = Rng::new(8);
     for case in 0..60 {
         let mut ring = HashRing::new();
         let mut sizes = vec![0_usize; 1 + rng.index(4)];
@@ -197,7 +197,7 @@ fn the_decoder_never_panics() {
     ring.insert(Member::new("d").in_zone("z"), "e".to_owned()).unwrap();
     ring.remove("a");
     let bytes = ring.encode();
-    let mut rng = Rng(21);
+    let mut rng = Rng::new(21);
     let mut accepted = 0;
     for _ in 0..20_000 {
         let mut changed = bytes[..bytes.len() - 8].to_vec();

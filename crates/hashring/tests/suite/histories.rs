@@ -216,7 +216,7 @@ fn carry_out(
 
 /// Runs one history. Panics if a guarantee is broken.
 pub(crate) fn run(seed: u64, tally: &mut Tally) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let shape = shape(&mut rng);
     let mut cluster = Cluster { may_share_zones: true, ..Cluster::default() };
     let mut next = 0;

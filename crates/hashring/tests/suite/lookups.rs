@@ -172,7 +172,7 @@ fn a_full_node_is_skipped() {
 
 #[test]
 fn the_order_of_the_list_does_not_matter() {
-    let mut rng = Rng(5);
+    let mut rng = Rng::new(5);
     let nodes = Node::numbered(30);
     let mut shuffled = nodes.clone();
     for at in (1..shuffled.len()).rev() {

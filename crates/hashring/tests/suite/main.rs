@@ -15,16 +15,16 @@ mod serial;
 mod tables;
 mod vacancies;
 
-/// A random number generator with a seed: SplitMix64.
-struct Rng(u64);
+/// Random numbers from a seed.
+struct Rng(conclave_consensus::Random);
 
 impl Rng {
+    fn new(seed: u64) -> Self {
+        Self(conclave_consensus::Random::new(seed))
+    }
+
     fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.number()
     }
 
     /// A number below `end`. The caller must not pass 0.

@@ -166,7 +166,7 @@ proptest! {
     /// removed node, and the loads stay balanced. Adding nodes undoes the removals.
     #[test]
     fn anchor_supports_arbitrary_removals(seed in any::<u64>(), count in 2..60_u64) {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut anchor =
             Anchor::with_capacity(&Node::numbered(count), count as usize + 10).unwrap();
         let mut here: Vec<u64> = (1..=count).collect();
@@ -199,7 +199,7 @@ proptest! {
         seed in any::<u64>(),
         excess in 1..1_000_u32,
     ) {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut ring = BoundedRing::new(&nodes, Excess::thousandths(excess).unwrap()).unwrap();
         let mut held = Vec::new();
         for _ in 0..400 {
@@ -299,7 +299,7 @@ fn ring_lookup_agrees_with_its_replicas() {
         let nodes = Node::numbered(count);
         let few = Ring::with_points(&nodes, 3).unwrap();
         // Checks random hashes, including many near the end of the circle.
-        let mut rng = Rng(count);
+        let mut rng = Rng::new(count);
         for _ in 0..2_000 {
             let key = KeyHash(rng.bits() | u64::MAX << rng.below(64));
             let mut all = vec![NodeId(0); count as usize];

@@ -74,7 +74,7 @@ fn carry_out(table: &mut Table, cluster: &Cluster, plan: &Plan, context: &str) {
 /// Plans the table of a random cluster several times. The cluster changes after each plan. Returns
 /// the number of successful plans.
 fn run(seed: u64) -> u32 {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let (rows, replicas, zones) = (rng.between(1, 24), rng.between(1, 4) as u8, rng.below(5));
     let mut cluster = Cluster {
         may_share_zones: rng.below(4) > 0,

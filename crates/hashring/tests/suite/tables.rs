@@ -165,7 +165,7 @@ fn damaged_bytes_are_refused() {
 fn accepted_bytes_are_the_only_encoding_of_their_table() {
     let seeds: Vec<Vec<u8>> =
         [(5, 2, 3), (9, 1, 2), (3, 3, 5)].map(|(r, k, n)| planned(r, k, n).encode()).to_vec();
-    let mut rng = Rng(11);
+    let mut rng = Rng::new(11);
     let mut accepted = 0;
     for _ in 0..60_000 {
         let mut bytes = seeds[rng.index(seeds.len())].clone();

@@ -104,7 +104,7 @@ fn replicas_that_must_not_share_a_zone_stay_vacant() {
 fn each_slot_has_as_many_replicas_as_possible() {
     let mut short = 0;
     for seed in 0..2_000 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let (rows, replicas) = (rng.between(1, 16) as u32, rng.between(1, 5) as u8);
         let mut table = Table::vacant(rows, replicas).unwrap();
         let mut cluster = Cluster { may_share_zones: true, ..cluster(Vec::new()) };

@@ -9,7 +9,7 @@ use conclave_api::etcdserverpb::{
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request as Op,
     response_op::Response,
 };
-use conclave_consensus::ProposalId;
+use conclave_consensus::{ProposalId, Random};
 use conclave_kv::{
     Reply,
     across::{self, Answer, Branch},
@@ -31,23 +31,6 @@ use crate::harness::{Replica, range};
 const STORES: usize = 3;
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const STEPS: u64 = 600;
-
-/// A random number generator with a seed: SplitMix64.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ mixed >> 31) % end as u64) as usize
-    }
-
-    fn one_in(&mut self, many: usize) -> bool {
-        self.below(many) == 0
-    }
-}
 
 /// The kinds of requests to a store. The kind decides what happens with the answer.
 #[derive(Clone, Debug)]
@@ -73,7 +56,7 @@ enum Message {
 }
 
 struct World {
-    rng: Rng,
+    rng: Random,
     now: u64,
     stores: Vec<Store>,
     waiting: BTreeMap<(usize, ProposalId), ((usize, u64), Asking)>,
@@ -90,7 +73,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let stores = (0..STORES).map(|_| Store::new()).collect();
         let mut world = Self {
-            rng: Rng(seed),
+            rng: Random::new(seed),
             now: 0,
             stores,
             waiting: BTreeMap::new(),
@@ -266,9 +249,9 @@ impl World {
 
     fn random_part(&mut self) -> TxnRequest {
         let value = self.operations.len().to_string();
-        let key = |rng: &mut Rng| KEYS[rng.below(KEYS.len())];
-        let op = |rng: &mut Rng, key: &str| -> Op {
-            match rng.below(4) {
+        let key = |rng: &mut Random| KEYS[rng.index(KEYS.len())];
+        let op = |rng: &mut Random, key: &str| -> Op {
+            match rng.index(4) {
                 0 => delete(key, ""),
                 1 => put(key, &value),
                 _ => get(key),
@@ -280,14 +263,14 @@ impl World {
         let failure = [op(rng, second)];
         let mut part = part([], success, failure);
         if rng.one_in(3) {
-            let latest = rng.below(self.operations.len().max(1)).to_string();
+            let latest = rng.index(self.operations.len().max(1)).to_string();
             part.compare.push(is(key(rng), &latest));
         }
         part
     }
 
     fn begin_transaction(&mut self) {
-        let anchor = 1 + self.rng.below(STORES - 1);
+        let anchor = 1 + self.rng.index(STORES - 1);
         let mut parts: BTreeMap<usize, TxnRequest> = BTreeMap::new();
         for store in 0..=anchor {
             if store == anchor || self.rng.one_in(2) || (store + 1 == anchor && parts.is_empty()) {
@@ -322,7 +305,7 @@ impl World {
     }
 
     fn begin_request(&mut self) {
-        let (store, part) = (self.rng.below(STORES), self.random_part());
+        let (store, part) = (self.rng.index(STORES), self.random_part());
         let payload = command::txn(Revision::Next, &part);
         let asking = Asking::Client(self.operations.len());
         self.add_operation(BTreeMap::from([(store, part)]));
@@ -331,7 +314,7 @@ impl World {
 
     /// Reads all keys linearizably, but only if no transaction has locked them.
     fn read(&mut self) {
-        let store = self.rng.below(STORES);
+        let store = self.rng.index(STORES);
         let reader = self.stores[store].replica.reader.clone();
         let ranges: Vec<_> = KEYS.iter().map(|key| ((*key).into(), Bytes::new())).collect();
         if reader.unlocked_view(&ranges).is_some() {
@@ -356,7 +339,7 @@ impl World {
 
     fn restart(&mut self, store: usize) {
         let store = &mut self.stores[store];
-        match self.rng.below(4) {
+        match self.rng.index(4) {
             0 => store.replica.checkpoint(),
             1 => store.replica.freeze(),
             2 => store.replica.crash(),
@@ -396,16 +379,16 @@ impl World {
     fn run(&mut self) {
         for _ in 0..STEPS {
             self.now += 1;
-            match self.rng.below(100) {
+            match self.rng.index(100) {
                 0..8 => self.begin_transaction(),
                 8..14 => self.begin_request(),
                 14..18 => self.read(),
                 18 => {
-                    let store = self.rng.below(STORES);
+                    let store = self.rng.index(STORES);
                     self.restart(store);
                 }
                 19 if self.rng.one_in(4) => {
-                    let anchor = 1 + self.rng.below(STORES - 1);
+                    let anchor = 1 + self.rng.index(STORES - 1);
                     self.start_coordinator(anchor);
                 }
                 20 if self.rng.one_in(4) => self.ask_for_outcomes(),
@@ -420,7 +403,7 @@ impl World {
         if self.messages.is_empty() {
             return;
         }
-        let next = self.rng.below(self.messages.len());
+        let next = self.rng.index(self.messages.len());
         let message = self.messages.swap_remove(next);
         if !self.has_faults || !self.rng.one_in(25) {
             self.deliver(message);
