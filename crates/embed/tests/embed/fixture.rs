@@ -1,11 +1,6 @@
 //! A group of nodes with short timeouts, and a state machine that keeps a map of words.
 
-use std::{
-    collections::BTreeMap,
-    net::TcpListener,
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use conclave_embed::{Builder, Engine, Machine, Node, RequestError, StartError, Timing};
 use serde::{Deserialize, Serialize};
@@ -36,21 +31,8 @@ impl Machine for Words {
     }
 }
 
-/// Returns a free loopback port. Each call returns a different port. No outgoing connection can
-/// take the port, because operating systems choose outgoing ports from a higher range.
-fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let next = std::process::id().wrapping_mul(61).wrapping_add(NEXT.fetch_add(1, Relaxed));
-        let port = 10_000 + u16::try_from(next % 22_000).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-}
-
 pub(crate) fn free_address() -> String {
-    format!("127.0.0.1:{}", free_port())
+    format!("127.0.0.1:{}", conclave_ports::free_port())
 }
 
 /// The addresses and the directories of a group.
