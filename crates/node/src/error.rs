@@ -2,20 +2,14 @@
 
 use std::path::PathBuf;
 
+use conclave_config::{ConfigError, Conflict};
+use conclave_datadir::{DataDirError, identity::IdentityError};
+use conclave_membership::JoinError;
+use conclave_peers::{discovery::DiscoveryError, peering::PeeringError};
+use conclave_server::ListenError;
+use conclave_store::{boot::EngineError, durable::OpenError};
 use conclave_transport::Refusal;
 use thiserror::Error;
-
-use crate::{
-    boot::EngineError,
-    config::{ConfigError, Conflict},
-    datadir::DataDirError,
-    discovery::DiscoveryError,
-    durable::OpenError,
-    front::ListenError,
-    identity::IdentityError,
-    membership::JoinError,
-    peering::PeeringError,
-};
 
 /// Why a node did not start or had to halt.
 ///

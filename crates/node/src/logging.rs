@@ -8,6 +8,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use conclave_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
+use conclave_runtime::utc;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -18,9 +20,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 use self::rotation::RotatingFile;
-use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 use crate::journal::Journal;
-use crate::utc;
 
 /// If a log file has this path, the log goes to systemd's journal instead of a file, as in etcd.
 const JOURNAL: &str = "systemd/journal";
@@ -315,7 +315,7 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn the_flag_for_the_journal_selects_the_journal_and_no_file() {
-        use crate::config::{Invocation, parse};
+        use conclave_config::{Invocation, parse};
 
         let invocation = parse(["--log-outputs=systemd/journal".into()], []).unwrap();
         let Invocation::Serve { config, .. } = invocation else { panic!("{invocation:?}") };

@@ -6,26 +6,28 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_backend::Backend;
+use conclave_config::{ClusterState, Config, ConfigError, Conflict, addresses, url};
 use conclave_consensus::NodeId;
+use conclave_datadir::{
+    DataDir, StoredMember, Unusable,
+    identity::{self, Bootstrap},
+};
+use conclave_membership::leadership;
+use conclave_peers::{
+    discovery,
+    network::{Network, TunnelServer},
+    peering::Peering,
+};
+use conclave_server::{Forwarded, Front, Listeners};
+use conclave_store::comparison;
+use conclave_transport::{Stream, TunnelFuture};
 use tokio::task::JoinHandle;
 
-use crate::backend::Backend;
-use crate::comparison;
-use crate::config::{ClusterState, Config, ConfigError, Conflict, addresses, url};
-use crate::datadir::{DataDir, StoredMember, Unusable};
-use crate::discovery;
 use crate::error::NodeError;
-use crate::front::{Front, Listeners};
-use crate::identity::{self, Bootstrap};
-use crate::leadership;
-use crate::membership;
-use crate::network::Network;
-use crate::peering::Peering;
 use crate::recovery;
 use crate::restore;
 use crate::start::{Running, start};
-use crate::{front::Forwarded, network::TunnelServer};
-use conclave_transport::{Stream, TunnelFuture};
 
 /// Maximum time to resolve the host names of this member's addresses, as in etcd.
 const RESOLVING_LIMIT: Duration = Duration::from_secs(30);
@@ -70,7 +72,7 @@ async fn prepare_restart(
     // Fail now if another node already uses this directory. Otherwise `find_duplicate` would
     // wrongly report that the other node runs on a copy of the directory.
     drop(DataDir::open(&config.data_dir, &bootstrap, config)?);
-    if let Some(address) = membership::find_duplicate(&bootstrap, &**peering).await {
+    if let Some(address) = conclave_membership::find_duplicate(&bootstrap, &**peering).await {
         let runs = Unusable::RunsElsewhere { member: bootstrap.identity.member_id, address };
         return Err(runs.for_data_dir(&config.data_dir).into());
     }
@@ -119,7 +121,7 @@ async fn rebuild(
         config.initial_cluster =
             members.map(|peer| (peer.name.clone(), peer.peer_urls.clone())).collect();
     }
-    let bootstrap = membership::rejoin(&config, &**peering).await?;
+    let bootstrap = conclave_membership::rejoin(&config, &**peering).await?;
     tracing::info!("the wrong data of this member is deleted, and it rejoins as a new replica");
     data_dir.clear()?;
     Ok(bootstrap)
@@ -200,10 +202,10 @@ impl Node {
                 let founding = identity::bootstrap(config)?;
                 drop(Network::listen(config, &founding, &peering).await?);
                 DataDir::check_new_member(config)?;
-                membership::rejoin(config, &*peering).await?
+                conclave_membership::rejoin(config, &*peering).await?
             }
             None if config.initial_cluster_state == ClusterState::Existing => {
-                membership::find_cluster(config, &*peering).await?
+                conclave_membership::find_cluster(config, &*peering).await?
             }
             None => identity::bootstrap(config)?,
         };
@@ -218,8 +220,9 @@ impl Node {
         Ok(Self { front, running, network, data_dir })
     }
 
-    #[cfg(test)]
-    pub(crate) fn stores(&self) -> &Arc<crate::stores::NodeStores> {
+    /// For the tests of this crate.
+    #[doc(hidden)]
+    pub fn stores(&self) -> &Arc<conclave_multistore::NodeStores> {
         &self.running.stores
     }
 
@@ -272,8 +275,9 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use conclave_config::url::{Url, parse_members};
+
     use super::*;
-    use crate::config::url::{Url, parse_members};
 
     #[tokio::test]
     async fn a_log_directory_in_use_is_refused_before_the_cluster_replaces_a_member() {

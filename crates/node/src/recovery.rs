@@ -20,21 +20,20 @@
 
 use std::sync::Arc;
 
+use conclave_config::Config;
 use conclave_consensus::{NodeId, Status};
-
-use crate::{
-    boot::boot_engine,
-    config::Config,
-    datadir::DataDir,
-    durable::{DATA, Durable},
-    error::NodeError,
-    group::is_sole_member,
-    identity,
-    identity::Bootstrap,
-    network::Network,
-    peering::Peering,
-    stores,
+use conclave_datadir::{
+    DataDir,
+    identity::{self, Bootstrap},
 };
+use conclave_membership::group::is_sole_member;
+use conclave_peers::{network::Network, peering::Peering};
+use conclave_store::{
+    boot::boot_engine,
+    durable::{DATA, Durable},
+};
+
+use crate::error::NodeError;
 
 /// Makes this member the only member of a new cluster. The membership stays unchanged if the member
 /// has no data or is already alone.
@@ -66,23 +65,22 @@ pub(crate) async fn force_new_cluster(
         );
     }
     drop((core, data));
-    stores::continue_alone(config, bootstrap, &durable)?;
+    conclave_multistore::continue_alone(config, bootstrap, &durable)?;
     Ok(data_dir.record_recovery()?)
 }
 
 #[cfg(test)]
 mod tests {
+    use conclave_config::{
+        engine::Engine,
+        url::{Url, parse_members},
+    };
     use conclave_consensus::{
         Ballot, Effect, Entry, Kind, LogOp, Membership, ProposalId, ReplicaId, Slot,
     };
     use conclave_storage::LogStore as _;
 
     use super::*;
-    use crate::{
-        config::url::{Url, parse_members},
-        datadir,
-        engine::Engine,
-    };
 
     /// The configuration of one member of a new cluster with two members.
     fn founder(engine: Engine, data_dir: &std::path::Path) -> (Config, Bootstrap) {
@@ -132,7 +130,8 @@ mod tests {
 
     /// The member's initial configuration and the engine's status at the next start.
     fn next_start(config: &Config) -> (Bootstrap, Status) {
-        let bootstrap = datadir::stored_bootstrap(&config.data_dir, config).unwrap().unwrap();
+        let bootstrap =
+            conclave_datadir::stored_bootstrap(&config.data_dir, config).unwrap().unwrap();
         let data_dir = DataDir::open(&config.data_dir, &bootstrap, config).unwrap();
         let durable = Durable::open(&bootstrap, &data_dir, None).unwrap();
         let core = boot_engine(
@@ -151,7 +150,7 @@ mod tests {
             let (config, bootstrap) = founder(engine, root.path());
             write_log(&config, &bootstrap, Vec::new());
             DataDir::open(root.path(), &bootstrap, &config).unwrap().leave_cluster(7).unwrap();
-            let begun = datadir::stored_bootstrap(root.path(), &config).unwrap().unwrap();
+            let begun = conclave_datadir::stored_bootstrap(root.path(), &config).unwrap().unwrap();
             force_new_cluster(&config, &begun, &plain(&config)).await.unwrap();
             let (after, status) = next_start(&config);
             assert_eq!((after.identity.cluster_id, status.last), (7, Slot(1)), "{engine}");

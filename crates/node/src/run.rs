@@ -3,16 +3,16 @@
 
 use std::io;
 
+use conclave_config::{API_VERSION, CONCLAVE_VERSION, Config, url};
+use conclave_runtime::open_files;
 use rustix::io::Errno;
 use thiserror::Error;
 use tokio::runtime::Builder;
 
-use crate::config::{API_VERSION, CONCLAVE_VERSION, Config, url};
 use crate::error::NodeError;
 use crate::logging::{self, LoggingError};
 use crate::node::Node;
 use crate::notify::notify;
-use crate::open_files;
 
 /// The errors that end the process. A normal stop after a signal is not an error.
 #[derive(Debug, Error)]

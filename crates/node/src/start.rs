@@ -4,32 +4,30 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_across::InTransactions;
+use conclave_config::{CHECKPOINT_BYTES, Config};
 use conclave_consensus::{Epoch, NodeId};
+use conclave_datadir::{DataDir, DefaultQuota, RequiredLevel, identity::Bootstrap};
 use conclave_kv::{Machine, feature::LEVEL_FIRST};
+use conclave_membership::{
+    KnownPeers, Members, PeerAdmission, Promises, RegistryChanges, features::Features,
+    supported_level, wait_until_recognised,
+};
+use conclave_multistore::{DefaultObserver, NodeStores};
+use conclave_peers::network::Network;
 use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell, ShellConfig};
 use conclave_storage::LogStore;
-use tokio::task::JoinHandle;
-
-use crate::{
+use conclave_store::{
+    OpenStore,
     comparison::Comparison,
-    config::{CHECKPOINT_BYTES, Config},
-    datadir::{DataDir, DefaultQuota, RequiredLevel},
     durable::{DATA, Durable, DurableGroup},
-    error::NodeError,
-    features::Features,
-    identity::Bootstrap,
-    membership::{
-        KnownPeers, Members, PeerAdmission, Promises, RegistryChanges, supported_level,
-        wait_until_recognised,
-    },
-    network::Network,
     questions::Questions,
     quota::Enforcement,
     replicated::{NodeParts, Observer, Replicated},
     shared_tokens::SharedTokens,
-    store::OpenStore,
-    stores::{DefaultObserver, NodeStores},
 };
+use tokio::task::JoinHandle;
+
+use crate::error::NodeError;
 
 /// Maximum time that a shutdown waits for the last writes. The shutdown then waits for requests
 /// that still use the disk. This second wait has the same limit.

@@ -11,11 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
+use conclave_config::LogRotation;
+use conclave_runtime::utc;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-
-use crate::config::LogRotation;
-use crate::utc;
 
 /// A log file of limited size.
 #[derive(Debug)]
@@ -162,7 +161,8 @@ mod tests {
     fn rotations_and_restarts_lose_no_line() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("new");
-        let rotation = LogRotation { size_bytes_max: 10, ..LogRotation::default() };
+        let mut rotation = LogRotation::default();
+        rotation.size_bytes_max = 10;
         let lines: Vec<_> = (10..40).map(|number| format!("{number}\n")).collect();
         for run in lines.chunks(7) {
             let mut file = RotatingFile::open(&dir.join("a.log"), &rotation).unwrap();
@@ -186,8 +186,12 @@ mod tests {
             assert_eq!(files(dir.path()), others.iter().chain(own).cloned().collect());
         };
         leaves(LogRotation::default(), &own);
-        leaves(LogRotation { old_files_max: Some(3), ..LogRotation::default() }, &own[1..]);
-        let rotation = LogRotation { age_max: Some(2 * day), compress: true, ..Default::default() };
+        let mut rotation = LogRotation::default();
+        rotation.old_files_max = Some(3);
+        leaves(rotation, &own[1..]);
+        let mut rotation = LogRotation::default();
+        rotation.age_max = Some(2 * day);
+        rotation.compress = true;
         leaves(rotation, &[old(3, ".gz"), old(4, ".gz")]);
         let packed = flate2::read::GzDecoder::new(File::open(old(4, ".gz")).unwrap());
         assert_eq!(io::read_to_string(packed).unwrap(), "line");

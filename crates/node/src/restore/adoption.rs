@@ -17,22 +17,22 @@ use std::{
 };
 
 use conclave_catalog::{CATALOG, Machine, catalog_replica};
-use conclave_consensus::{Membership, ReplicaId};
-use conclave_kv::feature::Feature;
-use conclave_storage::StateMachine as _;
-use serde::{Deserialize, Serialize};
-
-use super::{RestoreError, fill, founders, restored_bootstrap, source::Source};
-use crate::{
-    config::Config,
-    datadir::{DataDir, DataDirError, failed, has_etcd_data, log_dir, sync_directory},
-    durable::Durable,
-    error::NodeError,
+use conclave_config::{
+    Config,
     layout::{
         self, ETCD_MEMBER, IDENTITY, LOG, PEERS, SET_ASIDE, STATE, UNFINISHED_ADOPTION,
         UNFINISHED_RESTORE, quoted,
     },
 };
+use conclave_consensus::{Membership, ReplicaId};
+use conclave_datadir::{DataDir, DataDirError, failed, has_etcd_data, log_dir, sync_directory};
+use conclave_kv::feature::Feature;
+use conclave_storage::StateMachine as _;
+use conclave_store::durable::Durable;
+use serde::{Deserialize, Serialize};
+
+use super::{RestoreError, fill, founders, restored_bootstrap, source::Source};
+use crate::error::NodeError;
 
 const PLAN: &str = "PLAN";
 const ADOPTED: &str = "adopted";
@@ -253,7 +253,7 @@ fn exists(path: &Path) -> bool {
 
 /// Renames a file or a directory durably. Creates the parent of `to` if it is missing.
 fn rename(from: &Path, to: &Path) -> Result<(), DataDirError> {
-    to.parent().map(crate::datadir::create).transpose()?;
+    to.parent().map(conclave_datadir::create).transpose()?;
     fs::rename(from, to).map_err(failed("move", from))?;
     [to, from].into_iter().filter_map(Path::parent).try_for_each(sync_directory)
 }

@@ -8,16 +8,14 @@
 use std::{collections::BTreeSet, path::Path};
 
 use bytes::Bytes;
+use conclave_config::{
+    ClusterState, Config, addresses,
+    layout::{BESIDE_ETCD, quoted},
+    url::{self, Members, Url},
+};
 use serde::Deserialize;
 
 use super::source::Source;
-use crate::{
-    config::{
-        ClusterState, Config, addresses,
-        url::{self, Members, Url},
-    },
-    layout::{BESIDE_ETCD, quoted},
-};
 
 /// A member, as etcd stores it.
 #[derive(Deserialize)]

@@ -35,20 +35,20 @@ use thiserror::Error;
 
 pub(crate) use self::adoption::adopt;
 use self::source::Source;
-pub use crate::restorer::{Options, Restored};
-use crate::{
-    config::Config,
-    datadir::{DataDir, DataDirError},
-    durable::{DATA, Durable},
-    error::NodeError,
-    identity::{self, Bootstrap, IdentityError},
+use conclave_config::{
+    Config,
     layout::{IDENTITY, LOG, STATE, UNFINISHED_RESTORE, is_in_use},
+};
+pub use conclave_datadir::restorer::{Options, Restored};
+use conclave_datadir::{
+    DataDir, DataDirError,
+    identity::{self, Bootstrap, IdentityError},
+    restorer::{Provenance, Restorer},
     snapshot_file::SnapshotFileError,
 };
-use crate::{
-    durable::OpenError,
-    restorer::{Provenance, Restorer},
-};
+use conclave_store::durable::{DATA, Durable, OpenError};
+
+use crate::error::NodeError;
 
 /// The reasons why a restore can fail.
 #[derive(Debug, Error)]
@@ -139,7 +139,7 @@ pub fn restore(config: &Config, from: &Path, options: Options) -> Result<Restore
 
 /// Restores data directories for the command `conclave snapshot restore`.
 #[derive(Debug)]
-pub(crate) struct NodeRestorer;
+pub struct NodeRestorer;
 
 impl Restorer for NodeRestorer {
     fn restore(
@@ -261,11 +261,11 @@ fn complete(path: &Path, unfinished: &Path) -> Result<(), RestoreError> {
 #[cfg(test)]
 mod tests {
     use conclave_consensus::GroupId;
+    use conclave_datadir::{snapshot_file::HashCheck, stored_bootstrap};
     use conclave_kv::Machine;
     use conclave_storage::{MemoryEngine, StateEngine as _};
 
     use super::*;
-    use crate::{datadir::stored_bootstrap, snapshot_file::HashCheck};
 
     #[test]
     fn members_with_different_revisions_belong_to_different_clusters() {
@@ -273,14 +273,14 @@ mod tests {
         let file = root.path().join("snapshot.db");
         let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
         let reader = Machine::open(store, conclave_kv::Options::default()).unwrap().1;
-        crate::snapshot_file::save(&file, |out| {
-            let mut export = crate::snapshot_file::export(
+        conclave_datadir::snapshot_file::save(&file, |out| {
+            let mut export = conclave_datadir::snapshot_file::export(
                 &reader,
                 snapshot_file::LogPosition::default(),
                 root.path(),
             )
             .unwrap();
-            crate::snapshot_file::write(&mut export, out).unwrap();
+            conclave_datadir::snapshot_file::write(&mut export, out).unwrap();
             Ok::<_, SnapshotFileError>(())
         })
         .unwrap();

@@ -8,12 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use conclave_bolt::Database;
+use conclave_config::layout::ETCD_MEMBER;
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::snapshot_file::{self, LogError, LogOrigin, LogTail};
 use sha2::{Digest as _, Sha256};
 
 use super::{RestoreError, founders::EtcdCluster};
-use crate::layout::ETCD_MEMBER;
-use crate::snapshot_file::{HashCheck, SnapshotFile};
 
 /// The data to restore.
 pub(super) struct Source {

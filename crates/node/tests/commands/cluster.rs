@@ -8,7 +8,7 @@ use conclave_node::{Config, Node};
 use futures::future::join_all;
 use tempfile::TempDir;
 
-use crate::ports::free_port;
+use conclave_runtime::ports::free_port;
 
 /// Maximum time for each wait in these tests.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);

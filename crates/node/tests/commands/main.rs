@@ -8,8 +8,6 @@ mod damage;
 mod import;
 mod metrics;
 mod node;
-#[path = "../shared/ports.rs"]
-mod ports;
 mod restore;
 mod secured;
 mod status;

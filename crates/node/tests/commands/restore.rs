@@ -15,8 +15,8 @@ use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
 use serde_json::json;
 
 use crate::cluster::{Cluster, LIMIT, Outcome, conclave};
-use crate::ports::free_port;
 use crate::store::shown;
+use conclave_runtime::ports::free_port;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
 fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {

@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::backend::eventually;
 use crate::http::ask;
-use crate::ports::free_port;
+use conclave_runtime::ports::free_port;
 
 /// Maximum time to wait for an event in these tests, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -24,8 +24,6 @@ mod leases;
 mod locks;
 mod logs;
 mod members;
-#[path = "../shared/ports.rs"]
-mod ports;
 mod process;
 mod readiness;
 mod released;

@@ -16,8 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::backend::eventually;
 use crate::logs;
-use crate::ports::free_port;
 use crate::tls::Office;
+use conclave_runtime::ports::free_port;
 
 /// Three members on loopback, and the files for their certificates.
 struct Cluster {

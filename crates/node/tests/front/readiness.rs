@@ -10,7 +10,7 @@ use conclave_node::{Config, Engine, Node};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::ports::free_port;
+use conclave_runtime::ports::free_port;
 
 /// Maximum time until a member is ready, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

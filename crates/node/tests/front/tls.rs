@@ -23,8 +23,8 @@ use tower::service_fn;
 
 use crate::backend::{eventually, start, told};
 use crate::http::loopback;
-use crate::ports::free_port;
 use crate::{http, logs};
+use conclave_runtime::ports::free_port;
 
 /// A certificate authority, and a directory with the certificate files of a server and its clients.
 pub(crate) struct Office {

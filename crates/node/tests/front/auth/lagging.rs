@@ -48,7 +48,7 @@ async fn a_new_permission_is_effective_at_members_that_lag_behind() {
 
 #[tokio::test]
 async fn a_signed_token_is_accepted_by_members_that_do_not_know_its_user_yet() {
-    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt/hmac.key");
+    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../tokens/testdata/jwt/hmac.key");
     let tokens: AuthTokens = format!("jwt,sign-method=HS256,priv-key={key}").parse().unwrap();
     let running = start_with(|config| config.auth_tokens = tokens.clone());
     running.enable().await;

@@ -20,7 +20,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use super::{USERS, by, start_guarded, start_with_users};
+use super::{USERS, by, start_with_users};
 use crate::backend::Running;
 
 /// A codec that passes messages through unchanged, because they are already encoded.

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::call_as;
 use crate::backend::{Running, start};
 use crate::gateway::{Head, Http};
-use crate::ports::free_port;
+use conclave_runtime::ports::free_port;
 
 async fn get(running: &Running, method: &str, path: &str, headers: &str) -> (Head, String) {
     let mut http = Http::connect(running.front.client_addr()).await;

@@ -43,7 +43,7 @@ fn signed<T>(token: &str, mut request: Request<T>) -> Request<T> {
 /// stores use the same signing keys.
 #[tokio::test]
 async fn a_token_is_valid_in_one_store() {
-    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt/hmac.key");
+    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../tokens/testdata/jwt/hmac.key");
     for tokens in ["simple", &format!("jwt,sign-method=HS256,priv-key={key}")] {
         let (running, _) = Cluster::start(|config| {
             config.bcrypt_cost = 4;

@@ -1,0 +1,175 @@
+//! Connects a command to a cluster. The flags are the same as in `etcdctl`.
+
+use std::future::Future;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use conclave_client::{Client, Config, Tls};
+use conclave_config::flags::items;
+use tokio::runtime::Builder;
+
+use super::Failure;
+use super::arguments::{Arguments, Flag, UsageError};
+
+/// The flags of all commands that connect to a cluster. Such a command must not use these names for
+/// its own flags.
+pub(super) const FLAGS: &[Flag] = &[
+    Flag::new(
+        "endpoints",
+        "URLS",
+        "Client URLs of some members, separated by commas. Default: 127.0.0.1:2379.",
+    ),
+    Flag::new(
+        "cacert",
+        "FILE",
+        "Trust servers with a certificate of these authorities. Default: those of the system.",
+    ),
+    Flag::new("cert", "FILE", "This client's certificate."),
+    Flag::new("key", "FILE", "The private key of this client's certificate."),
+    Flag::switch("insecure-skip-tls-verify", "Accept any certificate of a server. Only for tests."),
+    Flag::new("user", "NAME[:PASSWORD]", "The user that sends the requests."),
+    Flag::new(
+        "password",
+        "PASSWORD",
+        "The user's password. The variable ETCDCTL_PASSWORD hides it from other users of this \
+         machine.",
+    ),
+];
+
+/// The flags of commands that work with the data of one store.
+pub(super) const STORE_FLAGS: &[Flag] =
+    &[Flag::new("store", "NAME", "The store of the cluster. Default: default.")];
+
+/// Maximum time to wait for an answer from the cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The settings for connections to the members of a cluster.
+#[derive(Debug)]
+pub(super) struct Connection {
+    endpoints: Vec<String>,
+    tls: Tls,
+    user: Option<(String, String)>,
+    /// The value of `--store`. `None` if the flag is not set; the host name of the endpoint can
+    /// then select the store.
+    store: Option<String>,
+}
+
+impl Connection {
+    /// Reads the flags.
+    ///
+    /// # Errors
+    /// Fails if the flags give a certificate without its private key, a private key without its
+    /// certificate, or a user name without a password.
+    pub(super) fn of(arguments: &Arguments) -> Result<Self, UsageError> {
+        Self::to(arguments.text("endpoints").unwrap_or("127.0.0.1:2379"), arguments, "")
+    }
+
+    /// Reads all connection flags except `--endpoints`. Puts `prefix` before the name of each flag:
+    /// with the prefix `from-`, it reads `--from-user` instead of `--user`.
+    ///
+    /// # Errors
+    /// Fails if the flags give a certificate without its private key, a private key without its
+    /// certificate, or a user name without a password.
+    pub(super) fn to(
+        endpoints: &str,
+        arguments: &Arguments,
+        prefix: &'static str,
+    ) -> Result<Self, UsageError> {
+        let text = |flag| arguments.text(&format!("{prefix}{flag}"));
+        let file = |flag| text(flag).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let certificate = match (file("cert"), file("key")) {
+            (Some(certificate), Some(key)) => Some((certificate, key)),
+            (None, None) => None,
+            _ => return Err(UsageError::Unpaired(prefix)),
+        };
+        let tls = Tls {
+            authorities: file("cacert"),
+            certificate,
+            accepts_any_server: arguments.is_on(&format!("{prefix}insecure-skip-tls-verify")),
+            ..Tls::default()
+        };
+        // As in etcdctl, an address without a scheme uses TLS if there are certificates.
+        let has_tls = tls.authorities.is_some() || tls.certificate.is_some();
+        let endpoint = |address: &str| match has_tls && !address.contains("://") {
+            true => format!("https://{address}"),
+            false => address.to_owned(),
+        };
+        let user = match (text("user"), text("password")) {
+            (None, _) => None,
+            (Some(user), Some(password)) => Some((user, password)),
+            (Some(user), None) => Some(user.split_once(':').ok_or(UsageError::NoPassword(prefix))?),
+        };
+        Ok(Self {
+            endpoints: items(endpoints).map(endpoint).collect(),
+            tls,
+            user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
+            store: text("store").map(str::to_owned),
+        })
+    }
+
+    /// The addresses of `--endpoints`.
+    pub(super) fn endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
+
+    /// A client that uses any of the endpoints.
+    ///
+    /// # Errors
+    /// Fails if an endpoint or a file is invalid.
+    pub(super) async fn client(&self) -> Result<Client, Failure> {
+        self.client_of(self.endpoints.clone(), REQUEST_TIMEOUT).await
+    }
+
+    /// A client that uses only these endpoints of the cluster. This function probes the endpoints,
+    /// so that the client's first request goes to an endpoint that answers.
+    ///
+    /// # Errors
+    /// Fails if an endpoint or a file is invalid.
+    pub(super) async fn client_of(
+        &self,
+        endpoints: Vec<String>,
+        request_timeout: Duration,
+    ) -> Result<Client, Failure> {
+        let defaults = Config::of(endpoints);
+        // Give each member at least a third of `request_timeout` to answer.
+        let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
+        let config = Config { request_timeout, attempt_timeout, ..defaults };
+        let mut client = Client::secured(config, &self.tls)?;
+        if let Some(store) = &self.store {
+            client = client.in_store(store)?;
+        }
+        if let Some((name, password)) = &self.user {
+            client = client.as_user(name, password);
+        }
+        client.find_endpoint().await;
+        Ok(client)
+    }
+}
+
+/// Runs the asynchronous part of a command on this thread.
+///
+/// # Errors
+/// Fails if the Tokio runtime cannot be created, or if `work` fails.
+pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(work);
+    // This call does not wait for DNS lookups. So a name server that does not answer cannot delay
+    // the end of the process.
+    runtime.shutdown_background();
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::COMMANDS;
+
+    #[test]
+    fn invisible_characters_and_empty_items_do_not_belong_to_endpoints() {
+        let status = COMMANDS.iter().find(|command| command.name == "status").unwrap();
+        let flag = "--endpoints=a:1, https://b:2\r,,\u{feff}c:3,".into();
+        let arguments = Arguments::parse(status, &[flag], []).unwrap().unwrap();
+        let connection = Connection::of(&arguments).unwrap();
+        assert_eq!(connection.endpoints(), ["a:1", "https://b:2", "c:3"]);
+    }
+}

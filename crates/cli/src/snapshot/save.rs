@@ -1,0 +1,59 @@
+//! `conclave snapshot save`: saves all data of a member to a file.
+
+use std::io::Write;
+use std::path::Path;
+use std::process::ExitCode;
+
+use conclave_api::etcdserverpb::SnapshotRequest;
+use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use conclave_datadir::snapshot_file;
+use serde::Serialize;
+
+use crate::arguments::Arguments;
+use crate::connection::{Connection, block_on};
+use crate::output::{Format, bytes};
+use crate::{Command, Failure};
+
+pub(crate) const COMMAND: Command = Command {
+    name: "snapshot save",
+    operands: &["FILE"],
+    summary: "Save all data of a member to a file. The file has etcd's format, and is checked \
+              before it gets its name.",
+    connects: true,
+    flags: &[],
+    run,
+};
+
+#[derive(Serialize)]
+struct Saved<'a> {
+    file: &'a Path,
+    size_bytes: u64,
+}
+
+fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let connection = Connection::of(arguments)?;
+    let format = Format::of(arguments)?;
+    let file = Path::new(&arguments.operands()[0]);
+    let size_bytes = snapshot_file::save(file, |out| receive(&connection, out))?;
+    let saved = Saved { file, size_bytes };
+    format.print(&saved, || {
+        format!("Snapshot saved at {} ({})\n", file.display(), bytes(saved.size_bytes))
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Receives a snapshot from a member, and writes it to `out`.
+fn receive(connection: &Connection, out: &mut dyn Write) -> Result<(), Failure> {
+    block_on(async {
+        let client = connection.client().await?;
+        let mut pieces = client
+            .ask(SnapshotRequest {}, |channel, request| async move {
+                MaintenanceClient::new(channel).snapshot(request).await
+            })
+            .await?;
+        while let Some(piece) = pieces.message().await? {
+            out.write_all(&piece.blob)?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,174 @@
+//! `conclave status`: shows all members and the problems of the cluster.
+
+use std::process::ExitCode;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_client::Error;
+use conclave_console::problems::problems;
+use conclave_runtime::utc;
+use futures::future::join;
+use serde::Serialize;
+
+use super::advice::with_connection;
+use super::arguments::Arguments;
+use super::connection::{Connection, block_on};
+use super::members::{self, Member};
+use super::output::{Format, bytes, table};
+use super::{Command, Failure};
+
+pub(super) const COMMAND: Command = Command {
+    name: "status",
+    operands: &[],
+    summary: "Show all members of a cluster, and say what is wrong and what to do. The exit code \
+              is 0 if all is well.",
+    connects: true,
+    flags: &[],
+    run,
+};
+
+#[derive(Serialize)]
+struct Problem {
+    what: String,
+    remedy: String,
+}
+
+/// The state of a cluster, as the JSON output shows it.
+#[derive(Serialize)]
+struct Report {
+    well: bool,
+    problems: Vec<Problem>,
+    /// The id in hexadecimal form, as in etcd's tools.
+    cluster_id: String,
+    members: Vec<Member>,
+}
+
+fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let connection = Connection::of(arguments)?;
+    let format = Format::of(arguments)?;
+    let (found, clusters) = block_on(async {
+        let (found, clusters) =
+            join(members::find(&connection), members::clusters(&connection)).await;
+        Ok((found.map_err(|error| explain_silence(error, arguments))?, clusters))
+    })?;
+    let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>(), utc::now_ms());
+    let problems = problems
+        .into_iter()
+        .map(|of| Problem { what: of.what, remedy: remedy(&of.remedy, arguments) });
+    let problems: Vec<Problem> = several_clusters(&clusters).into_iter().chain(problems).collect();
+    let report = Report {
+        well: problems.is_empty(),
+        problems,
+        cluster_id: format!("{:x}", found.cluster_id),
+        members: found.members,
+    };
+    format.print(&report, || report.text())?;
+    Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Adds advice if no member has answered a user. Running members without a leader cannot log a user
+/// in, so the command cannot tell them from stopped ones.
+fn explain_silence(error: Failure, arguments: &Arguments) -> Failure {
+    let is_silence =
+        matches!(error.downcast_ref(), Some(Error::Unavailable { .. } | Error::NoAnswer { .. }));
+    if !is_silence || arguments.text("user").is_none() {
+        return error;
+    }
+    format!(
+        "{error}; a login needs a leader, so if the members run, see their logs: \"it belongs to \
+         cluster\" means that their cluster ids differ"
+    )
+    .into()
+}
+
+/// The problem that the endpoints belong to more than one cluster.
+fn several_clusters(clusters: &[(u64, Vec<&str>)]) -> Option<Problem> {
+    let shown =
+        clusters.iter().map(|(id, urls)| format!("cluster id {id:x} at {}", urls.join(", ")));
+    (clusters.len() > 1).then(|| Problem {
+        what: format!(
+            "The endpoints belong to {} different clusters: {}.",
+            clusters.len(),
+            shown.collect::<Vec<_>>().join("; ")
+        ),
+        remedy: "Check --endpoints. If these members should be one cluster, stop their clients, \
+                 and save a snapshot of each, because each cluster may have writes of its own. \
+                 Then restore all members from one snapshot, with the same --initial-cluster."
+            .to_owned(),
+    })
+}
+
+/// Adapts a remedy to the cluster and the store that the command line names.
+fn remedy(general: &str, arguments: &Arguments) -> String {
+    // A store can have a quota of its own, and `etcdctl` would disarm the alarms of `default`.
+    let store = arguments.named_store().filter(|_| general.contains("--quota-backend-bytes"));
+    let of_store = store.map(|store| {
+        format!(
+            "Delete keys and compact old revisions, or let an administrator raise the quota: \
+             `conclave store set {store} --quota-bytes=BYTES`"
+        )
+    });
+    with_connection(of_store.as_deref().unwrap_or(general), arguments)
+}
+
+/// Converts a member to `pb::MemberNow`, because the code that detects problems takes this type.
+fn judged(member: &Member) -> pb::MemberNow {
+    let id = |text: &str| u64::from_str_radix(text, 16).unwrap_or_default();
+    let state = member.state.as_ref().map(|state| pb::MemberState {
+        leader_id: state.leader.as_deref().map(id).unwrap_or_default(),
+        lag: state.lag,
+        in_use_bytes: state.in_use_bytes,
+        quota_bytes: state.quota_bytes,
+        errors: member.errors.clone(),
+        ..pb::MemberState::default()
+    });
+    pb::MemberNow {
+        id: id(&member.id),
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+        client_urls: member.client_urls.clone(),
+        is_learner: member.is_learner,
+        alarms: member.alarms.clone(),
+        error: if state.is_none() { member.errors.join("; ") } else { String::new() },
+        state,
+    }
+}
+
+impl Report {
+    fn text(&self) -> String {
+        let mut text = match (self.problems.len(), self.members.len()) {
+            (0, 1) => "All is well: the only member serves.\n".to_owned(),
+            (0, members) => format!("All is well: {members} members serve.\n"),
+            (1, _) => "1 problem:\n".to_owned(),
+            (count, _) => format!("{count} problems:\n"),
+        };
+        for Problem { what, remedy } in &self.problems {
+            text.push_str(&format!("- {what}\n  {remedy}\n"));
+        }
+        let mut rows = vec![COLUMNS.map(|(title, _)| title.to_owned())];
+        rows.extend(self.members.iter().map(|member| {
+            let filled = |cell: Cell| cell(member).filter(|text| !text.is_empty());
+            COLUMNS.map(|(_, cell)| filled(cell).unwrap_or_else(|| "-".to_owned()))
+        }));
+        text + "\n" + &table(&rows)
+    }
+}
+
+/// Returns the text that a column shows for a member. `None` if the member does not answer.
+type Cell = fn(&Member) -> Option<String>;
+
+const COLUMNS: [(&str, Cell); 14] = [
+    ("NAME", |member| Some(member.name.clone())),
+    ("ID", |member| Some(member.id.clone())),
+    ("ADDRESS", |member| Some(member.client_urls.join(","))),
+    ("VERSION", |member| Some(member.state.as_ref()?.version.clone())),
+    ("ROLE", |member| Some(member.state.as_ref()?.role.to_string())),
+    ("TERM", |member| Some(member.state.as_ref()?.term.to_string())),
+    ("COMMITTED", |member| Some(member.state.as_ref()?.committed_index.to_string())),
+    ("APPLIED", |member| Some(member.state.as_ref()?.applied_index.to_string())),
+    ("LAG", |member| Some(member.state.as_ref()?.lag.to_string())),
+    ("SIZE", |member| Some(bytes(member.state.as_ref()?.size_bytes))),
+    ("QUOTA", |member| Some(member.state.as_ref()?.quota_bytes.map_or("none".to_owned(), bytes))),
+    ("LEVEL", |member| member.state.as_ref()?.feature_level.map(|level| level.to_string())),
+    ("ALARMS", |member| Some(member.alarms.join(","))),
+    ("ERRORS", |member| Some(member.errors.join("; "))),
+];

@@ -1,0 +1,141 @@
+//! `conclave store restore`: creates all stores whose back-ups are in a directory.
+
+mod plan;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::stores_client::StoresClient;
+use conclave_catalog::DEFAULT_NAME;
+use conclave_client::Client;
+use conclave_datadir::backup_list::Listed;
+use futures::stream::{self, StreamExt as _};
+use serde::Serialize;
+
+use self::plan::{Choices, Plan};
+use super::upload::Upload;
+use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, all};
+use crate::advice::with_connection;
+use crate::arguments::{Arguments, Flag};
+use crate::connection::{Connection, block_on};
+use crate::output::{Format, notice, print};
+use crate::{Command, Failure};
+
+/// Maximum number of stores that the command creates at the same time.
+const UPLOADS_MAX: usize = 4;
+
+pub(crate) const COMMAND: Command = Command {
+    name: "store restore",
+    operands: &["DIRECTORY"],
+    summary: "Create all stores of a --backup-dir that the cluster does not have. If each \
+              member has its own --backup-dir, put them all into DIRECTORY, as subdirectories.",
+    connects: true,
+    flags: &[
+        BUMP_FLAG,
+        Flag::switch(
+            "allow-stale",
+            "Accept a file of a member from which the store has moved away.",
+        ),
+        Flag::new("list", "FILE", "Take the stores and their settings from this catalog-*.json."),
+    ],
+    run,
+};
+
+/// The result of the command for one store.
+#[derive(Serialize)]
+struct Outcome {
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// The back-up from which the store was restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<String>,
+}
+
+/// Creates a store from a file. Returns the path of the file.
+async fn create(
+    client: &Client,
+    (store, file): (Listed, PathBuf),
+    bump_revision: u64,
+) -> Result<String, String> {
+    let Listed { name, engine, quota_bytes, client_names, replica_count, .. } = store;
+    let client_cert_names = client_names;
+    let store = pb::CreateRequest { name, engine, quota_bytes, client_cert_names, replica_count };
+    let path = file.display().to_string();
+    let created = Upload { store, file, bump_revision }.send(client).await;
+    created.map(|_| path).map_err(|error| error.to_string())
+}
+
+fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let format = Format::of(arguments)?;
+    let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
+    let directory = Path::new(&arguments.operands()[0]);
+    let list = arguments.text("list").map(Path::new);
+    let choices = Choices { list, allows_stale: arguments.is_on("allow-stale") };
+    let plan = Plan::make(directory, choices).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => format!(
+            "{} has no back-ups of stores: name the directory that the members had as --backup-dir",
+            directory.display()
+        ),
+        _ => format!("cannot read the back-ups: {error}"),
+    })?;
+    let Plan { domain, stores, warnings } = plan;
+    for warning in &warnings {
+        notice(warning);
+    }
+    let connection = Connection::of(arguments)?;
+    let outcomes = block_on(async {
+        // Give each client a different first endpoint, to spread the restored stores over all
+        // members. A restored store begins with one replica, on the member that receives the
+        // back-up.
+        let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
+        for _ in 0..endpoints.len() {
+            let client = connection.client_of(endpoints.clone(), CHANGE_TIMEOUT).await?;
+            clients.push(client.in_store(DEFAULT_NAME)?);
+            endpoints.rotate_left(1);
+        }
+        let known = all(&clients[0]).await?;
+        if let Some(domain) = domain.filter(|_| known.domain.is_empty()) {
+            let set = |channel, request| async move {
+                StoresClient::new(channel).set_domain(request).await
+            };
+            clients[0].ask_once(pb::SetDomainRequest { domain }, set).await?;
+        }
+        let exists = |name: &str| {
+            known.stores.iter().any(|store| store.name == name && store.state == "active")
+        };
+        // The stores with a list of clients come first, because a list also keeps its clients out
+        // of the stores without a list.
+        let missing = stores.into_iter().filter(|(name, _)| !exists(name));
+        let (open, closed): (Vec<_>, Vec<_>) = missing.partition(|(_, found)| {
+            found.as_ref().is_ok_and(|(store, _)| store.client_names.is_empty())
+        });
+        let mut outcomes = Vec::new();
+        for stores in [closed, open] {
+            let stores = stream::iter(stores.into_iter().zip(clients.iter().cycle()));
+            let creating = stores.map(|((name, found), client)| async move {
+                (name, async move { create(client, found?, bump_revision).await }.await)
+            });
+            let mut creating = creating.buffer_unordered(UPLOADS_MAX);
+            while let Some((name, created)) = creating.next().await {
+                let (file, error) = (created.clone().ok(), created.err());
+                let error = error.map(|text| with_connection(&text, arguments));
+                if format == Format::Table {
+                    print(&format!("{name}: {}\n", error.as_deref().unwrap_or("restored")))?;
+                    if let Some(file) = &file {
+                        notice(&format!("{name} has the data of {file}"));
+                    }
+                }
+                outcomes.push(Outcome { name, error, file });
+            }
+        }
+        Ok(outcomes)
+    })?;
+    let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).count();
+    format.print(&outcomes, || {
+        format!("{} stores restored, {failed} failed\n", outcomes.len() - failed)
+    })?;
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

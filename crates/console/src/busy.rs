@@ -1,0 +1,126 @@
+//! Finds the busiest key prefixes, clients and stores. Adds up the measurements of all members.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::time::Instant;
+
+use bytes::Bytes;
+use conclave_api::conclave::v1 as pb;
+use conclave_api::end_of_prefix;
+use conclave_api::etcdserverpb::Member;
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
+use conclave_kv::auth::{Access, Caller};
+use conclave_load::Rates;
+use tonic::Status;
+
+use super::asking::Topic;
+use super::{Console, ConsoleService};
+
+/// Maximum number of prefixes, of clients and of stores in an answer.
+const ROWS_MAX: usize = 50;
+
+/// Sums the rates for each prefix, client or store. Returns all sums, the highest first.
+fn busiest<K: Hash + Eq + Ord>(all: impl Iterator<Item = (K, Rates)>) -> Vec<(K, Rates)> {
+    let mut sums: HashMap<K, Rates> = HashMap::new();
+    for (key, rates) in all {
+        let sum = sums.entry(key).or_default();
+        *sum = sum.plus(rates);
+    }
+    let mut sums: Vec<_> = sums.into_iter().collect();
+    sums.sort_by(|(a, left), (b, right)| {
+        right.total().total_cmp(&left.total()).then_with(|| a.cmp(b))
+    });
+    sums
+}
+
+impl Console {
+    /// Returns this member's load: the busiest prefixes and clients of the store `id`, and the
+    /// total load of each store that is in use.
+    pub(super) fn own_load(&self, id: u64) -> pb::BusyResponse {
+        let now = Instant::now();
+        let found = self.serving(id).map(|serving| serving.busy.busiest(now));
+        let found = found.unwrap_or_default();
+        let name = |id| match id == DEFAULT.0 {
+            true => Some(DEFAULT_NAME.to_owned()),
+            false => self.stores.replicas()?.name(id),
+        };
+        let others = self.peers.in_use();
+        let stores = others.iter().chain([&self.default]).filter_map(|serving| {
+            Some(store((name(serving.backend.store_id())?, serving.busy.total(now))))
+        });
+        pb::BusyResponse {
+            prefixes: found.prefixes.into_iter().map(prefix).collect(),
+            clients: found
+                .clients
+                .into_iter()
+                .map(|(at, of)| client((at.to_string(), of)))
+                .collect(),
+            stores: stores.collect(),
+            silent_members: Vec::new(),
+        }
+    }
+}
+
+fn prefix((prefix, Rates { reads, writes }): (Bytes, Rates)) -> pb::BusyPrefix {
+    pb::BusyPrefix { prefix, reads_per_second: reads, writes_per_second: writes }
+}
+
+fn client((address, Rates { reads, writes }): (String, Rates)) -> pb::BusyClient {
+    pb::BusyClient { address, reads_per_second: reads, writes_per_second: writes }
+}
+
+fn store((store, Rates { reads, writes }): (String, Rates)) -> pb::BusyStore {
+    pb::BusyStore { store, reads_per_second: reads, writes_per_second: writes }
+}
+
+impl ConsoleService {
+    pub(super) async fn find_busy(
+        &self,
+        caller: Option<&Caller>,
+        request: pb::BusyRequest,
+    ) -> Result<pb::BusyResponse, Status> {
+        let id = self.serving.backend.store_id();
+        let ask = |member: Member| async move {
+            if ![0, member.id].contains(&request.member_id) {
+                return Ok(pb::BusyResponse::default());
+            }
+            let here = |_| async { self.node.own_load(id) };
+            self.node.ask(member.id, (Topic::Busy, id), request, here).await
+        };
+        let (answers, silent_members) = self.node.ask_all(ask).await;
+        let reader = self.serving.backend.reader();
+        let is_readable = |prefix: &Bytes| {
+            // A prefix that does not end with `/` is usually a whole key, so check the permission
+            // only for that key.
+            let range_end =
+                if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
+            reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()
+        };
+        let sees_all = self.serving.may_read_all(caller);
+        let is_default = id == DEFAULT.0;
+        let rates = |reads, writes| Rates { reads, writes };
+        let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);
+        let prefixes = busiest(
+            prefixes
+                .map(|of| (of.prefix.clone(), rates(of.reads_per_second, of.writes_per_second))),
+        );
+        let clients = answers.iter().flat_map(|answer| &answer.clients).filter(|_| sees_all);
+        let clients = busiest(
+            clients
+                .map(|of| (of.address.clone(), rates(of.reads_per_second, of.writes_per_second))),
+        );
+        let stores = answers.iter().flat_map(|answer| &answer.stores);
+        let stores = busiest(
+            stores
+                .filter(|_| sees_all && is_default)
+                .map(|of| (of.store.clone(), rates(of.reads_per_second, of.writes_per_second))),
+        );
+        let readable = prefixes.into_iter().filter(|(prefix, _)| is_readable(prefix));
+        Ok(pb::BusyResponse {
+            prefixes: readable.take(ROWS_MAX).map(prefix).collect(),
+            clients: clients.into_iter().take(ROWS_MAX).map(client).collect(),
+            stores: stores.into_iter().take(ROWS_MAX).map(store).collect(),
+            silent_members,
+        })
+    }
+}

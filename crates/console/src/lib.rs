@@ -1,0 +1,102 @@
+#![doc = include_str!("../README.md")]
+//!
+//! ```text
+//! browser ──GET /console/──────> page      files that are part of the binary
+//!         ──POST /v3/console/…─> service   one file per question
+//!                                  │ asking: the same questions to the other members
+//!                                  ▼
+//!                     default, stores, load, series
+//! ```
+//! The console reads data that the node has anyway. In addition, the node measures its load
+//! ([`Load`]), and [`series`] keeps the measurements of the last minutes in memory.
+//!
+//! # Limits
+//! - A request returns at most 1,000 rows ([`paging`]).
+//! - Only [`placement`] needs a leader. All other requests also work in a cluster without a leader.
+
+#![forbid(unsafe_code)]
+
+mod asking;
+mod busy;
+mod certificates;
+mod keys;
+mod lease_clients;
+mod leases;
+mod locks;
+mod now;
+pub mod page;
+mod paging;
+mod placement;
+pub mod problems;
+mod series;
+mod service;
+mod watches;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub use self::asking::{Peers, Question, Reply};
+use self::certificates::Certificates;
+use self::now::Cached;
+use self::series::Series;
+pub use self::service::ConsoleService;
+use conclave_backend::Stores;
+use conclave_config::Config;
+use conclave_load::Load;
+use conclave_runtime::utc::now_ms;
+use conclave_services::{Serving, TransactionsService};
+
+/// The part of the console that all stores of a node share.
+pub struct Console {
+    /// The store `default`. Its members are the members of the cluster.
+    default: Arc<Serving>,
+    stores: Arc<dyn Stores>,
+    transactions: Arc<TransactionsService>,
+    peers: Arc<dyn Peers>,
+    /// The requests that this node serves.
+    pub load: Arc<Load>,
+    series: Series,
+    certificates: Certificates,
+    backup_interval: Option<Duration>,
+    /// When this member started, in milliseconds since 1970.
+    started_ms: u64,
+    started: Instant,
+    state: Mutex<Option<Cached>>,
+}
+
+impl Console {
+    /// Creates the console of a node. `default` belongs to the store `default`.
+    pub fn new(
+        config: &Config,
+        default: Arc<Serving>,
+        stores: Arc<dyn Stores>,
+        transactions: Arc<TransactionsService>,
+        peers: Arc<dyn Peers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default,
+            stores,
+            transactions,
+            peers,
+            load: Arc::default(),
+            series: Series::default(),
+            certificates: Certificates::of(config),
+            backup_interval: config.backup.as_ref().map(|backup| backup.interval),
+            started_ms: now_ms(),
+            started: Instant::now(),
+            state: Mutex::default(),
+        })
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Converts a count to `u32` for an answer. Saturates at `u32::MAX`.
+fn count(value: impl TryInto<u32>) -> u32 {
+    value.try_into().unwrap_or(u32::MAX)
+}

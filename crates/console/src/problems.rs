@@ -1,0 +1,497 @@
+//! Finds the problems of a cluster, and tells the operator what to do. The console and the command
+//! `conclave status` use the same rules.
+
+use std::time::Duration;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_runtime::utc::{CLOCK_DIFFERENCE_MAX, timestamp};
+use conclave_services::DISK_FULL;
+
+use super::millis;
+use super::now::{OLDER, UNREPORTED};
+
+/// Maximum lag of a member, in log entries. A larger lag is reported as a problem. A small lag is
+/// normal, because the members answer at slightly different times.
+const LAG_MAX: u64 = 10_000;
+/// Maximum use of the quota, in percent. Higher use is reported as a problem.
+const QUOTA_USED_PERCENT_MAX: u64 = 80;
+/// Limit for the 99th percentile of sync durations, in microseconds. Above this limit, the disk
+/// delays all writes, and can even cause elections.
+const SYNC_US_MAX: u32 = 512_000;
+/// A certificate that expires within this time is a problem.
+const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// Maximum time that a part of a transaction should stay prepared. A longer time is reported as a
+/// problem. Usually the members finish a part within a few seconds.
+const PREPARED_MAX: Duration = Duration::from_secs(30);
+
+/// The problem needs an operator now.
+const CRITICAL: &str = "critical";
+const WARNING: &str = "warning";
+
+/// The problems found so far, and the member that is being checked.
+struct Findings {
+    found: Vec<pb::Problem>,
+    member_id: u64,
+}
+
+impl Findings {
+    fn add(&mut self, severity: &str, what: impl Into<String>, remedy: impl Into<String>) {
+        self.found.push(pb::Problem {
+            severity: severity.to_owned(),
+            what: what.into(),
+            remedy: remedy.into(),
+            member_id: self.member_id,
+        });
+    }
+}
+
+/// A number of bytes in a readable unit.
+pub fn bytes(count: u64) -> String {
+    let mut value = count as f64;
+    for unit in ["B", "KiB", "MiB", "GiB"] {
+        if value < 1024.0 {
+            let digits = usize::from(unit != "B" && value < 10.0);
+            return format!("{value:.digits$} {unit}");
+        }
+        value /= 1024.0;
+    }
+    format!("{value:.1} TiB")
+}
+
+/// All problems of a cluster, the most severe first. `now_ms` is the time in milliseconds since
+/// 1970.
+pub fn problems(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Problem> {
+    let mut states = members.iter().filter_map(|member| member.state.as_ref());
+    let has_leader = states.any(|state| state.leader_id != 0);
+    let mut findings = Findings { found: Vec::new(), member_id: 0 };
+    if !has_leader {
+        no_leader(members, &mut findings);
+    }
+    for member in members {
+        findings.member_id = member.id;
+        let name = shown(member);
+        match &member.state {
+            None => silent(&name, member, &mut findings),
+            Some(state) => {
+                of_data(&name, member, state, has_leader, &mut findings);
+                of_machine(&name, state, now_ms, &mut findings);
+            }
+        }
+        member.alarms.iter().for_each(|alarm| of_alarm(&name, alarm, &mut findings));
+    }
+    findings.member_id = 0;
+    of_stores(members, &mut findings);
+    let mut found = findings.found;
+    found.sort_by_key(|problem| problem.severity != CRITICAL);
+    found
+}
+
+/// The name of a member in messages. A member that has never started has no name, so messages show
+/// its id and addresses.
+fn shown(member: &pb::MemberNow) -> String {
+    match &*member.name {
+        "" => format!("The member {:x} at {}", member.id, member.peer_urls.join(", ")),
+        name => format!("Member {name}"),
+    }
+}
+
+fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
+    let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
+    let silent: Vec<_> = voters.iter().filter(|member| member.state.is_none()).collect();
+    let majority = voters.len() / 2 + 1;
+    let missing = majority.saturating_sub(voters.len() - silent.len());
+    let (what, remedy) = if missing > 0 {
+        let name = |member: &&&pb::MemberNow| match &*member.name {
+            "" => format!("{:x}", member.id),
+            name => name.to_owned(),
+        };
+        let names: Vec<_> = silent.iter().map(name).collect();
+        // The message mentions only the members that answer, because in a network partition the
+        // other members may still have a leader.
+        (
+            "The members that answer have no leader, so they accept no writes.",
+            format!(
+                "Start at least {missing} of these members: {}. If they already run, repair the \
+                 network. Only if their data is lost, see \"Recover from a lost quorum\" in \
+                 docs/operations.md.",
+                names.join(", ")
+            ),
+        )
+    } else {
+        (
+            "There is no leader, so the cluster accepts no writes.",
+            "Wait a few seconds for an election. If there is still no leader, check that the \
+             members reach each other's peer URLs."
+                .to_owned(),
+        )
+    };
+    findings.add(CRITICAL, what, remedy);
+}
+
+fn silent(name: &str, member: &pb::MemberNow, findings: &mut Findings) {
+    if member.name.is_empty() {
+        return findings.add(
+            WARNING,
+            format!("{name} was added, but has not started yet."),
+            format!(
+                "Start it with --initial-cluster-state=existing, or remove it: `etcdctl member \
+                 remove {:x}`",
+                member.id
+            ),
+        );
+    }
+    if member.error.ends_with(UNREPORTED) {
+        // Do not warn about a member that runs an older version, because this is normal during an
+        // upgrade.
+        if member.error != OLDER {
+            findings.add(
+                WARNING,
+                format!("{name} {}.", member.error),
+                "If it has just started, wait a few seconds. Otherwise see its log.",
+            );
+        }
+        return;
+    }
+    findings.add(
+        CRITICAL,
+        format!("{name} does not answer: {}.", member.error),
+        "Start it, or check the network and its log.",
+    );
+}
+
+/// Checks the data of a member, and its role in the cluster.
+fn of_data(
+    name: &str,
+    member: &pb::MemberNow,
+    state: &pb::MemberState,
+    has_leader: bool,
+    findings: &mut Findings,
+) {
+    if has_leader && state.leader_id == 0 {
+        findings.add(
+            CRITICAL,
+            format!("{name} has no leader, but other members do."),
+            "Check that it reaches the peer URLs of the others, and that they accept its \
+             certificate.",
+        );
+    }
+    if state.lag > LAG_MAX {
+        findings.add(
+            WARNING,
+            format!("{name} is {} entries behind.", state.lag),
+            "Look again in a minute. If the lag grows, check the member's disk and network.",
+        );
+    }
+    // Skip this warning if the member has an alarm. A full quota raises an alarm, and alarms are
+    // reported separately.
+    if let Some(quota) = state.quota_bytes
+        && state.in_use_bytes > quota / 100 * QUOTA_USED_PERCENT_MAX
+        && member.alarms.is_empty()
+    {
+        findings.add(
+            WARNING,
+            format!("{name} uses {} of its quota of {}.", bytes(state.in_use_bytes), bytes(quota)),
+            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all members.",
+        );
+    }
+    for error in &state.errors {
+        match &**error {
+            DISK_FULL => findings.add(
+                CRITICAL,
+                format!("{name} has almost no space left on its disk, so it refuses new data."),
+                "Free some space or enlarge the disk. The member then continues by itself.",
+            ),
+            _ => {
+                findings.add(WARNING, format!("{name} reports an error: {error}."), "See its log.")
+            }
+        }
+    }
+}
+
+/// Checks the disk, the clock, the certificates and the back-ups of a member.
+fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut Findings) {
+    if state.sync_p99_us > SYNC_US_MAX {
+        findings.add(
+            WARNING,
+            format!(
+                "{name} has a slow disk: in the last minute, 1 of 100 syncs took up to {} ms.",
+                state.sync_p99_us / 1_000
+            ),
+            "Check what else uses the disk, or use a faster one. `conclave check` measures a disk.",
+        );
+    }
+    let ahead = Duration::from_millis(state.clock_ahead_ms.unsigned_abs());
+    if ahead > CLOCK_DIFFERENCE_MAX {
+        let direction = if state.clock_ahead_ms > 0 { "ahead" } else { "behind" };
+        findings.add(
+            WARNING,
+            format!("{name} has a clock that is {:.1} s {direction}.", ahead.as_secs_f64()),
+            "Synchronize the clocks of all members, for example with chrony. Tokens and \
+             certificates depend on them.",
+        );
+    }
+    let expires = state.certificate_expires_ms;
+    if expires != 0 && expires < now_ms.saturating_add(millis(EXPIRY_NOTICE)) {
+        let (severity, verb) =
+            if expires <= now_ms { (CRITICAL, "expired") } else { (WARNING, "expires") };
+        let at = timestamp(expires / 1_000, 0);
+        findings.add(
+            severity,
+            format!("{name} has a certificate that {verb} on {}.", &at[..10]),
+            "Replace the files of the certificate and its key. The member reads them again \
+             without a restart.",
+        );
+    }
+    if let Some(backups) = state.backups.filter(|backups| backups.overdue) {
+        let last = match backups.saved_ms {
+            0 => "has made no back-up since its start".to_owned(),
+            saved => format!("made its last back-up at {}", &timestamp(saved / 1_000, 0)[..16]),
+        };
+        findings.add(
+            WARNING,
+            format!("{name} {last}, and {} back-ups have failed.", backups.failed),
+            "See its log for the reason. Often the directory of --backup-dir is full or not \
+             writable.",
+        );
+    }
+}
+
+fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
+    match alarm {
+        "NOSPACE" => findings.add(
+            CRITICAL,
+            format!(
+                "{name} has used up its space (alarm NOSPACE), so the cluster accepts only \
+                 deletions."
+            ),
+            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all \
+             members. If the alarm stays: `etcdctl alarm disarm`",
+        ),
+        "CORRUPT" => findings.add(
+            CRITICAL,
+            format!("{name} has other data than the other members (alarm CORRUPT)."),
+            "If it has stopped, start it with its usual flags and --rejoin. If it still runs, see \
+             \"Compare the data of members\" in docs/operations.md.",
+        ),
+        _ => findings.add(WARNING, format!("{name} has the alarm {alarm}."), "See its log."),
+    }
+}
+
+/// Checks the stores other than `default`. For each problem, takes the highest count of affected
+/// stores that any member reports. A sum would be wrong, because several members can report the
+/// same store.
+fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
+    let states = || members.iter().filter_map(|member| member.state.as_ref());
+    let most = |of: fn(&pb::StoresNow) -> u32| {
+        states().filter_map(|state| state.stores.as_ref()).map(of).max().unwrap_or_default()
+    };
+    for (number, severity, what, remedy) in [
+        (
+            most(|of| of.without_leader),
+            CRITICAL,
+            "no leader",
+            "Start the members that have their replicas. The view of the stores names these \
+             stores.",
+        ),
+        (
+            most(|of| of.with_alarm),
+            CRITICAL,
+            "an alarm",
+            "`conclave status --store=NAME` shows the alarms of a store, and what to do.",
+        ),
+        (
+            most(|of| of.incomplete),
+            WARNING,
+            "too few replicas",
+            "Start the members that are down. If a member is lost, remove it, and the cluster \
+             replaces its replicas.",
+        ),
+        (
+            most(|of| of.almost_full),
+            WARNING,
+            "used more than 80 % of their quota",
+            "Delete keys and compact old revisions, or raise the quota: conclave store set NAME \
+             --quota-bytes=BYTES",
+        ),
+    ] {
+        if number > 0 {
+            let stores = if number == 1 { "1 store has" } else { &format!("{number} stores have") };
+            findings.add(severity, format!("At least {stores} {what}."), remedy);
+        }
+    }
+    let oldest = states().map(|state| state.oldest_prepared_ms).max().unwrap_or_default();
+    if oldest > millis(PREPARED_MAX) {
+        let parts: u32 = states().map(|state| state.prepared_parts).sum();
+        findings.add(
+            WARNING,
+            format!(
+                "{parts} parts of transactions across stores wait for their outcome, the oldest \
+                 for {} s. Other requests for their keys wait too.",
+                oldest / 1_000
+            ),
+            "Make sure that all stores have a leader. `conclave txn list` shows the parts.",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    type Change = fn(&mut pb::MemberState);
+
+    /// A cluster of three members. The first member is the leader.
+    fn healthy() -> Vec<pb::MemberNow> {
+        let state = pb::MemberState {
+            leader_id: 1,
+            quota_bytes: Some(1000),
+            in_use_bytes: 700,
+            sync_p99_us: 8_000,
+            certificate_expires_ms: NOW_MS + 2 * millis(EXPIRY_NOTICE),
+            backups: Some(pb::Backups { saved_ms: NOW_MS - 1, failed: 3, overdue: false }),
+            stores: Some(pb::StoresNow { count: 4, led: 2, ..pb::StoresNow::default() }),
+            ..pb::MemberState::default()
+        };
+        let member = |id: u64| pb::MemberNow {
+            id,
+            name: format!("n{id}"),
+            peer_urls: vec![format!("http://n{id}:2380")],
+            state: Some(state.clone()),
+            ..pb::MemberNow::default()
+        };
+        (1..=3).map(member).collect()
+    }
+
+    /// The texts of the problems that `change` causes in a healthy cluster.
+    fn after(change: impl FnOnce(&mut [pb::MemberNow])) -> Vec<String> {
+        let mut members = healthy();
+        change(&mut members);
+        let found = problems(&members, NOW_MS).into_iter();
+        found.map(|of| format!("{}: {} {}", of.severity, of.what, of.remedy)).collect()
+    }
+
+    fn silence(member: &mut pb::MemberNow) {
+        member.state = None;
+        member.error = "connection refused".to_owned();
+    }
+
+    #[track_caller]
+    fn assert_only(problems: &[String], words: &[&str]) {
+        assert!(
+            problems.len() == 1 && words.iter().all(|word| problems[0].contains(word)),
+            "{problems:?}"
+        );
+    }
+
+    #[test]
+    fn a_healthy_cluster_has_no_problem() {
+        assert_eq!(after(|_| {}), [""; 0]);
+    }
+
+    #[test]
+    fn a_silent_member_is_named_with_the_reason() {
+        assert_only(
+            &after(|members| silence(&mut members[2])),
+            &["critical: ", "n3 does not answer: connection refused"],
+        );
+    }
+
+    #[test]
+    fn a_member_of_an_older_version_is_no_problem() {
+        let found = after(|members| {
+            silence(&mut members[2]);
+            members[2].error = OLDER.to_owned();
+        });
+        assert_eq!(found, [""; 0]);
+        let found = after(|members| {
+            silence(&mut members[2]);
+            members[2].error = format!("is connected, but {UNREPORTED}");
+        });
+        assert_only(&found, &["warning: Member n3 is connected"]);
+    }
+
+    #[test]
+    fn a_lost_quorum_names_the_members_to_start() {
+        let found = after(|members| {
+            members[1..].iter_mut().for_each(silence);
+            members[0].state.as_mut().unwrap().leader_id = 0;
+        });
+        assert_eq!(found.len(), 3, "{found:?}");
+        assert!(
+            found[0].contains("The members that answer have no leader")
+                && found[0].contains("at least 1 of these members: n2, n3. If they already run"),
+            "{found:?}"
+        );
+    }
+
+    #[test]
+    fn a_member_that_never_started_is_recognized() {
+        let found = after(|members| {
+            silence(&mut members[2]);
+            members[2].name = String::new();
+        });
+        assert_only(&found, &["http://n3:2380", "member remove 3"]);
+    }
+
+    #[test]
+    fn each_fact_that_is_wrong_is_one_problem() {
+        let cases: [(Change, &str); 15] = [
+            (|state| state.leader_id = 0, "critical: Member n2 has no leader"),
+            (|state| state.lag = 10_001, "warning: Member n2 is 10001 entries behind"),
+            (|state| state.in_use_bytes = 801, "warning: Member n2 uses 801 B of its quota"),
+            (|state| state.errors = vec!["disk".to_owned()], "n2 reports an error: disk"),
+            (
+                |state| state.errors = vec![DISK_FULL.to_owned()],
+                "critical: Member n2 has almost no space left",
+            ),
+            (|state| state.sync_p99_us = 1_024_000, "syncs took up to 1024 ms"),
+            (|state| state.clock_ahead_ms = -1_500, "Member n2 has a clock that is 1.5 s behind"),
+            (
+                |state| state.certificate_expires_ms = NOW_MS + 1,
+                "warning: Member n2 has a certificate that expires on 2027-01-15",
+            ),
+            (
+                |state| state.certificate_expires_ms = NOW_MS,
+                "critical: Member n2 has a certificate that expired",
+            ),
+            (
+                |state| state.backups.as_mut().unwrap().overdue = true,
+                "last back-up at 2027-01-15T07:59, and 3 back-ups have failed",
+            ),
+            (
+                |state| state.stores.as_mut().unwrap().without_leader = 1,
+                "critical: At least 1 store has no leader",
+            ),
+            (|state| state.stores.as_mut().unwrap().with_alarm = 2, "2 stores have an alarm"),
+            (|state| state.stores.as_mut().unwrap().incomplete = 1, "warning: At least 1 store"),
+            (|state| state.stores.as_mut().unwrap().almost_full = 1, "more than 80 %"),
+            (
+                |state| (state.prepared_parts, state.oldest_prepared_ms) = (2, 31_000),
+                "2 parts of transactions across stores wait",
+            ),
+        ];
+        for (change, words) in cases {
+            assert_only(&after(|members| change(members[1].state.as_mut().unwrap())), &[words]);
+        }
+    }
+
+    #[test]
+    fn an_alarm_replaces_the_warning_about_the_quota() {
+        let found = after(|members| {
+            members[1].alarms = vec!["NOSPACE".to_owned()];
+            members[1].state.as_mut().unwrap().in_use_bytes = 1000;
+        });
+        assert_only(&found, &["n2 has used up its space", "compact"]);
+    }
+
+    #[test]
+    fn critical_problems_come_first() {
+        let found = after(|members| {
+            members[0].state.as_mut().unwrap().lag = 1 << 20;
+            silence(&mut members[2]);
+        });
+        assert!(found.len() == 2 && found[0].starts_with("critical"), "{found:?}");
+    }
+}

@@ -1,0 +1,37 @@
+//! Runs the conversions between JSON and protobuf.
+
+use conclave_runtime::{thread::cores, turns::Turns};
+use tonic::Status;
+
+/// Maximum size of a message that is converted on the thread of its connection. A larger message
+/// would delay the other connections of that thread.
+const SHORT_BYTES: usize = 64 << 10;
+
+/// Converts large messages on separate threads, at most one message per CPU core at a time. This
+/// limit also bounds the memory for conversions.
+///
+/// Further messages wait without a timeout. A waiting message can be the response to a successful
+/// write, and a timeout would turn this response into an error. The wait is short, because a
+/// conversion never waits for a disk or for another machine.
+#[derive(Clone, Debug)]
+pub(super) struct Converter {
+    turns: Turns,
+}
+
+impl Converter {
+    pub(super) fn new() -> Self {
+        Self { turns: Turns::new(cores()) }
+    }
+
+    /// Runs a conversion between JSON and protobuf. `bytes` is the size of the message.
+    pub(super) async fn convert(
+        &self,
+        bytes: usize,
+        conversion: impl FnOnce() -> Result<Vec<u8>, Status> + Send + 'static,
+    ) -> Result<Vec<u8>, Status> {
+        if bytes <= SHORT_BYTES {
+            return conversion();
+        }
+        self.turns.next().await.run(conversion).await?
+    }
+}

@@ -1,0 +1,195 @@
+#![doc = include_str!("../README.md")]
+//!
+//! The gateway translates between JSON and protobuf. It turns each call into a gRPC request, and
+//! passes the request to the same server that answers normal gRPC clients. So limits, metrics,
+//! permissions and the check for a leader also apply to these calls, without separate code in the
+//! gateway.
+//!
+//! ```text
+//!  HTTP request ── requests, metadata ──> gRPC request ──> front::dispatch ──> service
+//!  HTTP response <── responses, failure ── gRPC response <───────────────────────┘
+//! ```
+//!
+//! The user of a call comes only from its header `Authorization`, never from the certificate of the
+//! connection. `grpc_request` ensures this.
+//!
+//! Limits:
+//! - The maximum size of a request is `JSON_SHARE` times the maximum size of a gRPC message.
+//! - Objects and arrays are nested at most 127 levels deep.
+//! - As in etcd, all calls of the gateway together count as one connection for
+//!   `max_concurrent_streams`. Further calls wait, but no longer than the timeout of a request.
+
+#![forbid(unsafe_code)]
+
+mod converter;
+mod failure;
+pub mod json;
+mod metadata;
+pub mod objects;
+mod requests;
+mod responses;
+mod routes;
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_config::Config;
+use conclave_runtime::arriving::LimitedBody;
+use http::header::{CONTENT_TYPE, EXPECT, HeaderValue};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
+use http_body_util::{Full, StreamBody};
+use hyper::body::Incoming;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+
+use self::converter::Converter;
+use self::requests::{Requests, framed, only_request};
+use self::responses::{Lines, Responses, response_to_json};
+
+/// Maximum size of a JSON request, as a multiple of the maximum size of a gRPC message. Base64
+/// makes values a third longer, and JSON escapes can add more bytes.
+const JSON_SHARE: usize = 2;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// Whether a path belongs to the gateway.
+pub fn serves(path: &str) -> bool {
+    routes::strip_gateway_prefix(path).is_some()
+}
+
+/// Answers requests to the gateway.
+pub struct Gateway {
+    request_timeout: Duration,
+    places: Arc<Semaphore>,
+    converter: Converter,
+    json_bytes_max: usize,
+}
+
+impl Gateway {
+    /// Creates a gateway with the limits of `config`.
+    pub fn new(config: &Config) -> Self {
+        let places = (config.max_concurrent_streams as usize).min(Semaphore::MAX_PERMITS);
+        Self {
+            request_timeout: config.request_timeout(),
+            places: Arc::new(Semaphore::new(places)),
+            converter: Converter::new(),
+            json_bytes_max: JSON_SHARE * config.message_bytes_max(),
+        }
+    }
+
+    /// Answers a JSON request. The gateway converts the request to a gRPC request, and the closure
+    /// `call` answers this gRPC request.
+    pub async fn answer<A>(
+        &self,
+        request: Request<Incoming>,
+        call: impl FnOnce(Request<Body>) -> A,
+    ) -> Response<Body>
+    where
+        A: Future<Output = Result<Response<Body>, Infallible>>,
+    {
+        let answer = self.serve(request, call).await;
+        answer.unwrap_or_else(|status| failure::response(&status))
+    }
+
+    async fn serve<A>(
+        &self,
+        request: Request<Incoming>,
+        call: impl FnOnce(Request<Body>) -> A,
+    ) -> Result<Response<Body>, Status>
+    where
+        A: Future<Output = Result<Response<Body>, Infallible>>,
+    {
+        // These errors have the same texts and codes as in etcd.
+        let path = routes::method_at(request.uri().path())
+            .ok_or_else(|| Status::not_found("Not Found"))?;
+        if request.method() != Method::POST {
+            return Err(Status::unimplemented("Method Not Allowed"));
+        }
+        let method = json::Method::at(path);
+        let (head, body) = request.into_parts();
+        let body = if method.takes_stream() {
+            let (arriving, converter) = (LimitedBody::of_json(body, false), self.converter.clone());
+            let requests =
+                Requests::new(arriving, method.request(), self.json_bytes_max, converter);
+            Body::new(StreamBody::new(requests.into_frames()))
+        } else {
+            let mut arriving = LimitedBody::of_json(body, true);
+            let expects = head.headers.contains_key(EXPECT);
+            let text = only_request(&mut arriving, expects, self.json_bytes_max).await?;
+            let (kind, bytes) = (method.request(), text.len());
+            let conversion = move || kind.from_json(&text).map_err(requests::invalid);
+            let message = self.converter.convert(bytes, conversion).await?;
+            drop(arriving);
+            Body::new(Full::new(framed(&message)))
+        };
+        let place = self.place().await?;
+
+        let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
+
+        let metadata = answer.headers().clone();
+        let (mut responses, kind) = (Responses::new(answer), method.response());
+        let mut response = if method.returns_stream() {
+            let converter = self.converter.clone();
+            let lines = Lines { responses, kind, converter, _place: place };
+            match lines.into_body().await {
+                Ok(body) => json_response(StatusCode::OK, body),
+                Err(status) => return Ok(failure::stream_response(&status)),
+            }
+        } else {
+            let message = responses.next().await?.unwrap_or_default();
+            // Wait for the end of the call, because an error can follow the message.
+            responses.next().await?;
+            let json = response_to_json(&self.converter, &kind, message).await?;
+            json_response(StatusCode::OK, Body::new(Full::new(Bytes::from(json))))
+        };
+        response.headers_mut().extend(metadata::to_headers(&metadata));
+        Ok(response)
+    }
+
+    async fn place(&self) -> Result<OwnedSemaphorePermit, Status> {
+        let place = self.places.clone().acquire_owned();
+        match timeout(self.request_timeout, place).await {
+            Ok(Ok(place)) => Ok(place),
+            _ => Err(EtcdError::TooManyRequests.into()),
+        }
+    }
+}
+
+/// Creates the gRPC request for an HTTP request. Copies only metadata from the HTTP request, not
+/// the certificate of the connection. So this certificate never identifies the user of the gRPC
+/// request.
+fn grpc_request(path: &'static str, headers: &HeaderMap, body: Body) -> Request<Body> {
+    let mut request = Request::new(body);
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = http::Uri::from_static(path);
+    *request.version_mut() = Version::HTTP_2;
+    *request.headers_mut() = metadata::of_request(headers);
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    request
+}
+
+fn json_response(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_call_does_not_use_the_certificate_of_its_connection() {
+        let headers = HeaderMap::from_iter([(EXPECT, HeaderValue::from_static("100-continue"))]);
+        let request = grpc_request("/etcdserverpb.KV/Put", &headers, Body::empty());
+        assert!(request.extensions().is_empty());
+        assert_eq!(request.headers().len(), 1, "only the type of the content");
+    }
+}

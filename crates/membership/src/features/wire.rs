@@ -1,0 +1,144 @@
+//! Defines the messages about features that members exchange. These messages use the same channel
+//! as other requests between members.
+//!
+//! An older version does not understand these requests, and sends a different kind of answer. That
+//! answer uses other protobuf field numbers, so it decodes as an empty `Answer`.
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_backend::FeatureError;
+use prost::Message as _;
+
+/// A request from one member to another. On the wire, one protobuf message carries all kinds of
+/// requests. This struct declares only the field for requests about features.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Envelope {
+    #[prost(message, optional, tag = "7")]
+    feature: Option<Question>,
+}
+
+/// Asks another member for its status, and can also contain a `Request`.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Question {
+    /// Without a request, the member only reports its status.
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
+    pub(super) request: Option<Request>,
+}
+
+/// An action that one member asks another member to carry out.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
+pub(super) enum Request {
+    /// Permanently refuse versions that do not support this feature level.
+    #[prost(uint32, tag = "1")]
+    Promise(u32),
+    /// Raise the feature level of the cluster to this number. Only the leader gets this request.
+    #[prost(uint32, tag = "2")]
+    RaiseLevel(u32),
+    /// Enable or end a downgrade on the member that gets this request.
+    #[prost(bool, tag = "3")]
+    SetDowngrade(bool),
+    /// Remember that the [default quota](conclave_datadir::DefaultQuota) applies. The value is always
+    /// true.
+    #[prost(bool, tag = "4")]
+    ApplyDefaultQuota(bool),
+}
+
+impl Question {
+    /// Decodes another member's request as a `Question`. Returns `None` if the request does not
+    /// concern features.
+    pub fn find(request: &Bytes) -> Option<Self> {
+        Envelope::decode(request.clone()).ok()?.feature
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        Envelope { feature: Some(self) }.encode_to_vec().into()
+    }
+}
+
+/// The answer to a [`Question`]. Only one of the two fields is set.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Answer {
+    /// The member's status after it has carried out the request.
+    #[prost(message, optional, tag = "8")]
+    pub(super) status: Option<MemberStatus>,
+    /// The outcome of [`Request::RaiseLevel`].
+    #[prost(message, optional, tag = "9")]
+    pub(super) outcome: Option<Outcome>,
+}
+
+impl Answer {
+    /// Decodes an answer. A malformed answer is treated as empty, like the answer of an older
+    /// version.
+    pub(super) fn decode_or_empty(bytes: Bytes) -> Self {
+        Self::decode(bytes).unwrap_or_default()
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+}
+
+/// The status of a member.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct MemberStatus {
+    /// The highest feature level that the member supports. Zero for the first released version.
+    #[prost(uint32, tag = "1")]
+    pub(super) supported_level: u32,
+    /// The feature level that a version must support to open the member's data directory.
+    #[prost(uint32, tag = "2")]
+    pub(super) required_level: u32,
+    /// Whether a downgrade is enabled on the member.
+    #[prost(bool, tag = "3")]
+    pub(super) downgrade_enabled: bool,
+    /// Whether the first released version can run on the member's data.
+    #[prost(bool, tag = "4")]
+    pub(super) readable_by_first_version: bool,
+    /// Whether the member remembers that the [default quota](conclave_datadir::DefaultQuota) applies.
+    #[prost(bool, tag = "5")]
+    pub(super) default_quota: bool,
+}
+
+/// The outcome of an attempt to raise the feature level of the cluster. All fields are empty if the
+/// attempt succeeded.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Outcome {
+    /// The number of the [`EtcdError`], or zero if there is none.
+    #[prost(uint32, tag = "1")]
+    error: u32,
+    /// The members that run an older version. See [`FeatureError::OlderVersion`].
+    #[prost(string, tag = "2")]
+    older_version: String,
+    /// The members that do not answer. See [`FeatureError::NoAnswer`].
+    #[prost(string, tag = "3")]
+    no_answer: String,
+}
+
+impl Outcome {
+    pub(super) fn of(result: Result<(), FeatureError>) -> Self {
+        let number = |error: EtcdError| Self { error: error.number().into(), ..Self::default() };
+        match result {
+            Ok(()) => Self::default(),
+            Err(FeatureError::OlderVersion(members)) => {
+                Self { older_version: members, ..Self::default() }
+            }
+            Err(FeatureError::NoAnswer(members)) => Self { no_answer: members, ..Self::default() },
+            Err(FeatureError::Etcd(error)) => number(error),
+            // Other errors cannot occur here, because only a downgrade causes them.
+            Err(_) => number(EtcdError::NotCapable),
+        }
+    }
+
+    pub(super) fn result(self) -> Result<(), FeatureError> {
+        if !self.older_version.is_empty() {
+            return Err(FeatureError::OlderVersion(self.older_version));
+        }
+        if !self.no_answer.is_empty() {
+            return Err(FeatureError::NoAnswer(self.no_answer));
+        }
+        if self.error == 0 {
+            return Ok(());
+        }
+        let known = u16::try_from(self.error).ok().and_then(EtcdError::from_number);
+        Err(known.unwrap_or(EtcdError::Timeout).into())
+    }
+}

@@ -1,0 +1,256 @@
+//! Exchanges *introductions* between members: the names and client URLs for `MemberList`.
+//!
+//! A member asks each of the other members for its introduction until that member answers. After
+//! that, it asks again every [`REFRESH`]. Each request also carries the sender's own introduction.
+//! So the others get a member's introduction as soon as the member starts. This also tells them
+//! about any change of `--advertise-client-urls`.
+//!
+//! The exchange has three further uses:
+//!
+//! - It measures the round trip time. This works because members answer immediately.
+//! - It compares clocks, using the time that each answer contains. Members with different clocks
+//!   can refuse each other's tokens and certificates.
+//! - It reports whether the sender's disk is almost full. If this state changes, a member
+//!   immediately tells all others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use conclave_consensus::NodeId;
+use conclave_metrics::{Histogram, HistogramSnapshot};
+use conclave_replica::{Handle, Room};
+use conclave_runtime::utc::{self, CLOCK_DIFFERENCE_MAX};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use prost::Message as _;
+
+use super::wire::{Introduction, Question};
+
+/// Interval between requests to members that have answered.
+const REFRESH: Duration = Duration::from_secs(30);
+/// Short interval between two rounds of requests. It applies while a member has not answered yet,
+/// or while a member's disk is almost full.
+const RETRY: Duration = Duration::from_millis(500);
+/// Maximum size of an introduction in bytes. The receiving member ignores a larger introduction.
+const INTRODUCTION_BYTES_MAX: usize = 16 << 10;
+/// Maximum time to wait for an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The introductions that members have sent.
+#[derive(Debug)]
+pub(super) struct Introductions {
+    this: u64,
+    own: Introduction,
+    received: Mutex<BTreeMap<u64, Introduction>>,
+    /// Whether the disk of at least one other member is almost full. Callers can read this flag
+    /// without locking `received`.
+    any_disk_full: AtomicBool,
+    /// The members that did not answer the last request, and have sent no request since then.
+    silent: Mutex<BTreeSet<u64>>,
+    round_trips: Mutex<BTreeMap<u64, Histogram>>,
+    /// The members whose clocks differ from the clock of this machine.
+    differing_clocks: Mutex<BTreeSet<u64>>,
+}
+
+impl Introductions {
+    pub(super) fn new(this: u64, name: &str, client_urls: Vec<String>) -> Self {
+        let own = Introduction { name: name.to_owned(), client_urls, ..Introduction::default() };
+        Self {
+            this,
+            received: Mutex::new(BTreeMap::from([(this, own.clone())])),
+            own,
+            any_disk_full: AtomicBool::default(),
+            silent: Mutex::default(),
+            round_trips: Mutex::default(),
+            differing_clocks: Mutex::default(),
+        }
+    }
+
+    /// Returns the answer to a request from another member. `room` says whether this member's disks
+    /// have enough free space.
+    pub(super) fn answer(&self, room: Room) -> Bytes {
+        let (unix_milliseconds, disk_full) = (utc::now_ms(), room != Room::Enough);
+        let own = Introduction { unix_milliseconds, disk_full, ..self.own.clone() };
+        own.encode_to_vec().into()
+    }
+
+    /// The encoded request, which carries this member's introduction.
+    fn question(&self, room: Room) -> Bytes {
+        let own = Introduction { disk_full: room != Room::Enough, ..self.own.clone() };
+        Question { introduction: Some(own), ..Question::default() }.encode_to_vec().into()
+    }
+
+    /// The introduction of a member, or an empty value if the member never sent one.
+    pub(super) fn of(&self, member: u64) -> Introduction {
+        self.received.lock().get(&member).cloned().unwrap_or_default()
+    }
+
+    /// Stores the introduction that a member has sent.
+    pub(super) fn store(&self, member: u64, said: Introduction) {
+        self.silent.lock().remove(&member);
+        if said.encoded_len() <= INTRODUCTION_BYTES_MAX {
+            let mut received = self.received.lock();
+            received.insert(member, said);
+            self.update_any_disk_full(&received);
+        }
+    }
+
+    fn update_any_disk_full(&self, received: &BTreeMap<u64, Introduction>) {
+        let any = received.values().any(|said| said.disk_full);
+        self.any_disk_full.store(any, Ordering::Relaxed);
+    }
+
+    /// The other members whose disks are almost full. This is cheap if there are none.
+    pub(super) fn full_disks(&self) -> BTreeSet<u64> {
+        if !self.any_disk_full.load(Ordering::Relaxed) {
+            return BTreeSet::new();
+        }
+        let received = self.received.lock();
+        received.iter().filter(|(_, said)| said.disk_full).map(|(id, _)| *id).collect()
+    }
+
+    /// The members that did not answer the last request. If a member restarts between two requests,
+    /// this function does not report it.
+    pub(super) fn silent(&self) -> BTreeSet<u64> {
+        self.silent.lock().clone()
+    }
+
+    /// Removes the introductions of nodes that are no longer members.
+    pub(super) fn retain_members(&self, others: &[u64]) {
+        let mut received = self.received.lock();
+        received.retain(|id, _| *id == self.this || others.contains(id));
+        self.update_any_disk_full(&received);
+        drop(received);
+        self.silent.lock().retain(|id| others.contains(id));
+        self.round_trips.lock().retain(|id, _| others.contains(id));
+        self.differing_clocks.lock().retain(|id| others.contains(id));
+    }
+
+    pub(super) fn round_trips(&self, member: u64) -> HistogramSnapshot {
+        let mut round_trips = self.round_trips.lock();
+        round_trips.entry(member).or_insert_with(Histogram::of_round_trips).snapshot()
+    }
+
+    /// Sends this member's introduction to the member `other`, and asks for that member's
+    /// introduction. Returns whether the other member answered.
+    pub(super) async fn exchange(&self, handle: &Handle, other: u64) -> bool {
+        let (began, asked_at) = (Instant::now(), utc::now());
+        let asked = handle.ask(NodeId(other), self.question(handle.room()));
+        let Ok(Some(answer)) = tokio::time::timeout(ANSWER_TIMEOUT, asked).await else {
+            self.silent.lock().insert(other);
+            return false;
+        };
+        let mut round_trips = self.round_trips.lock();
+        round_trips.entry(other).or_insert_with(Histogram::of_round_trips).observe(began.elapsed());
+        drop(round_trips);
+        if let Ok(said) = Introduction::decode(answer) {
+            if let Some(difference) = self.new_difference(other, &said, &(asked_at..=utc::now())) {
+                tracing::warn!(
+                    member = format_args!("{other:x}"),
+                    name = said.name,
+                    difference,
+                    "the clock of another member differs: synchronize the clocks, because tokens \
+                     and certificates depend on them"
+                );
+            }
+            self.store(other, said);
+        }
+        true
+    }
+
+    /// Compares a member's clock with this machine's clock. `meanwhile` is the period from the
+    /// request to the answer, measured with this machine's clock. Returns the difference only when
+    /// it first appears, so that it is logged only once.
+    fn new_difference(
+        &self,
+        member: u64,
+        said: &Introduction,
+        meanwhile: &RangeInclusive<Duration>,
+    ) -> Option<String> {
+        let theirs = Duration::from_millis(said.unix_milliseconds);
+        let ahead = theirs.saturating_sub(*meanwhile.end());
+        let behind = meanwhile.start().saturating_sub(theirs);
+        let mut differing = self.differing_clocks.lock();
+        if theirs.is_zero() || ahead.max(behind) <= CLOCK_DIFFERENCE_MAX {
+            differing.remove(&member);
+            return None;
+        }
+        let direction = if behind.is_zero() { "ahead" } else { "behind" };
+        differing.insert(member).then(|| format!("{:.0?} {direction}", ahead.max(behind)))
+    }
+
+    /// Exchanges introductions with each of the other members. Returns the pause before the next
+    /// exchange.
+    pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
+        join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
+        let received = self.received.lock();
+        // Use the short pause while a disk is almost full. Writes of new data need a quorum of
+        // members that have enough space. So this quorum may need members that do not answer at the
+        // moment. When they answer again, this member must notice it quickly.
+        let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
+        if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_members_are_forgotten() {
+        let said = |name: &str| Introduction { name: name.to_owned(), ..Introduction::default() };
+        let introductions = Introductions::new(1, "a", Vec::new());
+        introductions.store(2, said("b"));
+        introductions.store(3, said("c"));
+        introductions.store(4, said(&"d".repeat(INTRODUCTION_BYTES_MAX)));
+        introductions.retain_members(&[3, 4]);
+        let names = [1, 2, 3, 4].map(|id| introductions.of(id).name);
+        assert_eq!(names, ["a", "", "c", ""]);
+        assert_eq!(introductions.received.lock().len(), 2);
+    }
+
+    #[test]
+    fn members_know_whose_disks_are_almost_full() {
+        let introductions = Introductions::new(1, "a", Vec::new());
+        let full = Introductions::new(2, "b", Vec::new());
+        let tell = |room| {
+            let said = Introduction::decode(full.answer(room)).unwrap();
+            introductions.store(2, said);
+            let asked = Question::decode(full.question(room)).unwrap().introduction.unwrap();
+            introductions.store(3, asked);
+            introductions.full_disks()
+        };
+        assert_eq!(tell(Room::Enough), BTreeSet::new());
+        assert_eq!(tell(Room::Reserve), BTreeSet::from([2, 3]));
+        introductions.retain_members(&[3]);
+        assert_eq!(introductions.full_disks(), BTreeSet::from([3]));
+        assert_eq!(tell(Room::Enough), BTreeSet::new());
+    }
+
+    #[test]
+    fn a_clock_that_is_a_day_off_is_reported_once() {
+        const DAY: Duration = Duration::from_secs(86_400);
+        const SECOND: Duration = Duration::from_secs(1);
+        let introductions = Introductions::new(1, "a", Vec::new());
+        let report = |theirs: Duration| {
+            let unix_milliseconds = u64::try_from(theirs.as_millis()).unwrap();
+            let said = Introduction { unix_milliseconds, ..Introduction::default() };
+            // This machine sends the request at `9 * DAY`, and gets the answer two seconds later.
+            // The member reads its clock at some time in between.
+            introductions.new_difference(2, &said, &(9 * DAY..=9 * DAY + 2 * SECOND))
+        };
+        for similar in [9 * DAY - SECOND, 9 * DAY + SECOND, 9 * DAY + 3 * SECOND] {
+            assert_eq!(report(similar), None);
+        }
+        assert_eq!(report(Duration::ZERO), None, "older versions do not send their time");
+        assert_eq!(report(8 * DAY).as_deref(), Some("86400s behind"));
+        assert_eq!(report(8 * DAY), None);
+        assert_eq!(report(9 * DAY), None);
+        assert_eq!(report(10 * DAY + 2 * SECOND).as_deref(), Some("86400s ahead"));
+    }
+}

@@ -1,0 +1,251 @@
+#![doc = include_str!("../README.md")]
+//!
+//! # Parts
+//! - The [`catalog`] is a group that lists all stores and their replicas. Each node has a replica
+//!   of the catalog. The catalog's leader keeps the list up to date ([`members`]), and moves
+//!   replicas when the nodes change ([`moving`]).
+//! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
+//!   them when the catalog changes ([`tending`]).
+//! - The leader of each store's group changes the membership of the group ([`leading`]). A replica
+//!   stops serving clients before it is removed ([`leaving`]).
+//! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
+//! - Transactions across stores find the replicas of a store by its id ([`across`]).
+//! - Each node saves, compares and compacts its stores regularly ([`upkeep`]).
+//!
+//! # Invariants
+//! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
+//!    directory. Each replica id belongs to one directory forever.
+//! 2. The deletion of a store is acknowledged only after the store's own log contains a *seal*. The
+//!    seal makes all replicas refuse the commands of clients. So even a node with an old catalog
+//!    stops serving the store.
+//! 3. A failure of one store affects no other store.
+//!
+//! [`Stores`]: conclave_backend::Stores
+
+#![forbid(unsafe_code)]
+
+mod across;
+mod catalog;
+mod changes;
+mod compacting;
+mod comparing;
+mod deletions;
+mod importing;
+mod leading;
+mod leaving;
+mod listing;
+mod members;
+mod moving;
+mod nodes;
+mod purging;
+mod readiness;
+mod recovery;
+mod replicas;
+mod reports;
+mod requests;
+mod saving;
+mod sealing;
+mod spreading;
+mod tending;
+mod upkeep;
+mod usage;
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+    time::Duration,
+};
+
+use conclave_across::InTransactions;
+use conclave_catalog::{Place, Steward};
+use conclave_consensus::{GroupId, NodeId, ReplicaId};
+use conclave_replica::{AddError, DestroyError, Handle};
+use futures::future::join_all;
+use parking_lot::{Mutex, RwLock};
+use thiserror::Error;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+// The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
+pub use self::{across::DefaultObserver, recovery::continue_alone};
+#[doc(hidden)]
+pub use self::{
+    deletions::{Deletions, RETENTION},
+    members::DEPARTURE_MAX,
+    readiness::PATIENCE,
+    requests::purge_time,
+    saving::Saved,
+};
+use conclave_backend::StoreError;
+use conclave_datadir::identity::Bootstrap;
+use conclave_membership::leadership;
+use conclave_store::{
+    durable::OpenError,
+    questions::Questions,
+    replicated::{NodeParts, Replicated},
+};
+
+use self::{
+    catalog::CatalogGroup, changes::Changes, importing::Imports, readiness::Readiness,
+    replicas::Hosted, upkeep::Upkeep,
+};
+
+/// Pause before the node repeats a request that a group has refused, or that has failed.
+#[doc(hidden)]
+pub const PAUSE: Duration = Duration::from_millis(20);
+/// Pause before this node tries again to start its replica of the catalog.
+const CATALOG_PAUSE: Duration = Duration::from_secs(5);
+
+/// Manages this node's replicas of the cluster's stores.
+pub struct NodeStores {
+    #[doc(hidden)]
+    pub node: Arc<NodeParts>,
+    #[doc(hidden)]
+    pub handle: Handle,
+    questions: Arc<Questions>,
+    /// The ids of this node and of its data directory.
+    #[doc(hidden)]
+    pub place: Place,
+    replica_of_default: ReplicaId,
+    #[doc(hidden)]
+    pub default: Arc<Replicated>,
+    #[doc(hidden)]
+    pub changes: Arc<Changes>,
+    /// The group of the catalog. Empty until this node's replica of the catalog has started.
+    #[doc(hidden)]
+    pub catalog: OnceLock<CatalogGroup>,
+    /// Whether this node knows the current DNS domain of the stores' host names. False from the
+    /// node's start until its catalog is up to date.
+    knows_domain: AtomicBool,
+    steward: Mutex<Steward>,
+    /// The replicas that have started.
+    #[doc(hidden)]
+    pub hosted: RwLock<HashMap<GroupId, Arc<Hosted>>>,
+    readiness: Mutex<Readiness>,
+    upkeep: Upkeep,
+    imports: Imports,
+    /// The cached result of `current_shares`, with the catalog version for which it was computed.
+    shares: Mutex<Option<(u64, nodes::Shares)>>,
+}
+
+/// Why a replica could not be started or destroyed.
+#[derive(Debug, Error)]
+enum ReplicaError {
+    /// The log or the state cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The shell refused the replica.
+    #[error(transparent)]
+    Add(#[from] AddError),
+    /// The log of the replica cannot be destroyed.
+    #[error(transparent)]
+    Destroy(#[from] DestroyError),
+    /// The catalog did not accept this node's report about the replica.
+    #[error(transparent)]
+    Catalog(#[from] StoreError),
+    /// A request still reads the state of the replica.
+    #[error("a request still reads the data of the store")]
+    InUse,
+    /// The code that opens the replica's data panicked.
+    #[error("cannot open the data of the store: {0}")]
+    Panicked(tokio::task::JoinError),
+}
+
+impl From<tokio::task::JoinError> for ReplicaError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Panicked(error)
+    }
+}
+
+impl fmt::Debug for NodeStores {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hosted = self.hosted.read().len();
+        f.debug_struct("NodeStores").field("hosted", &hosted).finish_non_exhaustive()
+    }
+}
+
+impl NodeStores {
+    /// Starts the tasks that host the stores. The tasks run until they are aborted.
+    pub fn begin(
+        bootstrap: &Bootstrap,
+        node: Arc<NodeParts>,
+        handle: Handle,
+        questions: Arc<Questions>,
+        default: Arc<Replicated>,
+        in_transactions: Arc<InTransactions>,
+    ) -> (Arc<Self>, Vec<JoinHandle<()>>) {
+        let place =
+            Place { node: bootstrap.identity.member_id, incarnation: bootstrap.incarnation };
+        let stores = Arc::new(Self {
+            node,
+            handle,
+            questions,
+            place,
+            replica_of_default: ReplicaId(bootstrap.replica),
+            default,
+            changes: Arc::new(Changes::new(in_transactions)),
+            catalog: OnceLock::new(),
+            knows_domain: AtomicBool::new(false),
+            steward: Mutex::new(Steward::new(place)),
+            hosted: RwLock::default(),
+            readiness: Mutex::new(Readiness::new(Instant::now())),
+            upkeep: Upkeep::default(),
+            imports: Imports::default(),
+            shares: Mutex::default(),
+        });
+        let departures = Arc::downgrade(&stores);
+        stores.node.members.set_departures(departures);
+        stores.questions.set_stores(Arc::downgrade(&stores) as _);
+        let mut tasks = vec![
+            tokio::spawn(Arc::clone(&stores).open_catalog()),
+            tokio::spawn(Arc::clone(&stores).tend()),
+            tokio::spawn(Arc::clone(&stores).lead_catalog()),
+            tokio::spawn(Arc::clone(&stores).spread_leaders()),
+        ];
+        tasks.extend(stores.begin_upkeep());
+        (stores, tasks)
+    }
+
+    async fn open_catalog(self: Arc<Self>) {
+        let catalog = loop {
+            match self.start_catalog().await {
+                Ok(catalog) => break catalog,
+                Err(error) => {
+                    tracing::error!(%error, "cannot start this node's replica of the catalog");
+                    sleep(CATALOG_PAUSE).await;
+                }
+            }
+        };
+        // `set` cannot fail, because only this task sets the catalog.
+        let _ = self.catalog.set(catalog.clone());
+        self.changes.add(&[]);
+        self.confirm_catalog(&catalog).await;
+        let end = self.handle.ended(conclave_catalog::CATALOG).await;
+        tracing::warn!(
+            reason = %end,
+            "this node's replica of the catalog has ended: this node does not notice changes of \
+             the stores until it restarts"
+        );
+    }
+
+    /// Transfers the leadership of all groups that this node leads, before the node stops.
+    pub async fn hand_over(&self) {
+        let own = NodeId(self.place.node);
+        let hosted: Vec<Arc<Hosted>> = self.hosted.read().values().cloned().collect();
+        let stores = hosted.iter().map(|hosted| leadership::hand_over(&hosted.group, own));
+        let catalog = async {
+            if let Some(catalog) = self.catalog.get() {
+                leadership::hand_over(catalog, own).await;
+            }
+        };
+        futures::join!(catalog, join_all(stores));
+    }
+
+    /// Stops serving all stores. The caller must first abort the tasks from [`begin`](Self::begin).
+    pub fn close(&self) {
+        self.hosted.write().drain().for_each(|(_, hosted)| hosted.close());
+    }
+}

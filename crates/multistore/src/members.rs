@@ -1,0 +1,409 @@
+//! Does the work of the catalog's leader. This leader ensures the following:
+//!
+//! - The catalog's group has the same members as the group of the store `default`, with the same
+//!   voters and the same learners.
+//! - The catalog lists the nodes of the cluster.
+//! - The replicas of the stores move when the nodes change ([`moving`](super::moving)).
+//! - The entry of a deleted store is removed after some time.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use conclave_api::{errors::EtcdError, etcdserverpb::Member};
+use conclave_backend::{BoxFuture, Change, StoreError};
+use conclave_catalog::{Command, Node, Refusal, Replica, State, Step, Store, member_step};
+use conclave_consensus::{Membership, NodeId, ReplicaId};
+use conclave_membership::Departures;
+use conclave_runtime::utc;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    NodeStores, catalog::CatalogGroup, deletions::Deletions, moving::Moves, purging::Transactions,
+    requests::purge_time,
+};
+
+/// Interval at which the leader compares the catalog with the cluster.
+const TICK: Duration = Duration::from_millis(500);
+/// Maximum time for the removal of a member. Within this time, the operator can retry a failed
+/// removal. After this time, `end_departures` cancels or completes the removal.
+#[doc(hidden)]
+pub const DEPARTURE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Returns the next change to the catalog's list of nodes, or `None` if the list matches the
+/// members of the cluster. Learners get no entry in the list, because some learners stay in the
+/// cluster only for a short time. `directory` returns the id of a member's data directory.
+fn node_change(
+    nodes: &[Node],
+    members: &[Member],
+    directory: impl Fn(u64) -> Option<u64>,
+) -> Option<Command> {
+    let is_member = |node: &&Node| members.iter().any(|member| member.id == node.id);
+    if let Some(gone) = nodes.iter().find(|node| !is_member(node)) {
+        return Some(Command::RemoveNode { id: gone.id });
+    }
+    members.iter().filter(|member| !member.is_learner).find_map(|member| {
+        let incarnation = directory(member.id)?;
+        let known = nodes.iter().find(|node| node.id == member.id).cloned();
+        let known = known.unwrap_or(Node { id: member.id, ..Node::default() });
+        let is_changed = known.incarnation != incarnation;
+        is_changed.then_some(Command::SetNode(Node { incarnation, ..known }))
+    })
+}
+
+/// Returns the stores with a replica on `node`, including replicas that are being removed.
+fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Store>> {
+    let is_here = move |replica: &Replica| replica.node == node;
+    let stores = catalog.reader.stores().into_iter();
+    stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
+}
+
+/// Returns an active store that still has a replica on `node`. Deleted stores are ignored.
+/// Otherwise, a deleted store without a quorum would block the removal of `node` forever.
+fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
+    stores_on(catalog, node).find(|store| store.state() == State::Active)
+}
+
+/// Whether every replica of a store was in a data directory that is now lost. This happens after
+/// `--force-new-cluster`, or after the removal of stopped members. A replica that is still arriving
+/// counts too, because `--force-new-cluster` can continue with it.
+pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
+    store.replicas.iter().chain(&store.leaving).all(|replica| is_gone(replica, nodes))
+}
+
+/// Whether the data directory of a replica no longer belongs to any node.
+pub(super) fn is_gone(replica: &Replica, nodes: &[Node]) -> bool {
+    nodes.iter().all(|node| node.place() != replica.place())
+}
+
+impl NodeStores {
+    /// Does the work of the catalog's leader, each time that this node becomes the leader of the
+    /// catalog. Runs until the task is aborted.
+    pub(super) async fn lead_catalog(self: Arc<Self>) {
+        let catalog = self.catalog().await;
+        while catalog.lead_once(|_| self.keep_catalog(catalog)).await {}
+    }
+
+    async fn keep_catalog(&self, catalog: &CatalogGroup) {
+        let mut changes = self.node.members.changes();
+        let (mut departures, mut deletions) = (BTreeMap::new(), Deletions::default());
+        let mut moves = Moves::new(self.node.config.election_timeout);
+        let ids = || catalog.reader.nodes().iter().map(|node| node.id).collect();
+        loop {
+            // Ignore errors, because the next pass of the loop repeats this step.
+            let _ = timeout(self.node.config.request_timeout(), self.keep_members(catalog)).await;
+            if let Err(error) = self.keep_entries(catalog, &mut deletions).await {
+                tracing::debug!(%error, "the catalog is not up to date yet");
+            }
+            if let Err(error) = self.move_replicas(catalog, &mut moves).await {
+                tracing::debug!(%error, "not all due moves have begun");
+            }
+            self.end_departures(catalog, &mut departures, Instant::now()).await;
+            let pause = timeout(TICK, changes.changed());
+            let (_, reports) = futures::join!(pause, self.ask_nodes(ids()));
+            moves.update(reports, Instant::now());
+        }
+    }
+
+    /// Waits for a read barrier in the store `default`, so that this node's replica of that store
+    /// is up to date. That store holds the list of the cluster's members. After the call, this node
+    /// knows every member that an earlier leader of the catalog knew. Without the barrier, the
+    /// catalog's leader could have an old list, and could remove a new member from the catalog.
+    ///
+    /// To compare the catalog with the list of members, read the catalog first, and then call this
+    /// function. If you read the catalog after the call, it could contain a member that joined
+    /// after the barrier. That member could still be missing from this node's list.
+    pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
+        let barrier = self.default.store.group.read_barrier();
+        match timeout(self.node.config.request_timeout(), barrier).await {
+            Ok(outcome) => outcome.map_err(|_| EtcdError::Stopped),
+            Err(_) => Err(EtcdError::Timeout),
+        }
+    }
+
+    async fn keep_members(&self, catalog: &CatalogGroup) {
+        let Some(status) = catalog.status().await.filter(|status| status.serving) else { return };
+        if !self.knows_replicas(catalog) {
+            return;
+        }
+        // A node that leaves the cluster keeps its replica of the catalog as long as it has
+        // replicas of stores.
+        let leaving = catalog.reader.nodes().into_iter().filter(|node| node.leaving);
+        let leaving = leaving.map(|node| node.id);
+        let leaving: Vec<u64> =
+            leaving.filter(|node| store_that_needs(catalog, *node).is_none()).collect();
+        let next_step = || {
+            let default = self.default.store.group.membership.borrow().clone();
+            let is_settled =
+                !default.is_joint() && !default.nodes.is_empty() && !status.config.is_joint();
+            if is_settled { member_step(&default, &leaving, &status) } else { None }
+        };
+        if next_step().is_none() || self.default_barrier().await.is_err() {
+            return;
+        }
+        let outcome = match next_step() {
+            None | Some(Step::Report(_)) => return,
+            Some(Step::AddLearner { replica, node }) => catalog.add_learner(replica, node).await,
+            Some(Step::Change(changes)) => catalog.reconfigure(&changes).await,
+        };
+        if let Err(error) = outcome {
+            tracing::debug!(%error, "the members of the catalog are unchanged");
+        }
+    }
+
+    /// Updates the catalog's list of nodes, purges the deleted stores whose retention time has
+    /// passed, and deletes the stores that have lost all replicas.
+    #[doc(hidden)]
+    pub async fn keep_entries(
+        &self,
+        catalog: &CatalogGroup,
+        deletions: &mut Deletions,
+    ) -> Result<(), StoreError> {
+        let mut nodes = catalog.reader.nodes();
+        let next_change = |nodes: &[Node]| {
+            let directory = |member| self.node.members.incarnation(member);
+            node_change(nodes, &self.node.members.list(), directory)
+        };
+        while next_change(&nodes).is_some() {
+            self.default_barrier().await?;
+            if let Some(change) = next_change(&nodes) {
+                self.change(change).await?;
+            }
+            nodes = catalog.reader.nodes();
+        }
+        let stores = catalog.reader.stores();
+        deletions.update(&stores, Instant::now());
+        // A store that does not answer takes seconds. Leave the remaining stores to the next call,
+        // so that the leader's other work does not wait.
+        let until = Instant::now() + TICK;
+        for store in stores {
+            if Instant::now() < until && deletions.are_over(&store, utc::now(), Instant::now()) {
+                match self.transactions_of(&store).await {
+                    Transactions::Unfinished => deletions.postpone(&store, Instant::now()),
+                    Transactions::Unknown => {
+                        tracing::warn!(
+                            store = store.name,
+                            "the data of a deleted store stays, because the store does not answer: \
+                             start the members with its replicas"
+                        );
+                        deletions.postpone(&store, Instant::now());
+                    }
+                    // Also remove a lost store. Otherwise, its transactions would keep keys locked
+                    // forever.
+                    done @ (Transactions::Finished | Transactions::Lost) => {
+                        self.remove_data(&store, done).await?;
+                    }
+                }
+            } else if store.state() == State::Active && is_lost(&store, &nodes) {
+                tracing::error!(
+                    store = store.name,
+                    "all replicas of a store are lost: create the store again from a back-up"
+                );
+                self.change(Command::Delete { group: store.group, purge_at: purge_time() }).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl NodeStores {
+    /// Changes a node's entry in the catalog, or creates the entry.
+    async fn mark(
+        &self,
+        catalog: &CatalogGroup,
+        id: u64,
+        change: impl Fn(Node) -> Node,
+    ) -> Result<(), EtcdError> {
+        loop {
+            let known = catalog.reader.nodes().into_iter().find(|node| node.id == id);
+            let wanted = change(known.clone().unwrap_or(Node { id, ..Node::default() }));
+            if known.as_ref() == Some(&wanted) {
+                return Ok(());
+            }
+            match self.change(Command::SetNode(wanted)).await {
+                Ok(_) | Err(StoreError::Refused(Refusal::Outdated)) => {}
+                Err(StoreError::Etcd(error)) => return Err(error),
+                Err(_) => return Err(EtcdError::Unhealthy),
+            }
+        }
+    }
+
+    /// Completes or cancels the removal of a member if the removal has taken longer than
+    /// [`DEPARTURE_MAX`]:
+    ///
+    /// - If the node has already lost its replica of the catalog, completes the removal.
+    /// - If the node still has this replica, cancels the removal.
+    ///
+    /// `began` maps each node that is being removed to the start time of its removal.
+    #[doc(hidden)]
+    pub async fn end_departures(
+        &self,
+        catalog: &CatalogGroup,
+        began: &mut BTreeMap<u64, Instant>,
+        now: Instant,
+    ) {
+        // A *drain* moves all replicas away from a node. Skip a node if an operator has started its
+        // drain, because only the operator can end such a drain.
+        let is_departing = |node: &Node| node.leaving || node.draining && !node.drained;
+        let nodes = catalog.reader.nodes().into_iter().filter(is_departing);
+        let nodes: BTreeMap<u64, Node> = nodes.map(|node| (node.id, node)).collect();
+        began.retain(|id, _| nodes.contains_key(id));
+        for (id, node) in nodes {
+            let began = began.entry(id).or_insert(now);
+            if now.duration_since(*began) < DEPARTURE_MAX {
+                continue;
+            }
+            *began = now;
+            let outcome = if node.leaving {
+                // Complete the removal. The node has already lost its replica of the catalog, so it
+                // cannot stay in the cluster.
+                self.node.members.change(Change::Remove(id)).await.map(drop)
+            } else {
+                let stays = |node| Node { draining: false, ..node };
+                self.mark(catalog, id, stays).await
+            };
+            tracing::warn!(member = format_args!("{id:x}"), ?outcome, "ended an old departure");
+        }
+    }
+}
+
+impl Departures for NodeStores {
+    /// Prepares the removal of a member in two steps. First, the leaders of all stores remove the
+    /// node's replicas. Then the leader of the catalog removes the node's replica of the catalog.
+    /// The removal can be cancelled only before the second step.
+    fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(async move {
+            // This node needs the catalog to move replicas away from the member. So the removal
+            // must fail if a catalog exists but this node runs no replica of it. `current_catalog`
+            // times out with an error in this case.
+            let Some(catalog) = self.current_catalog().await? else { return Ok(()) };
+            let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {
+                replicas.iter().any(|id| members.nodes.get(id) == Some(&NodeId(node)))
+            };
+            let votes = {
+                let members = self.default.store.group.membership.borrow();
+                has_node(&members, &members.voters)
+            };
+            if !votes && !catalog.reader.nodes().iter().any(|entry| entry.id == node) {
+                // The removal of a learner needs no preparation, because no quorum needs the
+                // learner.
+                return Ok(());
+            }
+            let patience = self.node.config.request_timeout() / 2;
+            self.mark(catalog, node, |entry| Node { draining: true, ..entry }).await?;
+            let free = || stores_on(catalog, node).next().is_none().then_some(());
+            let _ = timeout(patience, self.changes.wait_for(free)).await;
+            if let Some(store) = store_that_needs(catalog, node) {
+                tracing::warn!(
+                    store = store.name,
+                    member = format_args!("{node:x}"),
+                    "the member is not removed yet, because a store still has a replica there"
+                );
+                return Err(EtcdError::Timeout);
+            }
+            self.mark(catalog, node, |entry| Node { draining: true, leaving: true, ..entry })
+                .await?;
+            let mut membership = catalog.membership.clone();
+            let is_gone = |membership: &Membership| {
+                !membership.is_joint() && !membership.nodes.values().any(|at| at.0 == node)
+            };
+            match timeout(patience, membership.wait_for(is_gone)).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(EtcdError::Stopped),
+                Err(_) => Err(EtcdError::Timeout),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_catalog::catalog_replica;
+    use conclave_consensus::{Ballot, MembershipChange, Progress, Slot, Status};
+
+    use super::*;
+
+    fn node(id: u64) -> Node {
+        Node { id, incarnation: id * 7, ..Node::default() }
+    }
+
+    /// Returns a membership with replica 1 on node 10, replica 2 on node 20, and so on.
+    fn membership(
+        voters: &[u64],
+        learners: &[u64],
+        id: impl Fn(ReplicaId) -> ReplicaId,
+    ) -> Membership {
+        let ids = |of: &[u64]| of.iter().map(|nth| id(ReplicaId(*nth))).collect();
+        let nodes = voters.iter().chain(learners);
+        let all = Membership::of_voters(nodes.map(|nth| (id(ReplicaId(*nth)), NodeId(nth * 10))));
+        Membership { voters: ids(voters), learners: ids(learners), ..all }
+    }
+
+    /// Returns the next step for the catalog's group, whose leader is replica 1. The replicas in
+    /// `away` do not answer.
+    fn step(
+        default: &Membership,
+        catalog: Membership,
+        leaving: &[u64],
+        away: &[u64],
+    ) -> Option<Step> {
+        let progress = |replica: ReplicaId| Progress {
+            replica,
+            matched: Slot(9),
+            active: !away.iter().any(|nth| catalog_replica(ReplicaId(*nth)) == replica),
+        };
+        let status = Status {
+            replica: catalog_replica(ReplicaId(1)),
+            ballot: Ballot::default(),
+            leader: None,
+            serving: true,
+            last: Slot(9),
+            persisted: Slot(9),
+            committed: Slot(9),
+            applied: Slot(9),
+            progress: catalog.members().skip(1).map(progress).collect(),
+            config: catalog,
+        };
+        member_step(default, leaving, &status)
+    }
+
+    #[test]
+    fn the_catalog_has_the_members_of_default() {
+        let of_default = |voters: &[u64], learners: &[u64]| membership(voters, learners, |id| id);
+        let catalog =
+            |voters: &[u64], learners: &[u64]| membership(voters, learners, catalog_replica);
+        let id = |nth| catalog_replica(ReplicaId(nth));
+        let change = |changes: &[MembershipChange]| Some(Step::Change(changes.to_vec()));
+        let three = of_default(&[1, 2, 3], &[]);
+        assert_eq!(step(&three, catalog(&[1, 2, 3], &[]), &[], &[]), None);
+        let five = of_default(&[1, 2, 3], &[5, 4]);
+        let added = Some(Step::AddLearner { replica: id(4), node: NodeId(40) });
+        assert_eq!(
+            step(&five, catalog(&[1, 2, 3], &[]), &[], &[]),
+            added,
+            "in the order of the ids"
+        );
+        assert_eq!(step(&five, catalog(&[1, 2, 3], &[4, 5]), &[], &[]), None, "learners learn");
+        let promoted = change(&[MembershipChange::Promote(id(3))]);
+        assert_eq!(step(&three, catalog(&[1, 2], &[3]), &[], &[]), promoted);
+        assert_eq!(step(&three, catalog(&[1, 2], &[3]), &[], &[3]), None, "it does not answer");
+        let removed = change(&[MembershipChange::Remove(id(3))]);
+        assert_eq!(step(&of_default(&[1, 2], &[]), catalog(&[1, 2, 3], &[]), &[], &[3]), removed);
+        assert_eq!(step(&three, catalog(&[1, 2, 3], &[]), &[30], &[]), removed);
+        assert_eq!(step(&three, catalog(&[1, 2], &[]), &[30], &[]), None);
+        assert_eq!(step(&of_default(&[1, 2], &[]), catalog(&[1, 2, 3], &[]), &[], &[2]), None);
+    }
+
+    #[test]
+    fn entries_follow_the_members_that_vote_and_have_started() {
+        let member = |id, is_learner| Member { id, is_learner, ..Member::default() };
+        let directory = |id| (id != 4).then_some(id * 7);
+        let members = [member(1, false), member(2, true), member(3, false), member(4, false)];
+        let change = |nodes: &[Node]| node_change(nodes, &members, directory);
+        assert_eq!(change(&[node(1)]), Some(Command::SetNode(node(3))));
+        assert_eq!(change(&[node(1), node(3)]), None);
+        assert_eq!(change(&[node(1), node(3), node(9)]), Some(Command::RemoveNode { id: 9 }));
+    }
+}

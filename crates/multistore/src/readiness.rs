@@ -1,0 +1,180 @@
+//! Decides when this node can report that it is ready, based on the state of the stores.
+//!
+//! An operator who replaces machines one by one waits until each new node is ready. To make this
+//! procedure safe, a node becomes ready only after every store has its full number of voting
+//! replicas. Moves of replicas between healthy nodes do not delay readiness, because the old
+//! replicas vote until the new ones do.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use conclave_catalog::{Node, Replica, Store, catalog_replica};
+use conclave_consensus::{GroupId, ReplicaId};
+use tokio::time::Instant;
+
+use super::{NodeStores, members::is_lost, replicas::Hosted};
+
+/// Maximum time that the node waits without progress before it reports ready anyway. Progress means
+/// that the number of *incomplete* stores falls. A store is incomplete if it lacks voting replicas.
+/// A store without a quorum never gets its missing replicas. Such a store must not stop the node
+/// from serving the other stores.
+#[doc(hidden)]
+pub const PATIENCE: Duration = Duration::from_secs(10 * 60);
+
+/// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted
+/// from the node's start. Without this limit, one store without a quorum could keep the node
+/// unready forever.
+const EXTENSION_MAX: Duration = Duration::from_secs(2 * 3600);
+
+/// The progress of a node from its start until it is ready.
+#[derive(Debug)]
+pub(super) struct Readiness {
+    /// Whether the node is ready. Once true, the value stays true, so that a later move of replicas
+    /// does not make all members unready.
+    is_ready: bool,
+    incomplete: usize,
+    /// The time at which the `PATIENCE` timer last started, for example because `incomplete` became
+    /// lower.
+    since: Instant,
+    /// The time at which the node started.
+    began: Instant,
+}
+
+impl Readiness {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { is_ready: false, incomplete: usize::MAX, since: now, began: now }
+    }
+
+    /// Records the number of incomplete stores, and decides whether the node is ready. It is ready
+    /// if the number is 0, or has not fallen for [`PATIENCE`].
+    ///
+    /// If `must_wait` is true, the `PATIENCE` timer restarts. Once the node has run for
+    /// [`EXTENSION_MAX`], `must_wait` has no effect.
+    fn update(&mut self, incomplete: usize, must_wait: bool, now: Instant) {
+        let must_wait = must_wait && now.duration_since(self.began) < EXTENSION_MAX;
+        if must_wait || incomplete < self.incomplete {
+            (self.incomplete, self.since) = (incomplete, now);
+        }
+        self.is_ready = incomplete == 0 || now.duration_since(self.since) >= PATIENCE;
+    }
+}
+
+impl NodeStores {
+    #[doc(hidden)]
+    pub fn is_ready(&self, now: Instant) -> bool {
+        let mut readiness = self.readiness.lock();
+        if !readiness.is_ready {
+            // If this node does not know the domain of the stores' host names yet, it refuses many
+            // requests, even to the store `default`.
+            let must_wait = !self.knows_domain.load(Ordering::Acquire)
+                || self.hosted.read().values().any(|hosted| is_receiving(hosted));
+            readiness.update(self.incomplete(), must_wait, now);
+        }
+        readiness.is_ready
+    }
+
+    /// Returns the number of stores that do not have all their replicas yet, or `usize::MAX` if
+    /// this node does not know this number.
+    fn incomplete(&self) -> usize {
+        if !self.knows_domain.load(Ordering::Acquire) {
+            return usize::MAX;
+        }
+        let Some(catalog) = self.catalog.get() else { return 0 };
+        let own = catalog_replica(self.replica_of_default);
+        let nodes = catalog.reader.nodes();
+        if !catalog.membership.borrow().voters.contains(&own)
+            || !nodes.iter().any(|node| node.place() == self.place)
+        {
+            return usize::MAX;
+        }
+        let hosted = self.hosted.read();
+        let stores = catalog.reader.stores().into_iter();
+        stores.filter(|store| !self.is_complete(store, &nodes, &hosted)).count()
+    }
+
+    fn is_complete(
+        &self,
+        store: &Store,
+        nodes: &[Node],
+        hosted: &HashMap<GroupId, Arc<Hosted>>,
+    ) -> bool {
+        let own = store.voting().find(|replica| replica.place() == self.place);
+        let votes = own.is_none_or(|replica| {
+            let hosted = hosted.get(&GroupId(store.group));
+            hosted.is_some_and(|hosted| {
+                hosted.group.membership.borrow().voters.contains(&ReplicaId(replica.id))
+            })
+        });
+        // A store has no running replica until the import of its snapshot has ended.
+        store.awaits_snapshot || votes && (is_lost(store, nodes) || has_voters(store, nodes))
+    }
+}
+
+/// Whether a replica on this node is still receiving its initial data. A new replica normally needs
+/// a leader to get this data. So the result is false if the store has no leader.
+pub(super) fn is_receiving(hosted: &Hosted) -> bool {
+    let group = &hosted.group;
+    group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()
+}
+
+/// Whether enough replicas of a store vote. Replicas whose data is lost do not count.
+fn has_voters(store: &Store, nodes: &[Node]) -> bool {
+    let usable = nodes.iter().filter(|node| node.is_usable()).count();
+    let exists = |at: &&Replica| nodes.iter().any(|of| !of.lost && of.place() == at.place());
+    store.voting().filter(exists).count() >= usable.min(store.wanted_replicas())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_waits_for_stores_only_while_there_is_progress() {
+        let start = Instant::now();
+        let mut readiness = Readiness::new(start);
+        for (incomplete, patiences, is_ready) in [(9, 0, false), (8, 1, false), (8, 2, true)] {
+            readiness.update(incomplete, false, start + patiences * PATIENCE);
+            assert_eq!(readiness.is_ready, is_ready, "{incomplete} after {patiences}");
+        }
+        let mut readiness = Readiness::new(start);
+        readiness.update(0, false, start);
+        assert!(readiness.is_ready);
+    }
+
+    #[test]
+    fn a_store_needs_voters_but_no_completed_moves() {
+        let node = |id, incarnation| Node { id, incarnation, ..Node::default() };
+        let mut nodes: Vec<Node> = (1..=4).map(|id| node(id, 7)).collect();
+        let replica = |id| Replica { id, node: id, incarnation: 7 };
+        let mut store = Store {
+            replicas: vec![replica(1), replica(2), replica(4)],
+            leaving: vec![replica(3)],
+            arriving: vec![4],
+            ..Store::default()
+        };
+        assert!(has_voters(&store, &nodes), "the third replica still votes");
+        nodes[2] = node(3, 8);
+        assert!(!has_voters(&store, &nodes), "its data is lost");
+        store.arriving.clear();
+        assert!(has_voters(&store, &nodes));
+        nodes[0].lost = true;
+        assert!(!has_voters(&store, &nodes), "the node does not answer");
+        nodes[2].draining = true;
+        assert!(has_voters(&store, &nodes), "no other node can have a third replica");
+    }
+
+    #[test]
+    fn patience_begins_after_the_node_has_received_its_data() {
+        let start = Instant::now();
+        let mut readiness = Readiness::new(start);
+        for (is_receiving, patiences, is_ready) in
+            [(true, 1, false), (true, 9, false), (false, 9, false), (false, 10, true)]
+        {
+            readiness.update(3, is_receiving, start + patiences * PATIENCE);
+            assert_eq!(readiness.is_ready, is_ready, "{is_receiving} after {patiences}");
+        }
+    }
+}

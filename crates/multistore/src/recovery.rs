@@ -1,0 +1,115 @@
+//! Lets one member continue alone, with all its stores, after its cluster has lost the quorum. This
+//! is a part of `--force-new-cluster`, and runs before the node starts.
+
+use std::sync::Arc;
+
+use conclave_catalog::{CATALOG, Machine, Place, Store, catalog_replica};
+use conclave_config::{Config, engine::Engine};
+use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId};
+use conclave_datadir::identity::Bootstrap;
+use conclave_membership::{group::is_sole_member, has_no_data};
+use conclave_replica::BootError;
+use conclave_storage::{LogStore as _, StateError, StateMachine as _, is_destroyed};
+use conclave_store::{
+    boot::boot_engine,
+    durable::{Durable, OpenError},
+};
+
+/// Makes this member the only member of the catalog, and of each store that has a replica on this
+/// member. All entries in this member's logs count as chosen. The caller can repeat this call after
+/// an error.
+///
+/// If the data of a store is damaged, the member continues without this store: one damaged store
+/// must not prevent the start of the node.
+pub fn continue_alone(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    durable: &Durable,
+) -> Result<(), OpenError> {
+    if has_no_data(&durable.wal.state(CATALOG)) {
+        return Ok(());
+    }
+    let stores = match force_catalog(config, bootstrap, durable) {
+        Err(error) if is_damaged(&error) => {
+            tracing::error!(
+                %error,
+                "the catalog is damaged: this member continues only with the store default"
+            );
+            return Ok(());
+        }
+        stores => stores?,
+    };
+    let node = bootstrap.identity.member_id;
+    let place = Place { node, incarnation: bootstrap.incarnation };
+    for store in stores {
+        let log = durable.wal.state(GroupId(store.group));
+        let Some((replica, _)) = store.replica_at(place) else { continue };
+        if has_no_data(&log) || is_destroyed(&log) {
+            continue;
+        }
+        let is_founder = store.first_replicas().contains(&replica);
+        let initial = if is_founder { store.first_membership() } else { Membership::default() };
+        let boot = durable
+            .group(GroupId(store.group))
+            .and_then(|data| data.boot_replica(ReplicaId(replica.id), &initial));
+        match boot {
+            Err(error) if is_damaged(&error) => {
+                tracing::error!(
+                    store = store.name,
+                    %error,
+                    "this member continues without a damaged store"
+                );
+            }
+            boot => {
+                let engine = store.engine().into();
+                force(config, engine, durable, GroupId(store.group), boot?, NodeId(node))?;
+                tracing::warn!(store = store.name, "this member continues alone with the store");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes this member the only member of the catalog. Returns the stores in the catalog.
+fn force_catalog(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    durable: &Durable,
+) -> Result<Vec<Arc<Store>>, OpenError> {
+    let data = durable.group(CATALOG)?;
+    let replica = catalog_replica(ReplicaId(bootstrap.replica));
+    let boot = data.boot_replica(replica, &Membership::default())?;
+    let (mut machine, catalog) = Machine::open(Arc::clone(&data.state), None)?;
+    // Under Multi-Paxos, the log can have gaps. No entry after a gap can have been chosen.
+    let first = boot.state.slot.0 + 1;
+    let whole = (first..).zip(&boot.entries).take_while(|(slot, entry)| entry.slot.0 == *slot);
+    machine.apply(&boot.entries[..whole.count()], &|_| false, &mut Vec::new());
+    force(config, config.engine, durable, CATALOG, boot, NodeId(bootstrap.identity.member_id))?;
+    Ok(catalog.stores())
+}
+
+fn force(
+    config: &Config,
+    engine: Engine,
+    durable: &Durable,
+    group: GroupId,
+    boot: Boot,
+    node: NodeId,
+) -> Result<(), OpenError> {
+    let mut core = boot_engine(engine, boot, config.consensus_settings())?;
+    if !is_sole_member(&core.status().config, node) {
+        conclave_replica::force_sole_member(durable.wal.as_ref(), group, core.as_mut(), node)?;
+    }
+    Ok(())
+}
+
+/// Whether the error means that the data of a single group is damaged. The member then continues
+/// without this group. Any other error concerns the whole node, so the start of the node fails, and
+/// the operator can try it again.
+fn is_damaged(error: &OpenError) -> bool {
+    matches!(
+        error,
+        OpenError::State(StateError::Damaged(_) | StateError::NoGeneration(_))
+            | OpenError::Boot(BootError::Gap { .. } | BootError::LogBehind { .. })
+    )
+}

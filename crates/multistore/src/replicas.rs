@@ -1,0 +1,335 @@
+//! Starts, serves, stops and destroys this node's replicas of stores.
+//!
+//! A replica serves clients unless its store is deleted or *sealed*. A sealed store must refuse all
+//! clients. The replica of a deleted store continues to run, so that the store can be restored. If
+//! a replica fails, the node continues with all other replicas.
+//!
+//! During a move, the new replica serves only after it has its vote, and the old replica stops
+//! before it loses its vote. The node forwards the calls of clients at all other times.
+//!
+//! If no client uses a store for some time, the node removes the store's keys from memory. The next
+//! request loads them again. All other parts of the replica continue to run, so the deadlines of
+//! leases stay valid.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use conclave_backend::Backend as _;
+use conclave_catalog::{Replica, State};
+use conclave_config::{Config, Quota, engine::Engine};
+use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId, Settings, Time};
+use conclave_kv::feature::Feature;
+use conclave_membership::group::Group;
+use conclave_replica::{AddError, GroupEnd, Handle, Role};
+use conclave_storage::StateMachine as _;
+use conclave_store::{OpenStore, durable::OpenError, quota::Enforcement, replicated::Replicated};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch::Receiver,
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    NodeStores, ReplicaError,
+    changes::{Changes, SealObserver},
+};
+
+/// Maximum time that the removal of a replica waits for requests that still read the replica's
+/// state. After that, the removal fails, and the node tries again later.
+const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+/// Interval at which the removal of a replica checks whether requests still read its state.
+const CLOSE_PAUSE: Duration = Duration::from_millis(5);
+
+/// A replica that this node has started, and the store to which the replica belongs.
+#[doc(hidden)]
+pub struct Hosted {
+    #[doc(hidden)]
+    pub group: Group,
+    open: OpenStore,
+    replica: ReplicaId,
+    /// Whether the replica is one of the store's first replicas, which vote from their start.
+    is_founder: bool,
+    /// The replica serves no clients before this time, because its removal is announced.
+    suspended_until: Mutex<Instant>,
+    /// Whether the replica has failed, was removed from its group, or is stopping.
+    has_ended: AtomicBool,
+    service: Mutex<Option<Service>>,
+}
+
+/// A store that this node serves to clients.
+struct Service {
+    backend: Arc<Replicated>,
+    tasks: Vec<JoinHandle<()>>,
+    quota_bytes: u64,
+    enforcement: JoinHandle<()>,
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.backend.stop();
+        self.tasks.iter().for_each(JoinHandle::abort);
+        self.enforcement.abort();
+    }
+}
+
+impl Hosted {
+    /// The backend, or `None` if this node does not serve the store now.
+    #[doc(hidden)]
+    pub fn backend(&self) -> Option<Arc<Replicated>> {
+        let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
+        (!backend.has_left()).then_some(backend)
+    }
+
+    /// Whether the replica takes part in its group.
+    pub(super) fn runs(&self) -> bool {
+        !self.has_ended.load(Ordering::Acquire)
+    }
+
+    /// Records that the replica has ended, and stops serving clients. The replica never serves
+    /// again.
+    #[doc(hidden)]
+    pub fn close(&self) {
+        self.has_ended.store(true, Ordering::Release);
+        if let Some(service) = self.service.lock().take() {
+            service.backend.leave();
+        }
+    }
+
+    /// Stops serving clients until the given time. Returns the backend that has served them. The
+    /// store's tasks continue, because a leader must still renew the leases of all clients.
+    pub(super) fn suspend(&self, until: Instant) -> Option<Arc<Replicated>> {
+        *self.suspended_until.lock() = until;
+        let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
+        backend.leave();
+        Some(backend)
+    }
+
+    /// Whether the replica runs and has a vote.
+    fn votes(&self) -> bool {
+        let membership = self.group.membership.borrow();
+        let is_unknown = membership.nodes.is_empty();
+        self.runs() && if is_unknown { self.is_founder } else { membership.is_voter(self.replica) }
+    }
+
+    /// Whether the replica can serve clients. An arriving or a leaving replica cannot.
+    pub(super) fn can_serve(&self) -> bool {
+        self.votes() && *self.suspended_until.lock() <= Instant::now()
+    }
+}
+
+/// Lets a new replica start an election immediately, as if its election timeout had already passed.
+/// Otherwise each new store would be without a leader until that timeout ends.
+pub(super) fn hurried(boot: Boot, election_timeout: Duration) -> Boot {
+    let earlier = u64::try_from(2 * election_timeout.as_nanos()).unwrap_or(u64::MAX);
+    Boot { now: Time(boot.now.0.saturating_sub(earlier)), ..boot }
+}
+
+/// Returns the settings of the catalog's group and of all stores except `default`. While such a
+/// group has no work, it sleeps: its leader sends no heartbeats.
+///
+/// Such a group also drops log entries from memory as soon as it no longer needs them. The caches
+/// of many groups would use too much memory, and an idle group would never release its cache.
+pub(super) fn sleeping(config: &Config) -> Settings {
+    Settings { quiesce: true, cache_kept_bytes: 0, ..config.consensus_settings() }
+}
+
+/// Adds the group to `changes` when this node becomes the leader of the group. Also adds it when
+/// the membership changes, and when the replica has failed or was removed from the group.
+async fn watch(
+    hosted: Weak<Hosted>,
+    group: GroupId,
+    handle: Handle,
+    (mut role, mut membership): (Receiver<Role>, Receiver<Membership>),
+    changes: Arc<Changes>,
+) {
+    let mut ended = pin!(handle.ended(group));
+    let end = loop {
+        tokio::select! {
+            end = &mut ended => break end,
+            Ok(()) = membership.changed() => changes.add(&[group]),
+            Ok(()) = role.changed() => if role.borrow_and_update().serving {
+                changes.add(&[group]);
+            },
+        }
+    };
+    match end {
+        GroupEnd::Stopped => return,
+        GroupEnd::Removed => {}
+        failure => {
+            let error = &failure as &dyn std::error::Error;
+            tracing::error!(
+                group = group.0,
+                error,
+                "a replica of a store has failed; the node serves all other stores, and starts \
+                 this replica again when the node restarts"
+            );
+        }
+    }
+    if let Some(hosted) = hosted.upgrade() {
+        hosted.close();
+    }
+    changes.add(&[group]);
+}
+
+impl NodeStores {
+    /// Starts a replica. `is_new` is true if the replica is one of the first replicas of a new
+    /// store.
+    pub(super) async fn start_replica(
+        &self,
+        store: &Arc<conclave_catalog::Store>,
+        replica: Replica,
+        is_new: bool,
+    ) -> Result<(), ReplicaError> {
+        let id = GroupId(store.group);
+        let founders = store.first_replicas();
+        let is_founder = founders.contains(&replica);
+        let initial = match is_founder {
+            true => store.first_membership(),
+            false => Membership::default(),
+        };
+        let leads_first = is_new && founders.first() == Some(&replica);
+        let engine = Engine::from(store.engine());
+        let node = Arc::clone(&self.node);
+        let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
+        let opening = spawn_blocking(move || {
+            let data = node.durable.group(id)?;
+            let mut boot = data.boot_replica(ReplicaId(replica.id), &initial)?;
+            if leads_first {
+                boot = hurried(boot, node.config.election_timeout);
+            }
+            let (state, level) = (Arc::clone(&data.state), Feature::Stores.level());
+            let (open, mut machine) =
+                OpenStore::open(id, &node.tokens, state, Arc::new(observer), level)?;
+            // Remove the keys from memory. Right after the start of the node, most stores have no
+            // clients.
+            machine.unload();
+            let setup = data.setup(boot, machine, engine, sleeping(&node.config))?;
+            Ok::<_, OpenError>((setup, open))
+        });
+        let (setup, open) = opening.await??;
+        self.handle.add_group(setup).await?;
+        let group = open.group(id, self.handle.clone()).ok_or(AddError::Stopped)?;
+        let hosted = Arc::new(Hosted {
+            group,
+            open,
+            replica: ReplicaId(replica.id),
+            is_founder,
+            suspended_until: Mutex::new(Instant::now()),
+            has_ended: AtomicBool::new(false),
+            service: Mutex::default(),
+        });
+        self.hosted.write().insert(id, Arc::clone(&hosted));
+        // Register the store for a check of unfinished transactions. If the replica reported such
+        // transactions before it was added to `hosted`, that report may be lost.
+        self.changes.in_transactions.add(id);
+        let updates = (hosted.group.role.clone(), hosted.group.membership.clone());
+        let changes = Arc::clone(&self.changes);
+        tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes));
+        tracing::debug!(store = store.name, group = id.0, "a replica has started");
+        Ok(())
+    }
+
+    /// Makes a store match its catalog entry: starts or stops serving it to clients, and sets its
+    /// quota.
+    pub(super) fn update_service(&self, group: GroupId) {
+        let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
+        let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
+        let is_sealed = hosted.group.reader.is_sealed();
+        // Take the lock before calling `can_serve`. In the opposite order, this call could restart
+        // a service that `close` or `suspend` has just stopped.
+        let mut service = hosted.service.lock();
+        let (votes, can_serve) = (hosted.votes(), hosted.can_serve());
+        // A backend that has left never serves again, so a new one follows a suspension.
+        if let Some(old) = service.take_if(|old| !votes || can_serve && old.backend.has_left()) {
+            old.backend.leave();
+        }
+        let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);
+        let is_changed = match (&mut *service, serves) {
+            (None, Some(entry)) if can_serve => {
+                *service = Some(self.serve(&hosted, entry.quota_bytes));
+                true
+            }
+            (Some(_), None) => {
+                *service = None;
+                true
+            }
+            (Some(service), Some(entry)) if service.quota_bytes != entry.quota_bytes => {
+                service.quota_bytes = entry.quota_bytes;
+                service.backend.set_quota(entry.quota_bytes);
+                service.enforcement.abort();
+                service.enforcement = self.enforce_quota(&hosted.group, entry.quota_bytes);
+                false
+            }
+            _ => false,
+        };
+        drop(service);
+        if is_changed {
+            // Wake the requests that wait for the store.
+            self.changes.add(&[]);
+        }
+    }
+
+    fn serve(&self, hosted: &Hosted, quota_bytes: u64) -> Service {
+        let group = hosted.group.clone();
+        // Switch off the back-ups of this backend, because the module `saving` saves all stores
+        // except `default`.
+        let config = Config { backup: None, ..self.node.config.clone() };
+        let (store, tasks) = hosted.open.begin(&config, NodeId(self.place.node), group.clone());
+        self.questions.add_leases(group.id(), &store.leases);
+        let enforcement = self.enforce_quota(&group, quota_bytes);
+        let backend = Arc::new(Replicated::new(Arc::clone(&self.node), store));
+        backend.set_quota(quota_bytes);
+        Service { backend, tasks, quota_bytes, enforcement }
+    }
+
+    fn enforce_quota(&self, group: &Group, bytes: u64) -> JoinHandle<()> {
+        let quota = if bytes > 0 { Quota::Bytes(bytes) } else { self.node.config.quota };
+        let enforcement = Enforcement {
+            own: NodeId(self.place.node),
+            quota,
+            group: group.clone(),
+            features: Arc::clone(&self.node.features),
+        };
+        tokio::spawn(enforcement.run())
+    }
+
+    /// Stops a replica, and destroys its log and its state.
+    pub(super) async fn destroy_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
+        let hosted = self.hosted.write().remove(&group);
+        if let Some(hosted) = hosted {
+            hosted.close();
+            self.handle.stop_group(group).await;
+            let state = Arc::downgrade(&hosted.open.state);
+            drop(hosted);
+            let closed = async {
+                while state.strong_count() > 0 {
+                    sleep(CLOSE_PAUSE).await;
+                }
+            };
+            timeout(CLOSE_LIMIT, closed).await.map_err(|_| ReplicaError::InUse)?;
+        }
+        self.handle.destroy_log(group).await?;
+        self.remove_state(group).await
+    }
+
+    /// Forgets a destroyed replica. When a replica's log is destroyed, the node's write-ahead log
+    /// keeps a record of this fact. This call deletes the record.
+    pub(super) async fn forget_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
+        // If the node stopped in the middle of `destroy_replica`, the state still exists.
+        self.remove_state(group).await?;
+        Ok(self.handle.forget_log(group).await?)
+    }
+
+    async fn remove_state(&self, group: GroupId) -> Result<(), ReplicaError> {
+        let node = Arc::clone(&self.node);
+        let removing = spawn_blocking(move || node.durable.remove_state(group));
+        Ok(removing.await?.map_err(OpenError::State)?)
+    }
+}

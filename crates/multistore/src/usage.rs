@@ -1,0 +1,253 @@
+//! Collects the metrics of the stores on this node, except `default`.
+//!
+//! A cluster can have thousands of stores. So only some stores get separate metrics: the stores
+//! with a problem, the busiest stores and the largest stores. The totals include all stores. This
+//! module does not read the data in a store, so it does not load idle stores into memory.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use conclave_catalog::{State, Store};
+use conclave_config::Quota;
+use conclave_consensus::{GroupId, NodeId};
+use conclave_metrics::{StoreMetrics, StoresMetrics};
+use tokio::{task::yield_now, time::Instant};
+
+use super::{NodeStores, replicas::Hosted};
+
+/// Maximum number of stores with separate metrics.
+const NAMED_MAX: usize = 50;
+/// Time after which a write loses half of its weight. The node uses these weights to measure how
+/// busy a store is.
+const HALF_LIFE: Duration = Duration::from_secs(10 * 60);
+/// After this number of stores, the collection of metrics lets other tasks run.
+const STORES_PER_TURN: usize = 64;
+
+/// The data that the node keeps from one collection of metrics to the next.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    last: HashMap<GroupId, Last>,
+    at: Option<Instant>,
+    /// The number of new revisions in all stores since this node started.
+    revisions: u64,
+}
+
+#[derive(Debug, Default)]
+struct Last {
+    revision: u64,
+    /// A weighted count of the store's recent revisions. The weight of a revision falls with its
+    /// age: see [`HALF_LIFE`].
+    recent: f64,
+    is_named: bool,
+}
+
+/// Returns the size class of a value, which is its number of bits. Two values of the same class
+/// differ by less than a factor of two.
+fn class(value: u64) -> u32 {
+    u64::BITS - value.leading_zeros()
+}
+
+fn is_almost_full(store: &StoreMetrics) -> bool {
+    store.quota_bytes.is_some_and(|quota_bytes| store.size_bytes > quota_bytes / 5 * 4)
+}
+
+impl Usage {
+    /// Computes the totals, and chooses the stores that get separate metrics.
+    fn collect(&mut self, all: Vec<(GroupId, StoreMetrics)>, now: Instant) -> StoresMetrics {
+        let elapsed = self.at.replace(now).map_or(Duration::ZERO, |at| now.duration_since(at));
+        let decay = 0.5_f64.powf(elapsed.as_secs_f64() / HALF_LIFE.as_secs_f64());
+        let mut before = std::mem::take(&mut self.last);
+        let mut metrics = StoresMetrics::default();
+        metrics.stores = all.len() as u64;
+        let mut ranked = Vec::with_capacity(all.len());
+        for (group, store) in all {
+            let revision = store.revision;
+            let known = before.remove(&group).unwrap_or(Last { revision, ..Last::default() });
+            let new = revision.saturating_sub(known.revision);
+            self.revisions += new;
+            let recent = known.recent * decay + new as f64;
+            self.last.insert(group, Last { revision, recent, is_named: false });
+
+            let is_full = is_almost_full(&store);
+            metrics.led += u64::from(store.is_leader);
+            metrics.leaderless += u64::from(!store.has_leader);
+            metrics.incomplete += u64::from(store.missing_replicas > 0);
+            metrics.alarmed += u64::from(store.alarms > 0);
+            metrics.almost_full += u64::from(is_full);
+            metrics.keys += store.keys;
+            metrics.size_bytes += store.size_bytes;
+
+            let has_problem =
+                !store.has_leader || store.missing_replicas > 0 || store.alarms > 0 || is_full;
+            // Prefer the stores that already have separate metrics, unless another store is much
+            // busier or larger. Otherwise the choice would change at each collection, and create
+            // many short time series.
+            let favoured = |class: u32| class + u32::from(known.is_named && class > 0);
+            let (busy, large) = (class(recent as u64), class(store.size_bytes));
+            let rank = (has_problem, favoured(busy), favoured(large));
+            ranked.push((Reverse(rank), !known.is_named, group, store));
+        }
+        ranked.sort_by_key(|(rank, is_new, group, _)| (*rank, *is_new, *group));
+        ranked.truncate(NAMED_MAX);
+        for (.., group, store) in ranked {
+            if let Some(last) = self.last.get_mut(&group) {
+                last.is_named = true;
+            }
+            metrics.named.push(store);
+        }
+        metrics.named.sort_by(|a, b| a.name.cmp(&b.name));
+        metrics.revisions = self.revisions;
+        metrics
+    }
+}
+
+impl NodeStores {
+    /// Returns the stores that are not deleted and have a replica on this node, ordered by the ids
+    /// of their groups.
+    pub(super) fn active(&self) -> Vec<(Arc<Store>, Arc<Hosted>)> {
+        let Some(catalog) = self.catalog.get() else { return Vec::new() };
+        let hosted = self.hosted.read();
+        let find = |store: Arc<Store>| {
+            let here = hosted.get(&GroupId(store.group)).filter(|_| store.state() == State::Active);
+            here.map(Arc::clone).map(|here| (store, here))
+        };
+        catalog.reader.stores().into_iter().filter_map(find).collect()
+    }
+
+    /// Collects the metrics. With thousands of stores, this takes some milliseconds, so the
+    /// function regularly yields to other tasks.
+    #[doc(hidden)]
+    pub async fn collect_metrics(&self) -> StoresMetrics {
+        let peers = self.node.transport.stats().peers;
+        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        let mut reachable: BTreeSet<NodeId> = connected.map(|peer| peer.node).collect();
+        reachable.insert(NodeId(self.place.node));
+        let mut all = Vec::new();
+        for (at, (store, hosted)) in self.active().into_iter().enumerate() {
+            if at % STORES_PER_TURN == STORES_PER_TURN - 1 {
+                yield_now().await;
+            }
+            all.push((GroupId(store.group), self.metrics_of(&store, &hosted, &reachable)));
+        }
+        let mut metrics = self.upkeep.usage.lock().collect(all, Instant::now());
+        metrics.wrong_replicas = self.upkeep.comparisons.wrong_replicas.value();
+        metrics.backups = self.node.config.backup.as_ref().map(|_| self.upkeep.backups.metrics());
+        metrics
+    }
+
+    fn metrics_of(
+        &self,
+        store: &Store,
+        hosted: &Hosted,
+        reachable: &BTreeSet<NodeId>,
+    ) -> StoreMetrics {
+        let (group, role) = (&hosted.group, hosted.group.role());
+        let stats = group.reader.stats();
+        let missing_replicas = if role.serving {
+            let membership = group.membership.borrow();
+            let nodes = membership.voters.iter().filter_map(|voter| membership.nodes.get(voter));
+            let present = nodes.filter(|node| reachable.contains(node)).count() as u64;
+            u64::from(store.place_count).saturating_sub(present)
+        } else {
+            0
+        };
+        let quota = match store.quota_bytes {
+            0 => self.node.config.quota,
+            bytes => Quota::Bytes(bytes),
+        };
+        let mut metrics = StoreMetrics::default();
+        metrics.name = store.name.clone();
+        metrics.keys = stats.keys;
+        metrics.size_bytes = stats.engine_bytes + stats.pending_bytes as u64;
+        metrics.quota_bytes = quota.bytes();
+        metrics.revision = u64::try_from(stats.revision).unwrap_or_default();
+        metrics.alarms = group.reader.alarms().len() as u64;
+        metrics.has_leader = role.leader.is_some();
+        metrics.is_leader = role.serving;
+        metrics.missing_replicas = missing_replicas;
+        metrics
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stores(count: u64, change: impl Fn(u64, &mut StoreMetrics)) -> Vec<(GroupId, StoreMetrics)> {
+        let store = |id| {
+            let name = format!("s{id}");
+            let mut store = StoreMetrics::default();
+            store.name = name;
+            store.has_leader = true;
+            change(id, &mut store);
+            (GroupId(id), store)
+        };
+        (0..count).map(store).collect()
+    }
+
+    fn names(metrics: &StoresMetrics) -> Vec<&str> {
+        metrics.named.iter().map(|store| store.name.as_str()).collect()
+    }
+
+    #[test]
+    fn thousands_of_stores_have_few_names_but_all_count() {
+        let (mut usage, now) = (Usage::default(), Instant::now());
+        let keys = |_, store: &mut StoreMetrics| store.keys = 3;
+        let metrics = usage.collect(stores(10_000, keys), now);
+        assert_eq!((metrics.stores, metrics.keys), (10_000, 30_000));
+        assert_eq!(metrics.named.len(), NAMED_MAX);
+    }
+
+    #[test]
+    fn stores_with_problems_come_first_and_then_the_busiest_and_largest() {
+        let (mut usage, now) = (Usage::default(), Instant::now());
+        usage.collect(stores(100, |_, _| {}), now);
+        let metrics = usage.collect(
+            stores(1_000, |id, store| match id {
+                70..80 => store.revision = 100,
+                200 => store.alarms = 1,
+                300 => store.has_leader = false,
+                400 => store.missing_replicas = 2,
+                500 => (store.size_bytes, store.quota_bytes) = (81, Some(100)),
+                600 => store.size_bytes = 1 << 30,
+                _ => {}
+            }),
+            now,
+        );
+        let found = names(&metrics);
+        for id in (70..80).chain([200, 300, 400, 500, 600]) {
+            assert!(found.contains(&format!("s{id}").as_str()), "{id} in {found:?}");
+        }
+        let StoresMetrics { leaderless, incomplete, alarmed, almost_full, revisions, .. } = metrics;
+        assert_eq!([leaderless, incomplete, alarmed, almost_full, revisions], [1, 1, 1, 1, 1_000]);
+    }
+
+    #[test]
+    fn a_named_store_stays_named_unless_others_are_much_busier() {
+        let (mut usage, now) = (Usage::default(), Instant::now());
+        let busy = |more: u64| {
+            move |id: u64, store: &mut StoreMetrics| {
+                store.revision = 1_000 + if id >= 50 { more } else { 0 };
+            }
+        };
+        usage.collect(stores(100, |_, _| {}), now);
+        let first = usage.collect(stores(100, busy(0)), now);
+        let slightly = usage.collect(stores(100, busy(100)), now);
+        assert_eq!(names(&slightly), names(&first));
+        let much = usage.collect(stores(100, busy(10_000)), now);
+        assert!(names(&much).iter().all(|name| !names(&first).contains(name)));
+        // Old changes no longer count after some time.
+        let later = now + 40 * HALF_LIFE;
+        let quiet = usage.collect(
+            stores(100, |id, store| {
+                store.revision = 11_000 + if id < 50 { 100 } else { 0 };
+            }),
+            later,
+        );
+        assert_eq!(names(&quiet), names(&first));
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests that an operator can move all replicas away from a node.
+
+use std::sync::atomic::Ordering;
+
+use conclave_backend::NodeChange;
+use conclave_client::Client;
+use conclave_kv::feature::Feature;
+
+use super::*;
+
+/// Writes keys until `stop` is set. Returns the keys whose writes were acknowledged.
+async fn write(store: Client, stop: Arc<AtomicBool>) -> Vec<String> {
+    let mut written = Vec::new();
+    for nth in 0.. {
+        let key = format!("k{nth}");
+        if store.put(key.clone(), "v").await.is_ok() {
+            written.push(key);
+        }
+        if stop.load(Ordering::Relaxed) {
+            break;
+        }
+        sleep(PAUSE).await;
+    }
+    written
+}
+
+impl Cluster {
+    pub(super) async fn set_draining(&self, node: u64, draining: bool) {
+        let mut change = NodeChange::default();
+        change.draining = Some(draining);
+        let changed = self.stores(0).set_node(node, change).await.unwrap();
+        assert_eq!(changed.draining, draining);
+    }
+
+    /// Whether this node still has a replica of any store. A replica also counts while its removal
+    /// is in progress.
+    async fn has_replicas(&self, node: u64) -> bool {
+        let stores = self.stores(0).list().await.unwrap();
+        let mut replicas = stores.iter().flat_map(|of| of.replicas.iter().chain(&of.leaving));
+        replicas.any(|replica| replica.node == node)
+    }
+
+    pub(super) async fn drain(&self, node: u64) {
+        assert!(self.has_replicas(node).await);
+        self.set_draining(node, true).await;
+        let empty = async {
+            while self.has_replicas(node).await {
+                sleep(PAUSE).await;
+            }
+        };
+        within("the node has no replicas", empty).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_without_stores_keeps_the_way_back_to_older_versions() {
+    let cluster = Cluster::start(1).await;
+    let stores = cluster.stores(0);
+    for draining in [true, false] {
+        let mut change = NodeChange::default();
+        change.draining = Some(draining);
+        assert_eq!(stores.set_node(stores.place.node, change).await, Err(StoreError::NoStores));
+    }
+    assert!(stores.node.features.promised_level() < Feature::Stores.level());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_node_loses_its_replicas_and_no_write() {
+    let mut cluster = Cluster::start(4).await;
+    // Some clients are connected to the member that the test drains later. After the drain, their
+    // writes must reach replicas on other members.
+    let stores = [("a", 0), ("b", 3), ("c", 1), ("d", 3)];
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut writers = Vec::new();
+    for (name, at) in stores {
+        cluster.create(0, name).await;
+        let store = cluster.client(at).in_store(name).unwrap();
+        writers.push(tokio::spawn(write(store, Arc::clone(&stop))));
+    }
+    let node = cluster.stores(3).place.node;
+    cluster.drain(node).await;
+    stop.store(true, Ordering::Relaxed);
+    for ((name, _), written) in stores.into_iter().zip(join_all(writers).await) {
+        let (store, written) = (cluster.client(0).in_store(name).unwrap(), written.unwrap());
+        assert!(!written.is_empty(), "{name}");
+        for key in written {
+            assert!(store.get(key.clone()).await.unwrap().is_some(), "{name} has lost {key}");
+        }
+    }
+
+    // The removal of a member starts a *drain*, which moves all replicas away from the member. If
+    // the removal fails, this drain ends after `DEPARTURE_MAX`. A drain that an operator has
+    // started does not end.
+    let catalog = cluster.stores(0).catalog().await;
+    let (mut began, now) = (Default::default(), Instant::now());
+    for now in [now, now + conclave_multistore::DEPARTURE_MAX] {
+        cluster.stores(0).end_departures(catalog, &mut began, now).await;
+    }
+    cluster.create(0, "e").await;
+    assert!(!cluster.has_replicas(node).await, "the node is still draining");
+    cluster.set_draining(node, false).await;
+    cluster.create(0, "f").await;
+    assert!(cluster.has_replicas(node).await, "the node with the fewest replicas gets the next");
+
+    cluster.drain(node).await;
+    let default = cluster.open(0, "default").await;
+    default.change_members(Change::Remove(node)).await.unwrap();
+    let removed = cluster.nodes[3].take().unwrap();
+    within("the member stops", removed.halted()).await;
+    removed.shutdown().await;
+    put(&cluster.open(0, "f").await, "k", "1").await;
+}

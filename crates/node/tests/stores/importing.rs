@@ -1,0 +1,142 @@
+//! Tests stores that are created from a snapshot.
+
+use std::fs::{self, File};
+use std::{future::poll_fn, io, task::Poll};
+
+use conclave_backend::BoxFuture;
+use conclave_bolt::{Layout, Writer};
+use conclave_catalog::{State, Store};
+use conclave_datadir::snapshot_file::{self, SnapshotFileError};
+use conclave_kv::snapshot_file::LogPosition;
+use sha2::{Digest as _, Sha256};
+
+use super::*;
+
+impl Cluster {
+    /// Saves a store to a file.
+    fn save(&self, store: &Arc<dyn Backend>) -> File {
+        let (directory, log) = (self.root.path(), LogPosition::default());
+        let path = directory.join("snapshot.db");
+        let save = |out: &mut dyn io::Write| {
+            let mut export = snapshot_file::export(store.reader(), log, directory).unwrap();
+            snapshot_file::write(&mut export, out).unwrap();
+        };
+        let saved = snapshot_file::save(&path, |out| {
+            save(out);
+            Ok::<_, SnapshotFileError>(())
+        });
+        saved.unwrap();
+        File::open(path).unwrap()
+    }
+
+    /// Creates an intact database file that contains no store.
+    fn other_database(&self) -> File {
+        let layout = Writer::new(io::sink(), Layout::default()).unwrap().finish().unwrap();
+        let mut bytes = Vec::new();
+        Writer::new(&mut bytes, layout).unwrap().finish().unwrap();
+        let hash = Sha256::digest(&bytes);
+        bytes.extend(hash);
+        let path = self.root.path().join("other.db");
+        fs::write(&path, bytes).unwrap();
+        File::open(path).unwrap()
+    }
+}
+
+fn named(name: &str) -> NewStore {
+    let mut store = NewStore::default();
+    store.name = name.to_owned();
+    store
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_from_a_snapshot_has_the_same_revisions_on_all_members() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "a").await;
+    let a = cluster.open(1, "a").await;
+    put(&a, "k", "1").await;
+    assert_eq!(put(&a, "k", "2").await, 3);
+    cluster.stores(1).stop_moves(true).await.unwrap();
+    let refused = cluster.stores(1).create_from(named("b"), cluster.save(&a), 0).await;
+    let refused = refused.map(|store| store.name).unwrap_err().to_string();
+    assert!(refused.contains("resume-moves"), "it would have only one replica: {refused}");
+    cluster.stores(1).stop_moves(false).await.unwrap();
+    let snapshot = cluster.save(&a);
+    let creating = cluster.stores(1).create_from(named("b"), snapshot, 0);
+    let created = within("a store from a snapshot", creating).await.unwrap();
+    assert_eq!((created.state(), created.awaits_snapshot), (State::Active, false));
+    let b = cluster.open(1, "b").await;
+    assert_eq!(get(&b, "k").await, Some("2".to_owned()));
+    assert_eq!(put(&b, "k", "3").await, 4);
+    drop((a, b));
+
+    let has_all_votes = || {
+        let hosted = cluster.stores(1).hosted.read();
+        hosted[&GroupId(created.group)].group.membership.borrow().voters.len() == 3
+    };
+    let complete = async {
+        while !has_all_votes() {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the store gets three replicas", complete).await;
+    cluster.stop(1).await;
+    assert_eq!(get(&cluster.open(0, "b").await, "k").await, Some("3".to_owned()));
+    cluster.stores(0).delete("b").await.unwrap();
+    assert!(cluster.stores(2).open("b").await.is_err(), "the store can be sealed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_no_snapshot_leaves_no_store() {
+    let cluster = Cluster::start(1).await;
+    for (file, why) in [
+        (cluster.other_database(), "bucket"),
+        (File::open(std::env::current_exe().unwrap()).unwrap(), "the snapshot"),
+    ] {
+        let refused = within("an answer", cluster.stores(0).create_from(named("a"), file, 0)).await;
+        let Err(StoreError::Snapshot(text)) = refused else { panic!("{refused:?}") };
+        assert!(text.contains(why), "{text}");
+        assert_eq!(cluster.stores(0).list().await.unwrap(), []);
+    }
+    cluster.create(0, "a").await;
+}
+
+/// Runs an import only until the catalog has a second store. Returns the group of this store.
+async fn run_until_listed(
+    stores: &NodeStores,
+    creating: &mut BoxFuture<'_, Result<Store, StoreError>>,
+) -> u64 {
+    let catalog = &stores.catalog().await.reader;
+    let listed = poll_fn(|context| match catalog.stores().get(1) {
+        Some(store) => Poll::Ready(store.group),
+        None => creating.as_mut().poll(context).map(|ended| panic!("too early: {ended:?}")),
+    });
+    within("the store is listed", listed).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_keeps_the_store_of_an_import_that_does_not_know_its_group_yet() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
+    put(&a, "k", "1").await;
+    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    let group = GroupId(run_until_listed(stores, &mut creating).await);
+    // `biased` lets the member look at the store before the import continues.
+    let both = async { tokio::join!(biased; stores.discard_interrupted(group), creating) };
+    within("an answer", both).await.1.unwrap();
+    assert_eq!(get(&cluster.open(0, "b").await, "k").await.as_deref(), Some("1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
+    put(&a, "k", "1").await;
+    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    let group = run_until_listed(stores, &mut creating).await;
+    stores.purge(&group.to_string(), false).await.unwrap();
+    let error = within("an answer", creating).await.unwrap_err().to_string();
+    assert!(error.ends_with("it was purged during the import"), "{error}");
+    cluster.wait_until_destroyed(GroupId(group)).await;
+}

@@ -1,0 +1,158 @@
+//! Tests that drains, new members and restarts do not disturb a client with the rules of etcd's Go
+//! client. That client repeats no write, and opens a watch again only after some errors.
+
+use std::sync::atomic::Ordering;
+
+use conclave_api::{
+    etcdserverpb::CompactionRequest,
+    v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
+};
+use conclave_catalog::Engine;
+use tonic::{Code, Status};
+
+use super::{plain_client::PlainClient, *};
+
+fn assert_watch_survives(end: &Status) {
+    assert_eq!(end.code(), Code::Unavailable, "{end}");
+    assert_ne!(end.message(), EtcdError::NoLeader.text());
+}
+
+/// Watches a key until the revision in `last`, and checks that no revision is missing.
+async fn watch(client: PlainClient, last: tokio::sync::watch::Receiver<i64>) {
+    let mut next = 2;
+    while next <= *last.borrow() {
+        let following = async {
+            let mut stream = client.watch("k", next).await?;
+            while next <= *last.borrow() {
+                let response = stream.message().await?.unwrap();
+                assert!(!response.canceled, "{response:?}");
+                for event in response.events {
+                    assert_eq!(event.kv.unwrap().mod_revision, next);
+                    next += 1;
+                }
+            }
+            Ok(())
+        };
+        following.await.unwrap_or_else(|end| assert_watch_survives(&end));
+    }
+}
+
+/// Writes and watches through all clients until `stop` is set. Each write must take effect once.
+async fn use_store(clients: Vec<PlainClient>, stop: Arc<AtomicBool>) {
+    let last = tokio::sync::watch::Sender::new(i64::MAX);
+    let watches = join_all(clients.iter().map(|client| watch(client.clone(), last.subscribe())));
+    let writes = async {
+        let mut revision = 1;
+        while !stop.load(Ordering::Relaxed) {
+            for written in join_all(clients.iter().map(|client| client.put("k"))).await {
+                written.unwrap();
+                revision += 1;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+        last.send_replace(revision + 1);
+        assert_eq!(clients[0].put("k").await.unwrap(), revision + 1);
+    };
+    futures::join!(watches, writes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drains_fail_no_write_and_end_no_watch() {
+    let cluster = Cluster::start_with(4, |config| config.election_timeout *= 2).await;
+    let (stop, mut users) = (Arc::new(AtomicBool::new(false)), Vec::new());
+    let stores = [("a", Engine::Raft, 3), ("b", Engine::Paxos, 3), ("c", Engine::Raft, 1)];
+    for (store, engine, replica_count) in stores {
+        let (name, engine) = (store.to_owned(), Some(engine));
+        let mut request = NewStore::default();
+        request.name = name;
+        request.engine = engine;
+        request.replica_count = replica_count;
+        let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+        let at = cluster.index_of(node);
+        get(&cluster.open(at, store).await, "k").await;
+        let token = cluster.plain_client(at, store).require_users().await;
+        let clients = (0..4).map(|at| cluster.plain_client(at, store).with("token", &token));
+        users.push(tokio::spawn(use_store(clients.collect(), Arc::clone(&stop))));
+    }
+    for (store, ..) in stores {
+        let entry = cluster.stores(0).catalog().await.reader.named(store).unwrap();
+        cluster.drain(entry.replicas[0].node).await;
+        cluster.set_draining(entry.replicas[0].node, false).await;
+    }
+    stop.store(true, Ordering::Relaxed);
+    for user in users {
+        within("the watches see all writes", user).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
+    let cluster = Cluster::start(2).await;
+    let mut request = NewStore::default();
+    request.name = "a".to_owned();
+    request.replica_count = 1;
+    let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+    let at = cluster.index_of(node);
+    let (store, client) = (cluster.open(at, "a").await, cluster.plain_client(at, "a"));
+    put(&store, "k", "1").await;
+    let mut idle = client.watch("idle", 0).await.unwrap();
+    let mut locks = LockClient::new(client.channel.clone());
+    let lock = || client.request(LockRequest { name: "l".into(), lease: 0 });
+    let key = locks.lock(lock()).await.unwrap().into_inner().key;
+    let (mut waiter, second) = (locks.clone(), lock());
+    let waiting = tokio::spawn(async move { waiter.lock(second).await });
+    within("the second client waits", async {
+        while store.reader().stats().keys < 3 {
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
+    let revision = put(&store, "k", "2").await;
+    let compaction = CompactionRequest { revision, physical: false };
+    store.propose(command::compaction(&compaction)).await.unwrap();
+    drop(store);
+
+    cluster.drain(node).await;
+    // Without this message, the client would continue at a revision that is compacted.
+    assert!(idle.message().await.unwrap().unwrap().header.unwrap().revision >= revision);
+    assert_watch_survives(&idle.message().await.unwrap_err());
+    assert!(!waiting.is_finished());
+    locks.unlock(client.request(UnlockRequest { key })).await.unwrap();
+    let owner = within("the lock", waiting).await.unwrap().unwrap();
+    assert_eq!(owner.metadata().get("conclave-fencing-token").unwrap(), "4", "its first place");
+}
+
+/// Checks the errors of a member that has started, but has not reached a leader.
+async fn assert_go_client_retries(client: PlainClient) {
+    let go = client.clone().with("client-api-version", "3.7");
+    let (watch, put, login) = futures::join!(go.watch("k", 0), go.put("k"), go.log_in());
+    assert_watch_survives(&watch.unwrap_err());
+    for refused in [put.unwrap_err(), login.unwrap_err()] {
+        assert_eq!(refused.code(), Code::Unavailable);
+        assert_eq!(refused.message(), "there is no connection available");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_member_after_a_restart_of_all_ends_no_watch() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone()).await.unwrap());
+    assert_go_client_retries(cluster.plain_client(0, "default")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_voter_serves_its_first_calls() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    cluster.announce().await;
+    cluster.nodes[1] = Some(Node::start(cluster.configs[1].clone()).await.unwrap());
+    let first_calls = async |store| {
+        let client = cluster.plain_client(1, store);
+        let (watch, put) = futures::join!(client.watch("k", 0), client.put("k"));
+        put.unwrap();
+        watch.map(drop).unwrap_or_else(|end| assert_watch_survives(&end));
+    };
+    futures::join!(first_calls("default"), first_calls("a"));
+}

@@ -1,0 +1,84 @@
+//! Tests when a member becomes ready, so that an operator can restart or replace the next member.
+
+use conclave_catalog::CATALOG;
+use conclave_membership::Departures as _;
+use conclave_multistore::PATIENCE;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use super::*;
+
+impl Cluster {
+    /// Waits until `/readyz` answers 200.
+    pub(super) async fn wait_until_ready(&self, at: usize) {
+        let address = self.nodes[at].as_ref().unwrap().client_addr();
+        let ready = async {
+            loop {
+                let mut http = TcpStream::connect(address).await.unwrap();
+                http.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
+                let mut answer = String::new();
+                http.read_to_string(&mut answer).await.unwrap();
+                if answer.contains(" 200 ") {
+                    return;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        within("the member is ready", ready).await;
+    }
+}
+
+/// If a member does not know the DNS domain of the stores, it refuses many requests, even requests
+/// to the store `default`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    cluster.stop(0).await;
+    cluster.damage(0, CATALOG);
+    cluster.start_all().await;
+    let now = Instant::now();
+    for now in [now, now + PATIENCE] {
+        assert!(!cluster.stores(0).is_ready(now));
+    }
+    // Without the catalog, no replica can leave the member. So the removal of the member must fail.
+    let stores = cluster.stores(0);
+    let prepared = within("an answer", stores.prepare(stores.place.node)).await;
+    assert_eq!(prepared, Err(EtcdError::Timeout));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
+    let mut cluster = Cluster::start(3).await;
+    let names: Vec<String> = (0..20).map(|nth| format!("s{nth}")).collect();
+    for name in &names {
+        cluster.create(0, name).await;
+        put(&cluster.open(0, name).await, "k", "1").await;
+    }
+    cluster.stop(2).await;
+    std::fs::remove_dir_all(&cluster.configs[2].data_dir).unwrap();
+    cluster.configs[2].rejoin = true;
+    cluster.start_all().await;
+    cluster.wait_until_ready(2).await;
+    // Restart the member again. This time, it keeps its data.
+    cluster.stop(2).await;
+    cluster.start_all().await;
+    cluster.wait_until_ready(2).await;
+    // Now the next member can stop, and each store still has a quorum.
+    cluster.stop(1).await;
+    for name in &names {
+        put(&cluster.open(0, name).await, "k", "2").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_ready_while_another_member_imports_a_store() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "a").await;
+    cluster.begin_import(0, "b").await;
+    cluster.stop(1).await;
+    cluster.start_all().await;
+    cluster.wait_until_ready(1).await;
+}

@@ -1,0 +1,202 @@
+//! Tests the regular work for stores: quotas, compactions, back-ups, comparisons and metrics.
+
+use std::{ops::Bound, path::PathBuf};
+
+use bytes::Bytes;
+use conclave_api::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction,
+    maintenance_client::MaintenanceClient,
+};
+use conclave_config::{AutoCompaction, Backup};
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_metrics::StoreMetrics;
+use conclave_multistore::Saved;
+use conclave_runtime::utc;
+use tonic::transport::Endpoint;
+
+use super::*;
+
+fn backup(config: &Config) -> Backup {
+    let (dir, interval) = (config.data_dir.with_file_name("saved"), Duration::from_secs(3600));
+    Backup { dir, interval, keep: 2 }
+}
+
+/// Waits until a directory has a file whose name ends with `ending`.
+async fn file_in(directory: &Path, ending: &str) -> PathBuf {
+    let find = || {
+        let mut files = std::fs::read_dir(directory).ok()?.map(|file| file.unwrap().path());
+        files.find(|file| file.to_string_lossy().ends_with(ending))
+    };
+    let found = async {
+        loop {
+            match find() {
+                Some(file) => return file,
+                None => sleep(PAUSE).await,
+            }
+        }
+    };
+    within("a file", found).await
+}
+
+async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
+    let named = cluster.stores(0).collect_metrics().await.named;
+    named.into_iter().find(|store| store.name == name).unwrap()
+}
+
+/// Calls etcd's method `Alarm` in a store.
+async fn alarm(cluster: &Cluster, store: &str, request: AlarmRequest) -> Vec<AlarmMember> {
+    let address = cluster.nodes[0].as_ref().unwrap().client_addr();
+    let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await;
+    let mut request = tonic::Request::new(request);
+    request.metadata_mut().insert("conclave-store", store.parse().unwrap());
+    MaintenanceClient::new(channel.unwrap()).alarm(request).await.unwrap().into_inner().alarms
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_store_refuses_data_and_all_others_accept_it() {
+    let cluster = Cluster::start_with(1, |config| {
+        config.auto_compaction = Some(AutoCompaction::Periodic(Duration::from_millis(100)));
+    })
+    .await;
+    let mut small = NewStore::default();
+    small.name = "a".to_owned();
+    small.quota_bytes = 64 << 10;
+    cluster.stores(0).create(small).await.unwrap();
+    cluster.create(0, "b").await;
+    let (a, b) = (cluster.open(0, "a").await, cluster.open(0, "b").await);
+    let filled = async {
+        for key in 0.. {
+            let (key, value) = (format!("{key}").into(), vec![0; 8 << 10].into());
+            let put = PutRequest { key, value, ..PutRequest::default() };
+            let reply = a.propose(command::put(Revision::Next, &put)).await.unwrap();
+            match Reply::decode(reply) {
+                Ok(_) => sleep(PAUSE).await,
+                Err(KvError::Etcd(EtcdError::NoSpace)) => return,
+                Err(error) => panic!("{error}"),
+            }
+        }
+    };
+    within("the store is full", filled).await;
+    let revision = put(&b, "k", "1").await;
+    put(&cluster.open(0, "default").await, "k", "1").await;
+    let full = metrics_of(&cluster, "a").await;
+    assert_eq!((full.quota_bytes, full.alarms), (Some(64 << 10), 1));
+    let other = metrics_of(&cluster, "b").await;
+    assert_eq!((other.keys, other.alarms, other.is_leader), (1, 0, true));
+    let compacted = async {
+        while b.reader().compact_revision() < revision {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the history is compacted", compacted).await;
+
+    assert_eq!(alarm(&cluster, "b", AlarmRequest::default()).await, []);
+    let alarms = alarm(&cluster, "a", AlarmRequest::default()).await;
+    assert!(matches!(alarms[..], [only] if only.alarm() == AlarmType::Nospace), "{alarms:?}");
+    let AlarmMember { member_id, alarm: kind } = alarms[0];
+    let disarm = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm: kind };
+    assert_eq!(alarm(&cluster, "b", disarm).await, []);
+    assert_eq!(alarm(&cluster, "a", disarm).await, alarms);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_store_is_saved_and_an_unchanged_one_is_not_even_loaded() {
+    let cluster = Cluster::start_with(1, |config| {
+        config.backup = Some(backup(config));
+        (config.snapshot_count, config.unload_after) = (1, Duration::from_millis(10));
+    })
+    .await;
+    cluster.create(0, "a").await;
+    let a = cluster.open(0, "a").await;
+    put(&a, "k", "1").await;
+    let (group, settings) = (GroupId(a.store_id()), backup(&cluster.configs[0]));
+    let stores = settings.dir.join("stores");
+    let directory = stores.join(format!("a.{}", group.0));
+    SnapshotFile::open(&file_in(&directory, ".db").await, HashCheck::Required).unwrap();
+    file_in(&stores, ".json").await;
+
+    let (mut last, count) = (Saved::default(), || std::fs::read_dir(&directory).unwrap().count());
+    let node = cluster.stores(0);
+    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
+    assert_eq!(count(), 2);
+    let unloaded = async {
+        while a.reader().is_loaded() {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the store is unloaded", unloaded).await;
+    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
+    assert_eq!(metrics_of(&cluster, "a").await.keys, 1);
+    assert!(!a.reader().is_loaded() && count() == 2);
+    put(&a, "k", "2").await;
+    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
+    assert_eq!(count(), 2, "the oldest file is deleted");
+}
+
+/// Right after its start, a member may have an old catalog. So it must catch up before it saves the
+/// list of stores.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_saves_its_list_of_stores_only_after_it_has_caught_up() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    cluster.stop(0).await;
+    let settings = backup(&cluster.configs[0]);
+    cluster.configs[0].backup = Some(settings.clone());
+    cluster.start_all().await;
+    let list = file_in(&settings.dir.join("stores"), ".json").await;
+    let list = std::fs::read_to_string(list).unwrap();
+    assert!(list.contains(r#""name": "a""#), "{list}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_replica_of_a_store_is_replaced_while_its_member_runs() {
+    let cluster = Cluster::start_with(3, |config| {
+        config.corrupt_check_time = Some(Duration::from_millis(100));
+        config.snapshot_count = 1;
+    })
+    .await;
+    cluster.create(0, "a").await;
+    let a = cluster.open(0, "a").await;
+    put(&a, "k", "right").await;
+    let (group, leader) = (GroupId(a.store_id()), a.raft().leader);
+    let wrong = (0..3).find(|at| Some(cluster.stores(*at).place.node) != leader).unwrap();
+    cluster.open(wrong, "a").await;
+    let stores = cluster.stores(wrong);
+    let replica = || {
+        let entry = stores.catalog.get().unwrap().reader.store(group).unwrap();
+        entry.replica_at(stores.place).map(|(replica, _)| replica.id)
+    };
+    let before = replica();
+    let state = {
+        let hosted = Arc::clone(&stores.hosted.read()[&group]);
+        Arc::clone(&hosted.backend().unwrap().store.state)
+    };
+    let changed = async {
+        loop {
+            let pairs = state.scan(Bound::Unbounded, Bound::Unbounded, false).map(Result::unwrap);
+            let changed = pairs.filter_map(|(key, value)| {
+                let rest = value.strip_suffix(b"right")?;
+                Some((key, Some(Bytes::from([rest, b"wrong"].concat()))))
+            });
+            let changed: Vec<_> = changed.collect();
+            if !changed.is_empty() {
+                return changed;
+            }
+            sleep(PAUSE).await;
+        }
+    };
+    let changed = within("a checkpoint has the key", changed).await;
+    state.ingest(state.checkpoint().unwrap(), &mut changed.into_iter()).unwrap();
+    drop(state);
+    put(&a, "other", "").await;
+    // The member can destroy the replica only after the test has released the replica's data.
+    drop(a);
+    let replaced = async {
+        while replica().is_none_or(|id| Some(id) == before) {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the replica is replaced", replaced).await;
+    assert_eq!(get(&cluster.open(wrong, "a").await, "k").await, Some("right".to_owned()));
+    put(&cluster.open(wrong, "default").await, "k", "1").await;
+}

@@ -1,0 +1,85 @@
+//! Runs the health checks of `/livez` and `/readyz`.
+
+use std::sync::atomic::AtomicU64;
+
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::{AlarmMember, AlarmType};
+use conclave_backend::Stores;
+use conclave_kv::KvError;
+use conclave_services::{Serving, check_read};
+
+/// One check of `/livez` or `/readyz`. Each check also has a separate path, for example
+/// `/readyz/non_learner`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+    Stores,
+}
+
+/// The checks of `/livez`. They succeed if the process can serve reads from its local state.
+pub(super) const LIVEZ: &[Check] = &[Check::SerializableRead];
+
+/// The checks of `/readyz`. They succeed if the member participates in the cluster.
+pub(super) const READYZ: &[Check] = &[
+    Check::DataCorruption,
+    Check::SerializableRead,
+    Check::LinearizableRead,
+    Check::NonLearner,
+    Check::Stores,
+];
+
+/// All health checks, as pairs of endpoint (`livez` or `readyz`) and check. A check that belongs to
+/// both endpoints appears twice, because its metrics are counted per endpoint.
+pub(super) const CHECKS: [(&str, Check); 6] = [
+    ("livez", Check::SerializableRead),
+    ("readyz", Check::DataCorruption),
+    ("readyz", Check::SerializableRead),
+    ("readyz", Check::LinearizableRead),
+    ("readyz", Check::NonLearner),
+    ("readyz", Check::Stores),
+];
+
+/// The number of passes and failures of one check, and its last result.
+#[derive(Debug, Default)]
+pub(super) struct CheckCounts {
+    pub(super) passed: AtomicU64,
+    pub(super) failed: AtomicU64,
+    pub(super) passes: AtomicU64,
+}
+
+impl Check {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+            Self::Stores => "stores",
+        }
+    }
+
+    /// Runs the check, and returns the text of the error if it fails.
+    pub(super) async fn run(self, serving: &Serving, stores: &dyn Stores) -> Result<(), String> {
+        let text = |error: KvError| error.to_string();
+        match self {
+            Self::DataCorruption => {
+                let is_corrupt = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Corrupt;
+                match serving.refusing_alarms().iter().any(is_corrupt) {
+                    true => Err("alarm activated: CORRUPT".to_owned()),
+                    false => Ok(()),
+                }
+            }
+            Self::SerializableRead => check_read(serving, true).await.map_err(text),
+            Self::LinearizableRead => check_read(serving, false).await.map_err(text),
+            Self::NonLearner if serving.backend.is_learner() => {
+                Err(EtcdError::NotSupportedForLearner.to_string())
+            }
+            Self::NonLearner => Ok(()),
+            Self::Stores if stores.is_ready() => Ok(()),
+            Self::Stores => Err("some stores do not have all their replicas yet".to_owned()),
+        }
+    }
+}

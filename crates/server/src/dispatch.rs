@@ -1,0 +1,482 @@
+//! Routes each request to the generated server of its gRPC service. The request's path names the
+//! service.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use conclave_api::conclave::v1::nodes_server::NodesServer;
+use conclave_api::conclave::v1::stores_server::StoresServer;
+use conclave_api::conclave::v1::transactions_server::TransactionsServer;
+use conclave_api::grpc::health::v1::health_server::HealthServer;
+use conclave_auth::Secured;
+use conclave_backend::{Backend, Stores};
+use conclave_catalog::DEFAULT_NAME;
+use conclave_config::Config;
+use conclave_console::{Console, page};
+use conclave_gateway::Gateway;
+use conclave_load::Connected;
+use conclave_services::{
+    HealthService, NodesService, PartStores, Serving, StoresService, TransactionsService,
+    methods::{self, Calls, METHODS, Need, Server},
+};
+use http::header::CONTENT_TYPE;
+use http::{Method, Request, Response, Version};
+use hyper::body::Incoming;
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::Offer;
+use super::access::{self, Access};
+use super::call::{Call, Records};
+use super::clients::Client;
+use super::console;
+use super::endpoints::{Endpoints, Shown};
+use super::forwarding;
+use super::leaderless::ResponseFuture;
+use super::orders::{self, Orders};
+use super::retries;
+use super::servers::{CallBody, NodeServers, Servers};
+use super::slow::SlowCalls;
+use super::store_access::StoreAccess;
+use super::stores::{self, NamedByHost, OtherStores};
+
+/// Answers requests. Clones are cheap, because they share all servers.
+#[derive(Clone)]
+pub(super) struct Dispatch {
+    shared: Arc<Shared>,
+    offer: Offer,
+    /// The connection on which the requests arrive. `None` before there is a connection, and for
+    /// calls that another member forwards.
+    client: Option<Arc<Client>>,
+    /// The client's address. Unix sockets have none.
+    from: Option<SocketAddr>,
+    /// Details of the TLS session. `None` if the connection uses plain text.
+    secured: Option<Secured>,
+    /// The connection as the console shows it. `None` if the console is turned off.
+    connected: Option<Arc<Connected>>,
+    /// Whether the requests come from another member, which forwards them.
+    from_member: bool,
+}
+
+struct Shared {
+    /// The servers of the store `default`.
+    default: Arc<Servers>,
+    others: Arc<OtherStores>,
+    transactions: Arc<TransactionsService>,
+    records: Arc<Records>,
+    endpoints: Endpoints,
+    access: Access,
+    /// The JSON gateway. `None` if it is turned off.
+    gateway: Option<Gateway>,
+    /// `None` if the console is turned off.
+    console: Option<Arc<Console>>,
+    message_bytes_max: usize,
+}
+
+impl fmt::Debug for Dispatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dispatch").field("offer", &self.offer).finish_non_exhaustive()
+    }
+}
+
+impl Dispatch {
+    pub(super) fn new(
+        config: &Config,
+        backend: Arc<dyn Backend>,
+        stores: Arc<dyn Stores>,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
+        let serving = Arc::new(Serving::new(config, backend, stopping.clone()));
+        let calls = Arc::new(Calls::default());
+        let administration = StoresService::new(config, serving.clone(), Arc::clone(&stores));
+        let orders = Arc::new(Orders::new(&stores));
+        let transactions = TransactionsService::new(
+            config,
+            serving.clone(),
+            Arc::clone(&stores),
+            Arc::clone(&orders),
+        );
+        let transactions = Arc::new(transactions);
+        tokio::spawn(Arc::clone(&transactions).recover(stopping.clone()));
+        let console = config.console.then(|| {
+            let (stores, transactions) = (Arc::clone(&stores), Arc::clone(&transactions));
+            let peers = Arc::clone(&orders) as _;
+            Console::new(config, serving.clone(), stores, transactions, peers)
+        });
+        if let Some(console) = &console {
+            tokio::spawn(Arc::clone(console).measure(stopping.clone()));
+        }
+        let node = NodeServers {
+            health: HealthServer::new(HealthService::new(stopping.clone())),
+            stores: StoresServer::new(administration),
+            nodes: NodesServer::new(NodesService::new(serving.clone(), Arc::clone(&stores))),
+            transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
+                .max_decoding_message_size(config.message_bytes_max()),
+            console: console.clone(),
+        };
+        let endpoints = Endpoints::new(
+            serving.clone(),
+            Arc::clone(&stores),
+            calls.clone(),
+            Arc::clone(&transactions),
+        );
+        let default = Arc::new(Servers::new(config, serving.clone(), node.clone()));
+        let others = OtherStores::new(stores, config, serving, node, stopping);
+        orders.set_stores(&others);
+        let shared = Shared {
+            default,
+            others,
+            transactions,
+            endpoints,
+            access: Access::new(config),
+            gateway: config.enable_grpc_gateway.then(|| Gateway::new(config)),
+            records: Arc::new(Records {
+                calls,
+                slow: SlowCalls::new(config.warning_unary_request_duration),
+                load: console.as_ref().map(|console| Arc::clone(&console.load)),
+            }),
+            console,
+            message_bytes_max: config.message_bytes_max(),
+        };
+        Self {
+            shared: Arc::new(shared),
+            offer: Offer::Everything,
+            client: None,
+            from: None,
+            secured: None,
+            connected: None,
+            from_member: false,
+        }
+    }
+
+    pub(super) fn serving(&self) -> Arc<Serving> {
+        self.shared.default.serving.clone()
+    }
+
+    /// Restricts this dispatcher to the kinds of requests that its listener serves (`offer`).
+    pub(super) fn with_offer(self, offer: Offer) -> Self {
+        Self { offer, ..self }
+    }
+
+    /// A copy of this value for the requests of one connection.
+    pub(super) fn of(self, client: Arc<Client>) -> Self {
+        Self { client: Some(client), ..self }
+    }
+
+    /// A copy of this dispatcher for a connection from the address `from`. `secured` is set if the
+    /// connection uses TLS.
+    pub(super) fn opened(self, from: Option<SocketAddr>, secured: Option<Secured>) -> Self {
+        let console = self.shared.console.as_ref();
+        let connected = console.map(|console| Connected::new(from, Arc::clone(&console.load)));
+        Self { from, secured, connected, ..self }
+    }
+
+    /// Returns which stores a client can use. `names` are the names in the client's certificate.
+    pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
+        self.shared.others.access_of(names)
+    }
+
+    /// A copy of this dispatcher for the calls that another member forwards.
+    pub(super) fn of_member(self) -> Self {
+        Self { offer: Offer::Grpc, from_member: true, ..self }
+    }
+
+    /// If this member coordinates any transactions across stores, this function drops them.
+    pub(super) fn stop_transactions(&self) {
+        self.shared.transactions.stop();
+    }
+
+    /// Attaches the client's certificate name to the request.
+    fn add_identity(&self, request: &mut Request<Incoming>) {
+        let secured = if self.from_member {
+            forwarding::take_certificate(request.headers_mut())
+        } else {
+            self.secured.clone()
+        };
+        if let Some(secured) = secured {
+            request.extensions_mut().insert(secured);
+        }
+    }
+
+    fn check_default(&self) -> Result<(), Status> {
+        stores::check_access(self.client.as_deref(), DEFAULT_NAME)
+    }
+
+    /// Answers a call. `by_host` is the store that the request chooses by its host name.
+    fn grpc(&self, mut request: Request<CallBody>, by_host: Option<NamedByHost>) -> Answer {
+        let Shared { default, others, records, message_bytes_max, .. } = &*self.shared;
+        let Some(method) = methods::find(request.uri().path()) else {
+            return Answer::ready(unknown(request.uri().path()));
+        };
+        let call = Call::start(method, records.clone(), self.from);
+        self.mark(method, &mut request);
+        if METHODS[method].server == Server::Stores
+            && let Some(access) = self.client.as_deref().and_then(Client::access)
+        {
+            request.extensions_mut().insert(access.own_names());
+        }
+        let store = match METHODS[method].server {
+            // This service reports the health of the node, so the store does not matter.
+            Server::Health => Ok(None),
+            _ if METHODS[method].need == Need::Parts => self.choose_parts(&mut request, by_host),
+            _ => stores::choose(&mut request, by_host).and_then(|store| match store {
+                None => self.check_default().map(|()| None),
+                // Access to stores other than `default` is checked later, in `OtherStores`.
+                store => Ok(store),
+            }),
+        };
+        let future = match store {
+            Ok(None) => default.answer(method, request),
+            Ok(Some(store)) => others.answer(store, method, request, self.client.clone()),
+            Err(status) => stores::refused(status),
+        };
+        Answer { future, of: Some((call, *message_bytes_max)), go_method: None }
+    }
+
+    /// Attaches data for the console to a request. Watch, lease, lock and election calls get the
+    /// client's connection. Other calls can get a `Sample`, for the load statistics.
+    fn mark(&self, method: usize, request: &mut Request<CallBody>) {
+        let Some(connected) = &self.connected else { return };
+        if matches!(
+            METHODS[method].server,
+            Server::Watch | Server::Lease | Server::Lock | Server::Election
+        ) {
+            request.extensions_mut().insert(Arc::clone(connected));
+        } else if METHODS[method].kind().is_some()
+            && let Some(sample) = connected.sample()
+        {
+            request.extensions_mut().insert(sample);
+        }
+    }
+
+    /// Prepares a request for a transaction across stores. Attaches two values to the request: the
+    /// name of the selected store, and a function that checks the client's access to a store. On
+    /// success, the result is always `None`, which means that this member serves the request. Every
+    /// member can serve a transaction without forwarding it.
+    fn choose_parts(
+        &self,
+        request: &mut Request<CallBody>,
+        by_host: Option<NamedByHost>,
+    ) -> Result<Option<String>, Status> {
+        let chosen = stores::choose(request, by_host)?;
+        let client = self.client.clone();
+        let check = move |store: &str| stores::check_access(client.as_deref(), store);
+        request.extensions_mut().insert(PartStores {
+            chosen: chosen.unwrap_or_else(|| DEFAULT_NAME.to_owned()),
+            check: Arc::new(check),
+        });
+        Ok(None)
+    }
+
+    fn http(&self, request: Request<Incoming>) -> Answer {
+        let dispatch = self.clone();
+        // This code counts only HTTP/1.1 requests. The module `streams` counts the HTTP/2 requests.
+        let client = self.client.as_ref().filter(|_| request.version() != Version::HTTP_2);
+        let in_progress = client.map(Client::request);
+        let future = async move {
+            let answer = dispatch.answer_http(request).await;
+            let Some(in_progress) = in_progress else { return Ok(answer) };
+            Ok(answer.map(|body| Body::new(in_progress.wrap_body(body))))
+        };
+        Answer::other(future)
+    }
+
+    async fn answer_http(&self, request: Request<Incoming>) -> Response<Body> {
+        let Shared { others, endpoints, access, gateway, console, .. } = &*self.shared;
+        // The console needs the JSON gateway, because its web page sends requests through it.
+        let has_console = gateway.is_some() && console.is_some();
+        if self.offer == Offer::Metrics
+            && !(has_console && page::is_served_with_metrics(request.uri().path()))
+        {
+            return endpoints.answer(request.method(), request.uri(), Shown::Metrics).await;
+        }
+        let is_call = gateway.is_some() && conclave_gateway::serves(request.uri().path());
+        let known = if is_call && others.must_wait(&request, self.client.as_deref()) {
+            others.know_domain(self.from_member).await
+        } else {
+            Ok(())
+        };
+        let by_host = others.named_by_host(&request);
+        // Refuse unknown host names, to prevent DNS rebinding. In this attack, a foreign website
+        // makes its host name resolve to this node, and then sends requests from a user's browser.
+        // Two cases need no check:
+        //
+        // - With TLS, the browser refuses a name that is not in the certificate.
+        // - The host name of a store cannot belong to a foreign website.
+        if self.secured.is_none()
+            && by_host.is_none()
+            && let Some(refusal) = access.refuse(&request)
+        {
+            return refusal;
+        }
+        if has_console
+            && let Some(file) =
+                page::answer(request.method(), request.uri().path(), request.headers())
+        {
+            return file;
+        }
+        if is_call && let Some(refusal) = access.refuse_foreign_page(&request) {
+            return refusal;
+        }
+        let origin = access.origin(request.headers());
+        let mut answer = match gateway {
+            _ if request.method() == Method::OPTIONS => Response::default(),
+            Some(gateway) if is_call => {
+                let call = |call: Request<Body>| match known {
+                    Ok(()) => self.grpc(call.map(CallBody::Gateway), by_host),
+                    Err(status) => Answer::ready(status),
+                };
+                gateway.answer(request, call).await
+            }
+            _ => {
+                // Show the metrics only to clients that can use the store `default`, because the
+                // metrics reveal the names of all stores.
+                let shown =
+                    if self.check_default().is_ok() { Shown::All } else { Shown::AllButMetrics };
+                endpoints.answer(request.method(), request.uri(), shown).await
+            }
+        };
+        access::allow_origin(&mut answer, origin);
+        answer
+    }
+}
+
+/// Returns the error for an unknown path. Go's gRPC server returns the same error.
+fn unknown(path: &str) -> Status {
+    let Some((service, method)) = path.trim_start_matches('/').rsplit_once('/') else {
+        return Status::unimplemented(format!("malformed method name: {path:?}"));
+    };
+    let known = METHODS.iter().any(|known| known.path[1..].starts_with(&format!("{service}/")));
+    Status::unimplemented(if known {
+        format!("unknown method {method} for service {service}")
+    } else {
+        format!("unknown service {service}")
+    })
+}
+
+impl hyper::service::Service<Request<Incoming>> for Dispatch {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Answer;
+
+    fn call(&self, request: Request<Incoming>) -> Answer {
+        let is_go_client = !self.from_member && retries::is_go_client(request.headers());
+        let go_method = is_go_client.then(|| methods::find(request.uri().path())).flatten();
+        Answer { go_method, ..self.answer(request) }
+    }
+}
+
+impl Dispatch {
+    fn answer(&self, mut request: Request<Incoming>) -> Answer {
+        let is_grpc = request.version() == Version::HTTP_2
+            && request
+                .headers()
+                .get(CONTENT_TYPE)
+                .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        if self.from_member && orders::is_of_members(request.uri().path()) {
+            self.add_identity(&mut request);
+            let Shared { others, transactions, .. } = &*self.shared;
+            let (others, transactions) = (Arc::clone(others), Arc::clone(transactions));
+            return Answer::other(async move {
+                Ok(orders::answer(others, transactions, request).await)
+            });
+        }
+        if self.from_member
+            && console::is_question(request.uri().path())
+            && let Some(console) = self.shared.console.clone()
+        {
+            return Answer::other(async move { Ok(console::answer(console, request).await) });
+        }
+        match (is_grpc, self.offer) {
+            (true, Offer::Everything | Offer::Grpc)
+                if self.shared.others.must_wait(&request, self.client.as_deref()) =>
+            {
+                let dispatch = self.clone();
+                let tries_others = self.from_member || retries::is_go_client(request.headers());
+                Answer::other(async move {
+                    match dispatch.shared.others.know_domain(tries_others).await {
+                        Ok(()) => dispatch.answer(request).await,
+                        Err(status) => Ok(status.into_http()),
+                    }
+                })
+            }
+            (true, Offer::Everything | Offer::Grpc) => {
+                // The client certificate identifies the user only in gRPC requests. Other HTTP
+                // requests can come from a proxy that uses one certificate for many users.
+                self.add_identity(&mut request);
+                let by_host = self.shared.others.named_by_host(&request);
+                self.grpc(request.map(CallBody::Client), by_host)
+            }
+            (true, Offer::Http | Offer::Metrics) => {
+                Answer::ready(Status::unimplemented("this address serves HTTP only"))
+            }
+            (false, Offer::Grpc) => Answer::other(std::future::ready(Ok(Endpoints::grpc_only()))),
+            (false, _) => self.http(request),
+        }
+    }
+}
+
+/// A response in progress. If a message of the client is too large, this future replaces tonic's
+/// error with the error of Go's server.
+pub(super) struct Answer {
+    future: ResponseFuture,
+    /// The gRPC call, and the maximum size of its messages in bytes.
+    of: Option<(Call, usize)>,
+    /// The index of the method in [`METHODS`], if the call comes from etcd's Go client.
+    go_method: Option<usize>,
+}
+
+impl Answer {
+    fn ready(status: Status) -> Self {
+        Self::other(std::future::ready(Ok(status.into_http())))
+    }
+
+    /// The response to a request that does not count as a gRPC call.
+    fn other(
+        future: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+    ) -> Self {
+        Self { future: Box::pin(future), of: None, go_method: None }
+    }
+}
+
+impl Future for Answer {
+    type Output = Result<Response<Body>, Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Ok(mut response) = ready!(self.future.as_mut().poll(cx));
+        if let Some(method) = self.go_method {
+            response = retries::for_go_client(&METHODS[method], response);
+        }
+        let Some((call, message_bytes_max)) = self.of.take() else {
+            return Poll::Ready(Ok(response));
+        };
+        let response = match response.extensions_mut().remove::<Status>() {
+            None => call.succeed(response),
+            Some(status) if is_oversized(&status) => {
+                call.end(Code::ResourceExhausted);
+                Status::resource_exhausted(format!(
+                    "grpc: received message larger than max ({message_bytes_max} bytes)"
+                ))
+                .into_http()
+            }
+            Some(status) => {
+                call.end(status.code());
+                response
+            }
+        };
+        Poll::Ready(Ok(response))
+    }
+}
+
+/// Whether tonic refused a message because of its size. Tonic reports this as `OutOfRange`. Clients
+/// would misunderstand that code, because etcd uses it for errors about revisions.
+fn is_oversized(status: &Status) -> bool {
+    status.code() == Code::OutOfRange
+        && status.message().starts_with("Error, decoded message length too large")
+}

@@ -1,0 +1,414 @@
+//! Forwards a call to another member if this member has no replica of the call's store.
+//!
+//! The whole call is forwarded, with its metadata and streams. All forwarded calls to a member
+//! share one HTTP/2 connection, over a [tunnel](conclave_transport::TcpTransport::tunnel). The
+//! receiving member never forwards a call again.
+//!
+//! The forwarding member verifies the client's certificate. The receiving member trusts the
+//! forwarded names of this certificate. This is safe because the two members authenticate each
+//! other when the tunnel opens.
+//!
+//! A member that hangs or has lost power does not close its connections. So this member sends pings
+//! if nothing arrives on a connection. If the other member does not answer a ping, this member
+//! closes the connection.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use conclave_auth::Secured;
+use conclave_backend::Stores;
+use conclave_catalog::STORES_MAX;
+use conclave_config::Config;
+use conclave_services::StoreHost;
+use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
+use http::uri::{Authority, Scheme, Uri};
+use http::{Request, Response};
+use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
+use super::servers::CallBody;
+use super::stores::authority;
+
+/// The metadata key for the name in the client's certificate. Clients could forge this metadata, so
+/// a member removes it from their calls.
+const CERTIFICATE: HeaderName = HeaderName::from_static("conclave-certificate-name");
+
+/// Placeholder host for a forwarded call, if the client sent no host. The receiving member ignores
+/// this value.
+const UNNAMED: Authority = Authority::from_static("member");
+
+/// Error text for a forwarded call if the connection to the other member breaks. The status is
+/// `Unavailable`, which makes etcd clients open their watches again.
+pub(super) const LOST: &str =
+    "etcdserver: the connection to the member that serves this store was lost";
+
+/// Maximum pause after a failed attempt to connect to a member. During the pause, no call tries to
+/// reach the member. Without the pause, each call would wait for a member that is switched off.
+const REST_MAX: Duration = Duration::from_secs(5);
+
+/// After a failed attempt to connect, the pause is `REST_FACTOR` times the duration of the attempt.
+/// An attempt to reach a restarting member fails immediately, so the pause is short in this case.
+const REST_FACTOR: u32 = 20;
+
+/// Maximum number of unread bytes on a connection to another member. This is the highest value that
+/// HTTP/2 allows. With a lower value, a client that reads slowly could stop the calls of other
+/// clients. Each stream still has its own, smaller limit.
+const UNREAD_BYTES_MAX: u32 = (1 << 31) - 1;
+
+/// The connection to one member. The lock is held while the connection opens, so that all waiting
+/// calls use the same connection.
+type Connection = Arc<tokio::sync::Mutex<State>>;
+
+#[derive(Default)]
+struct State {
+    open: Option<SendRequest<CallBody>>,
+    rests_until: Option<Instant>,
+}
+
+/// The connections for forwarded calls.
+pub(super) struct Forwarding {
+    stores: Arc<dyn Stores>,
+    http: Builder<TokioExecutor>,
+    connections: Mutex<HashMap<u64, Connection>>,
+    /// The tasks that open connections. They continue if their calls give up. Otherwise, calls with
+    /// a short time limit could never reach a member whose first address does not answer.
+    opening: Mutex<JoinSet<()>>,
+    failed: Arc<Failed>,
+}
+
+/// For each store, the last member that failed to answer. The next call to the store first tries
+/// the member that follows the failed one in the store's list of members. So one damaged replica
+/// cannot make all calls fail.
+#[derive(Default)]
+struct Failed(Mutex<HashMap<String, u64>>);
+
+impl Failed {
+    fn remember(&self, store: &str, member: u64) {
+        let mut failed = self.0.lock();
+        // The deletion of a store does not remove its entry. So clear the map when it has
+        // `STORES_MAX` entries, to bound its size.
+        if failed.len() >= STORES_MAX {
+            failed.clear();
+        }
+        failed.insert(store.to_owned(), member);
+    }
+}
+
+impl Forwarding {
+    pub(super) fn new(stores: Arc<dyn Stores>, config: &Config) -> Self {
+        let mut http = Builder::new(TokioExecutor::new());
+        http.initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(UNREAD_BYTES_MAX)
+            .max_header_list_size(HEADERS_BYTES_MAX)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(config.election_timeout)
+            .keep_alive_timeout(config.request_timeout() / 2);
+        let (connections, opening) = (Mutex::default(), Mutex::default());
+        Self { stores, http, connections, opening, failed: Arc::default() }
+    }
+
+    /// Forwards a call to the first reachable member in `members`. Returns `None` if no member is
+    /// reachable.
+    pub(super) async fn forward(
+        &self,
+        store: &str,
+        mut members: Vec<u64>,
+        mut request: Request<CallBody>,
+    ) -> Option<Response<Body>> {
+        address_to_member(&mut request);
+        let failed = self.failed.0.lock().get(store).copied();
+        if let Some(at) = members.iter().position(|member| Some(*member) == failed) {
+            members.rotate_left(at + 1);
+        }
+        for member in members {
+            let connection = Arc::clone(self.connections.lock().entry(member).or_default());
+            // The open connection may have just ended. In this case, the first attempt fails
+            // without sending the request, and the second attempt opens a new connection.
+            for _ in 0..2 {
+                let Some(mut sender) = self.connect(member, &connection).await else {
+                    self.failed.remember(store, member);
+                    break;
+                };
+                match sender.try_send_request(request).await {
+                    Ok(response) => {
+                        // The headers contain a status if the member did not serve the call.
+                        let status = Status::from_header_map(response.headers());
+                        if status.is_some_and(|status| status.code() == Code::Unavailable) {
+                            self.failed.remember(store, member);
+                        }
+                        let (store, failed) = (store.to_owned(), Arc::clone(&self.failed));
+                        let answer =
+                            |body| Answer { body, is_broken: false, store, member, failed };
+                        return Some(response.map(|body| Body::new(answer(body))));
+                    }
+                    Err(mut failure) => match failure.take_message() {
+                        Some(unsent) => request = unsent,
+                        None => {
+                            self.failed.remember(store, member);
+                            return Some(Status::unavailable(LOST).into_http());
+                        }
+                    },
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns the open connection to a member, or opens one.
+    async fn connect(&self, member: u64, connection: &Connection) -> Option<SendRequest<CallBody>> {
+        let state = Arc::clone(connection).lock_owned().await;
+        if let Some(sender) = state.open.as_ref().filter(|sender| !sender.is_closed()) {
+            return Some(sender.clone());
+        }
+        if state.rests_until.is_some_and(|until| Instant::now() < until) {
+            return None;
+        }
+        let (opened, sender) = oneshot::channel();
+        let (stores, http) = (Arc::clone(&self.stores), self.http.clone());
+        {
+            let mut opening = self.opening.lock();
+            while opening.try_join_next().is_some() {}
+            opening.spawn(async move {
+                // Sending fails if the call has given up. The next call then uses the connection.
+                let _ = opened.send(open(&*stores, &http, member, state).await);
+            });
+        }
+        sender.await.ok()?
+    }
+}
+
+/// Opens a connection to a member, and records the result in `state`.
+async fn open(
+    stores: &dyn Stores,
+    http: &Builder<TokioExecutor>,
+    member: u64,
+    mut state: OwnedMutexGuard<State>,
+) -> Option<SendRequest<CallBody>> {
+    *state = State::default();
+    let began = Instant::now();
+    let connecting = async {
+        let stream = stores.tunnel(member).await?;
+        http.handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)
+    };
+    match connecting.await {
+        Ok((sender, connection)) => {
+            // This task ends when the other member closes the connection, or when all senders are
+            // dropped and the last call has ended.
+            tokio::spawn(connection);
+            state.open = Some(sender);
+        }
+        Err(error) => {
+            tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
+            state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
+        }
+    }
+    state.open.clone()
+}
+
+/// The pause after a failed attempt to connect. `attempt` is the duration of the attempt.
+fn rest_after(attempt: Duration) -> Duration {
+    REST_MAX.min(REST_FACTOR * attempt)
+}
+
+/// Prepares a client's request for forwarding to another member. Some headers and parts of the URI
+/// apply only to the client's connection. This function replaces or removes them.
+fn address_to_member(request: &mut Request<CallBody>) {
+    // A call of the JSON gateway has no host, but its answer can depend on the store's host name.
+    let of_store = request.extensions().get::<StoreHost>().and_then(|host| host.0.parse().ok());
+    let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
+    let mut parts = std::mem::take(request.uri_mut()).into_parts();
+    (parts.scheme, parts.authority) = (Some(Scheme::HTTP), Some(authority));
+    // `from_parts` cannot fail, because the path comes from a valid URI.
+    *request.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
+    let certificate = request.extensions().get::<Secured>();
+    let name = certificate.and_then(|secured| secured.common_name.clone());
+    let headers = request.headers_mut();
+    for name in [HOST, CONNECTION, TRANSFER_ENCODING, CERTIFICATE] {
+        headers.remove(name);
+    }
+    // Skip a name with control characters, because it is not a valid header value. No user has a
+    // name like that.
+    if let Some(name) = name.and_then(|name| HeaderValue::from_bytes(name.as_bytes()).ok()) {
+        headers.insert(CERTIFICATE, name);
+    }
+}
+
+/// Removes the client's certificate name from the headers of a forwarded call, and returns the
+/// name.
+pub(super) fn take_certificate(headers: &mut HeaderMap) -> Option<Secured> {
+    let name = headers.remove(CERTIFICATE)?;
+    let name = std::str::from_utf8(name.as_bytes()).ok()?;
+    Some(Secured { common_name: Some(name.into()) })
+}
+
+/// The body of a forwarded answer. If the connection to the other member breaks, the body ends with
+/// the status `Unavailable`.
+struct Answer {
+    body: Incoming,
+    is_broken: bool,
+    store: String,
+    /// The member that sends the answer.
+    member: u64,
+    failed: Arc<Failed>,
+}
+
+impl hyper::body::Body for Answer {
+    type Data = Bytes;
+    type Error = Box<dyn Error + Send + Sync>;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if self.is_broken {
+            return Poll::Ready(None);
+        }
+        let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            Some(Err(error)) => {
+                tracing::debug!(%error, "a forwarded call lost its connection");
+                self.is_broken = true;
+                self.failed.remember(&self.store, self.member);
+                let mut trailers = HeaderMap::new();
+                // This cannot fail, because `LOST` contains only characters that a header can
+                // contain.
+                let _ = Status::unavailable(LOST).add_header(&mut trailers);
+                Some(Ok(Frame::trailers(trailers)))
+            }
+            Some(Ok(frame)) => Some(Ok(frame)),
+            None => None,
+        };
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_broken || self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use conclave_backend::{Backend, BoxFuture, NewStore, StoreChange, StoreError};
+    use conclave_catalog::Store;
+    use conclave_transport::Stream;
+    use tokio::io::{DuplexStream, duplex};
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    /// Needs two seconds to open a tunnel. Keeps the far ends of the tunnels.
+    #[derive(Debug, Default)]
+    struct SlowTunnels(Mutex<Vec<DuplexStream>>);
+
+    type Changed<'a> = BoxFuture<'a, Result<Store, StoreError>>;
+
+    impl Stores for SlowTunnels {
+        fn tunnel(&self, _: u64) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
+            Box::pin(async {
+                sleep(Duration::from_secs(2)).await;
+                let (near, far) = duplex(1 << 16);
+                self.0.lock().push(far);
+                Ok(Box::new(near) as _)
+            })
+        }
+
+        fn running(&self, _: &str) -> Option<Arc<dyn Backend>> {
+            None
+        }
+
+        fn open(&self, _: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
+            Box::pin(pending())
+        }
+
+        fn domain(&self) -> Option<Arc<str>> {
+            None
+        }
+
+        fn list(&self) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+            Box::pin(pending())
+        }
+
+        fn create(&self, _: NewStore) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn set(&self, _: &str, _: StoreChange) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn delete(&self, _: &str) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn undelete(&self, _: &str, _: Option<&str>) -> Changed<'_> {
+            Box::pin(pending())
+        }
+
+        fn set_domain(&self, _: &str) -> BoxFuture<'_, Result<(), StoreError>> {
+            Box::pin(pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_opens_although_the_first_call_has_given_up() {
+        let tunnels = Arc::<SlowTunnels>::default();
+        let forwarding = Forwarding::new(Arc::clone(&tunnels) as _, &Config::default());
+        let connection = Connection::default();
+        let connect = || timeout(Duration::from_millis(1_500), forwarding.connect(7, &connection));
+        assert!(connect().await.is_err());
+        assert!(matches!(connect().await, Ok(Some(_))));
+        assert_eq!(tunnels.0.lock().len(), 1);
+    }
+
+    fn forwarded(uri: &str, headers: &[(&'static str, &'static str)]) -> Request<CallBody> {
+        let mut request = Request::new(CallBody::Gateway(Body::empty()));
+        *request.uri_mut() = uri.parse().unwrap();
+        for (name, value) in headers {
+            request.headers_mut().append(*name, HeaderValue::from_static(value));
+        }
+        request.extensions_mut().insert(Secured { common_name: Some("zoë".into()) });
+        address_to_member(&mut request);
+        request
+    }
+
+    #[test]
+    fn a_forwarded_call_keeps_its_host_and_path() {
+        let by_http2 = forwarded("http://t1.stores.example:2379/a.B/C", &[]);
+        assert_eq!(by_http2.uri(), "http://t1.stores.example:2379/a.B/C");
+        let by_http1 = forwarded("/a.B/C", &[("host", "t1.stores.example"), ("token", "x")]);
+        assert_eq!(by_http1.uri(), "http://t1.stores.example/a.B/C");
+        assert!(!by_http1.headers().contains_key(HOST) && by_http1.headers().contains_key("token"));
+        assert_eq!(forwarded("/a.B/C", &[]).uri(), "http://member/a.B/C");
+    }
+
+    #[test]
+    fn a_member_that_restarts_is_reachable_sooner_than_one_that_is_switched_off() {
+        assert_eq!(rest_after(Duration::from_millis(1)), Duration::from_millis(20));
+        assert_eq!(rest_after(Duration::from_secs(2)), REST_MAX);
+    }
+
+    #[test]
+    fn only_a_member_can_name_the_certificate_of_a_client() {
+        let mut request = forwarded("/a.B/C", &[("conclave-certificate-name", "root")]);
+        let secured = take_certificate(request.headers_mut()).unwrap();
+        assert_eq!(secured.common_name.as_deref(), Some("zoë"));
+        assert!(take_certificate(request.headers_mut()).is_none());
+    }
+}

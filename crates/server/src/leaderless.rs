@@ -1,0 +1,150 @@
+//! Ends client streams if they require a leader and this member has none.
+//!
+//! A client asks for this behaviour with the metadata `hasleader: true`. As in etcd, the stream
+//! ends after the member has had no leader for some time. The client can then open the stream on
+//! another member, and renew its leases there before they expire.
+//!
+//! One task checks whether there is a leader. It runs only while at least one of these streams is
+//! open.
+
+use std::convert::Infallible;
+use std::future::{Future, pending};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_backend::Backend;
+use http::{HeaderMap, Response};
+use hyper::body::Frame;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tonic::Status;
+use tonic::body::Body;
+
+/// Maximum time that streams stay open without a leader, in election timeouts. The value is the
+/// same as in etcd. A single election must not end the streams, because reconnecting is expensive.
+const ELECTION_TIMEOUTS: u32 = 3;
+
+/// The future that creates the response to a request.
+pub(super) type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+/// Completes when the streams that require a leader must end.
+type LeaderLost = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Whether the request has the metadata `hasleader: true`. Such a request must fail if this member
+/// has no leader.
+pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+/// Supervises all streams that require a leader, and ends them if the leader is lost.
+pub(super) struct LeaderMonitor {
+    backend: Arc<dyn Backend>,
+    election_timeout: Duration,
+    /// Notifies all open streams when they must end.
+    ends: watch::Sender<()>,
+    is_watching: AtomicBool,
+}
+
+impl LeaderMonitor {
+    pub(super) fn new(backend: Arc<dyn Backend>, election_timeout: Duration) -> Arc<Self> {
+        let (ends, _) = watch::channel(());
+        Arc::new(Self { backend, election_timeout, ends, is_watching: AtomicBool::new(false) })
+    }
+
+    /// Wraps a response so that it ends with the error "no leader" if the leader is lost.
+    pub(super) fn supervise(self: &Arc<Self>, response: ResponseFuture) -> ResponseFuture {
+        let mut lost = self.leader_lost();
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = &mut lost => Ok(Status::from(EtcdError::NoLeader).into_http()),
+                answer = response => {
+                    let Ok(answer) = answer;
+                    Ok(answer.map(|body| Body::new(Supervised { body, lost: Some(lost) })))
+                }
+            }
+        })
+    }
+
+    fn leader_lost(self: &Arc<Self>) -> LeaderLost {
+        let mut ends = self.ends.subscribe();
+        if !self.is_watching.swap(true, SeqCst) {
+            tokio::spawn(watch_leader(Arc::downgrade(self), self.election_timeout));
+        }
+        Box::pin(async move {
+            if ends.changed().await.is_err() {
+                // An error means that the server for clients (`Front`) was dropped. In this case,
+                // all client connections end anyway, so this future does not have to complete.
+                pending().await
+            }
+        })
+    }
+
+    /// Whether the task `watch_leader` can end. The task is needed only while an open stream
+    /// requires a leader.
+    fn can_stop(&self) -> bool {
+        if self.ends.receiver_count() > 0 {
+            return false;
+        }
+        self.is_watching.store(false, SeqCst);
+        // Check again: a stream may have subscribed while `is_watching` was still true. Such a
+        // stream does not start a new task, so it relies on the current task.
+        self.ends.receiver_count() == 0 || self.is_watching.swap(true, SeqCst)
+    }
+}
+
+/// Checks for a leader once per election timeout. Between checks, this task holds no reference to
+/// the node.
+async fn watch_leader(of: Weak<LeaderMonitor>, election_timeout: Duration) {
+    let mut timeouts = 0;
+    loop {
+        sleep(election_timeout).await;
+        let Some(leaderless) = of.upgrade() else { return };
+        timeouts = if leaderless.backend.raft().leader.is_some() { 0 } else { timeouts + 1 };
+        if timeouts >= ELECTION_TIMEOUTS {
+            leaderless.ends.send_replace(());
+        }
+        if leaderless.can_stop() {
+            return;
+        }
+    }
+}
+
+/// A response body that ends when the leader is lost.
+struct Supervised {
+    body: Body,
+    /// Completes when the leader is lost. `None` after the body has ended for this reason.
+    lost: Option<LeaderLost>,
+}
+
+impl hyper::body::Body for Supervised {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(lost) = &mut self.lost else { return Poll::Ready(None) };
+        if lost.as_mut().poll(cx).is_pending() {
+            return Pin::new(&mut self.body).poll_frame(cx);
+        }
+        // This assignment drops the stream's resources, such as a watch, immediately.
+        (self.lost, self.body) = (None, Body::empty());
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(
+            Status::from(EtcdError::NoLeader)
+                .add_header(&mut trailers)
+                .map(|()| Frame::trailers(trailers)),
+        ))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.lost.is_none() || self.body.is_end_stream()
+    }
+}

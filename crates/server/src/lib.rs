@@ -1,0 +1,192 @@
+#![doc = include_str!("../README.md")]
+//!
+//! One port serves two protocols: HTTP/1.1, and gRPC over HTTP/2. Both work with or without TLS.
+//! The first bytes of a connection show the protocol. The server closes connections with other
+//! protocols. A request goes from its connection directly to the generated server of its service,
+//! without a router, middleware or a separate task. One thread serves a connection until it ends
+//! (decision 10 in `docs/decisions`).
+//!
+//! Limits:
+//! - The number of connections is limited by the file descriptors, and idle connections are closed
+//!   (`clients`).
+//! - A connection has at most `max_concurrent_streams` requests in progress. Its HTTP/2 windows
+//!   have a fixed size.
+//! - A request waits at most for the configured timeout.
+//! - A shutdown waits at most [`DRAIN_LIMIT`] for requests in progress.
+
+#![forbid(unsafe_code)]
+
+mod access;
+mod call;
+mod checks;
+mod clients;
+mod connection;
+mod console;
+mod dispatch;
+mod door;
+mod endpoints;
+mod exposition;
+mod forwarded;
+mod forwarding;
+mod leaderless;
+mod listeners;
+mod member_calls;
+mod orders;
+mod own_certificate;
+mod retries;
+mod routing;
+mod servers;
+mod slow;
+mod socket;
+mod sockets;
+mod started;
+mod store_access;
+mod stores;
+mod streams;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use self::clients::{Clients, Listener};
+use self::connection::Connections;
+use self::dispatch::Dispatch;
+pub use self::forwarded::Forwarded;
+use self::listeners::Bound;
+pub use self::listeners::{ListenError, Listeners};
+pub use conclave_auth::Secured;
+use conclave_backend::{Backend, OnlyDefault, Stores};
+use conclave_config::Config;
+use conclave_runtime::open_files;
+
+/// Maximum time that a shutdown waits for requests in progress.
+pub const DRAIN_LIMIT: Duration = Duration::from_secs(5);
+
+/// Maximum number of connections to the addresses that serve only metrics and health checks. These
+/// connections do not count towards the limit of client connections. So a member with too many
+/// clients still answers health checks at these addresses.
+const PROBES_MAX: usize = 32;
+
+/// The kinds of requests that an address serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Offer {
+    Everything,
+    Grpc,
+    Http,
+    Metrics,
+}
+
+/// The running server for clients. The server stops immediately if this value is dropped without
+/// [`shutdown`](Self::shutdown).
+#[derive(Debug)]
+pub struct Front {
+    forwarded: Forwarded,
+    client_addr: SocketAddr,
+    stopping: watch::Sender<bool>,
+    listeners: JoinSet<()>,
+    /// The tasks that close idle connections.
+    _sweeps: JoinSet<()>,
+}
+
+impl Front {
+    /// Starts to serve requests for one store, `default`. Needs a tokio runtime.
+    #[must_use]
+    pub fn serve(listeners: Listeners, config: &Config, backend: Arc<dyn Backend>) -> Self {
+        Self::serve_stores(listeners, config, backend, Arc::new(OnlyDefault))
+    }
+
+    /// Starts to serve requests for several stores. `backend` belongs to the store `default`. Needs
+    /// a tokio runtime.
+    #[must_use]
+    pub fn serve_stores(
+        listeners: Listeners,
+        config: &Config,
+        backend: Arc<dyn Backend>,
+        stores: Arc<dyn Stores>,
+    ) -> Self {
+        let client_addr = listeners.client_addr();
+        let (stopping, stops) = watch::channel(false);
+        let dispatch = Dispatch::new(config, backend, stores, stops.clone());
+        let connections = Connections::new(config, &dispatch);
+        let threads = Arc::new(listeners.threads);
+        let clients = Clients::new(
+            open_files::clients_max(),
+            "raise the limit of open files (LimitNOFILE= or ulimit -n) for more",
+        );
+        let probes = Clients::new(
+            PROBES_MAX,
+            "look for a program that opens many connections for metrics or health checks",
+        );
+        let sweeps = [&clients, &probes].map(|all| Arc::clone(all).sweep()).into_iter().collect();
+        let forwarded = Forwarded {
+            connections: connections.clone(),
+            dispatch: dispatch.clone().of_member(),
+            threads: Arc::clone(&threads),
+            stopping: stops.clone(),
+        };
+        let mut tasks = JoinSet::new();
+        for bound in listeners.bound {
+            announce(&bound);
+            let Bound { socket, offer, security, .. } = bound;
+            let listener = Listener::new(
+                socket,
+                Arc::clone(if offer == Offer::Metrics { &probes } else { &clients }),
+            );
+            let dispatch = dispatch.clone().with_offer(offer);
+            tasks.spawn(connections.clone().with_security(security).accept(
+                listener,
+                Arc::clone(&threads),
+                dispatch,
+                stops.clone(),
+            ));
+        }
+        Self { forwarded, client_addr, stopping, listeners: tasks, _sweeps: sweeps }
+    }
+
+    /// Returns the server for the calls that other members forward to this member.
+    pub fn forwarded(&self) -> Forwarded {
+        self.forwarded.clone()
+    }
+
+    /// The address of the first listener for clients. The address is `0.0.0.0:0` if clients can use
+    /// only Unix sockets.
+    #[must_use]
+    pub fn client_addr(&self) -> SocketAddr {
+        self.client_addr
+    }
+
+    /// Stops listening, waits at most [`DRAIN_LIMIT`] for requests in progress, and closes the
+    /// remaining connections.
+    pub async fn shutdown(mut self) {
+        self.stopping.send_replace(true);
+        while self.listeners.join_next().await.is_some() {}
+        self.forwarded.dispatch.stop_transactions();
+    }
+}
+
+/// Logs what an address serves, with the same messages as etcd.
+fn announce(bound: &Bound) {
+    let (address, security) = (bound.display_address(), &bound.security);
+    let traffic = match bound.offer {
+        Offer::Everything => "grpc+http",
+        Offer::Grpc => "grpc",
+        Offer::Http => "http",
+        Offer::Metrics => {
+            tracing::info!(address, "serving metrics");
+            return;
+        }
+    };
+    if security.plain {
+        tracing::info!(
+            traffic,
+            address,
+            "serving client traffic insecurely; this is strongly discouraged!"
+        );
+    }
+    if security.tls.is_some() {
+        tracing::info!(traffic, address, "serving client traffic securely");
+    }
+}

@@ -1,0 +1,91 @@
+//! Chooses errors after which clients try again.
+//!
+//! etcd opens its client port only when it is ready, so its clients use other members meanwhile. A
+//! Conclave member accepts connections earlier, and etcd's Go client has strict rules for errors:
+//!
+//! - It repeats a write or a login only after the error [`NO_CONNECTION`].
+//! - It opens a watch again only after the codes `Unavailable` and `Internal`, but never after the
+//!   error "no leader".
+//! - It logs in before it opens a watch. Any of etcd's errors in this login ends the watch.
+
+use std::time::Duration;
+
+use conclave_api::errors::EtcdError;
+use conclave_services::methods::{Method, Server};
+use http::{HeaderMap, Response};
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+/// Maximum time that a call waits for this member, if its sender can then try another member. The
+/// limit is shorter than the usual timeouts of clients.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The error of a member whose replica has not reached its leader since the start.
+pub(super) const STARTING: &str =
+    "etcdserver: this member has not reached the leader since its start";
+/// The error of a member whose catalog has not been up to date since the start.
+pub(super) const NO_CATALOG: &str =
+    "etcdserver: this member does not know yet which store the request may use";
+
+/// The text that tells the Go client that a call has reached no server.
+const NO_CONNECTION: &str = "there is no connection available";
+/// The metadata with the text that [`NO_CONNECTION`] has replaced.
+const REASON: &str = "conclave-reason";
+
+/// Whether a member has refused a call because it is starting. Such a call has no effect.
+pub(super) fn is_starting(status: &Status) -> bool {
+    [STARTING, NO_CATALOG].contains(&status.message())
+}
+
+/// Whether a call comes from etcd's Go client.
+pub(super) fn is_go_client(headers: &HeaderMap) -> bool {
+    headers.contains_key("client-api-version")
+}
+
+/// Replaces an error if the Go client would give up, although it can safely repeat the call.
+pub(super) fn for_go_client(method: &Method, response: Response<Body>) -> Response<Body> {
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    let opens_watch = method.server == Server::Watch || method.path.ends_with("/Authenticate");
+    let is_temporary = match EtcdError::from_text(status.message()) {
+        // The client has asked for this error.
+        Some(EtcdError::NoLeader) => false,
+        Some(EtcdError::TooManyRequests) => true,
+        _ => status.code() == Code::Unavailable,
+    };
+    if !(is_starting(&status) || opens_watch && is_temporary) {
+        return response;
+    }
+    let mut repeatable = Status::unavailable(NO_CONNECTION);
+    if let Ok(reason) = status.message().parse() {
+        repeatable.metadata_mut().insert(REASON, reason);
+    }
+    repeatable.into_http()
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_services::methods::{METHODS, find};
+
+    use super::*;
+
+    fn is_repeated(path: &str, status: Status) -> bool {
+        let response = for_go_client(&METHODS[find(path).unwrap()], status.into_http());
+        Status::from_header_map(response.headers()).unwrap().message() == NO_CONNECTION
+    }
+
+    #[test]
+    fn a_write_is_repeated_only_if_it_had_no_effect() {
+        let put = "/etcdserverpb.KV/Put";
+        assert!(is_repeated(put, Status::unavailable(STARTING)));
+        assert!(!is_repeated(put, Status::unavailable(super::super::forwarding::LOST)));
+        assert!(EtcdError::ALL.iter().all(|error| !is_repeated(put, (*error).into())));
+    }
+
+    #[test]
+    fn a_login_is_repeated_after_temporary_errors() {
+        use EtcdError::*;
+        let login = |error: EtcdError| is_repeated("/etcdserverpb.Auth/Authenticate", error.into());
+        assert!([Stopped, Timeout, TimeoutDueToLeaderFail, TooManyRequests].into_iter().all(login));
+        assert!(![AuthFailed, AuthNotEnabled, NoLeader].into_iter().any(login));
+    }
+}

@@ -1,0 +1,273 @@
+//! Brings a call to a replica that serves the call's store, on this member or on another one.
+//!
+//! Replicas move while calls are on their way. etcd's clients do not repeat a write. So the member
+//! that has the client's connection keeps each request, and sends it to another replica if the
+//! request certainly had no effect. A stream of requests is sent only once: its client opens it
+//! again.
+//!
+//! A forwarded call names its store by id, and carries the names in the client's certificate. The
+//! receiver checks both, because the catalog of the forwarding member can be old.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use conclave_api::errors::EtcdError;
+use conclave_backend::{Backend, StoreError};
+use conclave_runtime::arriving::{LimitedBody, PREFIX_BYTES};
+use conclave_services::methods::{METHODS, Need};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use ring::rand::{SystemRandom, generate};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::clients::Client;
+use super::leaderless::ResponseFuture;
+use super::retries::{self, WAIT_MAX};
+use super::servers::CallBody;
+use super::store_access::{self, StoreAccess};
+use super::stores::{OtherStores, STORE, check_access, refused};
+
+/// The metadata of a forwarded call with the id of its store.
+const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
+/// The metadata of a forwarded call with the names in the client's certificate, one in each value.
+const CLIENT_NAME: HeaderName = HeaderName::from_static("conclave-client-name");
+const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
+
+/// The first pause between two attempts. Each further pause is twice as long, up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Where a call goes next.
+enum Target {
+    Here(Arc<dyn Backend>),
+    Elsewhere { id: Option<u64>, members: Vec<u64> },
+}
+
+impl OtherStores {
+    /// Answers a call to a store other than `default`. `client` is `None` for calls that another
+    /// member has forwarded. This member does not forward such calls again.
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        store: String,
+        method: usize,
+        request: Request<CallBody>,
+        client: Option<Arc<Client>>,
+    ) -> ResponseFuture {
+        if matches!(METHODS[method].need, Need::Admin | Need::Overview) {
+            return refused(Status::failed_precondition(
+                "etcdserver: this call affects the whole cluster: send it to the store \"default\"",
+            ));
+        }
+        let all = Arc::clone(self);
+        Box::pin(async move {
+            let answer = match client {
+                Some(client) => all.answer_client(&store, method, request, &client).await,
+                None => all.answer_member(&store, method, request).await,
+            };
+            Ok(answer.unwrap_or_else(Status::into_http))
+        })
+    }
+
+    async fn answer_client(
+        self: &Arc<Self>,
+        store: &str,
+        method: usize,
+        request: Request<CallBody>,
+        client: &Client,
+    ) -> Result<Response<Body>, Status> {
+        let mut target = self.target(store, client).await?;
+        if !METHODS[method].takes_one_message() {
+            return self.attempt(target, store, method, request, client).await;
+        }
+        let (mut head, body) = request.into_parts();
+        let message = read_message(body, self.config.message_bytes_max()).await?;
+        let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
+        let can_wait = ["/Lock", "/Campaign"].iter().any(|end| METHODS[method].path.ends_with(end));
+        if can_wait && !head.headers.contains_key(REQUEST_ID) {
+            // If the server grants the lease for this call, all attempts must share that lease.
+            head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
+        }
+        loop {
+            let began = Instant::now();
+            let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
+            let request = Request::from_parts(head.clone(), body);
+            let answer = match self.attempt(target, store, method, request, client).await {
+                // Give up early if no replica is reachable, because this member may be cut off.
+                Err(unreachable) if waited >= WAIT_MAX => return Err(unreachable),
+                answer => answer.unwrap_or_else(Status::into_http),
+            };
+            // A wait for a lock can be long, and can outlast several moves. An attempt that no
+            // replica has served is shorter.
+            waited = match began.elapsed() {
+                attempt if attempt > 2 * WAIT_MAX && can_wait => Duration::ZERO,
+                attempt => waited + attempt.min(WAIT_MAX) + pause,
+            };
+            let gives_up = || waited > self.config.request_timeout() || self.is_stopping();
+            if !is_unserved(&answer, store) || gives_up() {
+                return Ok(answer);
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+            target = self.target(store, client).await?;
+        }
+    }
+
+    /// Finds the replicas of a store, and checks that the client can use this store.
+    async fn target(&self, store: &str, client: &Client) -> Result<Target, Status> {
+        let deadline = Instant::now() + self.config.request_timeout();
+        let late = |_| EtcdError::Timeout;
+        while Instant::now() < deadline {
+            let id = self.stores.id(store);
+            let target = match self.stores.running(store) {
+                Some(backend) => Target::Here(backend),
+                None => match self.stores.elsewhere(store) {
+                    members if !members.is_empty() => Target::Elsewhere { id, members },
+                    _ => match timeout_at(deadline, self.wait_for(store)).await.map_err(late)?? {
+                        Some(backend) => Target::Here(backend),
+                        None => continue,
+                    },
+                },
+            };
+            // Check the access only now. Before this member has found the store, it does not know
+            // which clients can use the store.
+            check_access(Some(client), store)?;
+            // The check is valid only if the name has not changed its store in the meantime.
+            if self.stores.id(store) == id {
+                return Ok(target);
+            }
+        }
+        Err(EtcdError::Timeout.into())
+    }
+
+    /// Waits until this member serves a store. Returns `None` if other members have replicas.
+    async fn wait_for(&self, store: &str) -> Result<Option<Arc<dyn Backend>>, StoreError> {
+        let found = self.stores.find(store).await;
+        if !self.stores.elsewhere(store).is_empty() {
+            return Ok(None);
+        }
+        found?;
+        self.stores.open(store).await.map(Some)
+    }
+
+    /// Sends a call once. Fails if no member with a replica is reachable.
+    async fn attempt(
+        self: &Arc<Self>,
+        target: Target,
+        store: &str,
+        method: usize,
+        mut request: Request<CallBody>,
+        client: &Client,
+    ) -> Result<Response<Body>, Status> {
+        match target {
+            Target::Here(backend) => Ok(self.answer_here(backend, store, method, request).await),
+            Target::Elsewhere { id, members } => {
+                let names = client.access().map(StoreAccess::names).unwrap_or_default();
+                address_to_store(request.headers_mut(), store, id, names);
+                // Most calls are not forwarded, so their futures should not contain this one.
+                let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
+                answer.ok_or_else(|| not_served(store))
+            }
+        }
+    }
+
+    async fn answer_member(
+        self: &Arc<Self>,
+        store: &str,
+        method: usize,
+        request: Request<CallBody>,
+    ) -> Result<Response<Body>, Status> {
+        let headers = request.headers();
+        let id = headers.get(STORE_ID).and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
+        let names = headers.get_all(CLIENT_NAME).iter();
+        let names: Vec<String> =
+            names.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned()).collect();
+        let check = |backend: Arc<dyn Backend>| match id {
+            // A member of an older version sends neither the id nor the names.
+            None => Ok(backend),
+            Some(id) if id != backend.store_id() => Err(not_served(store)),
+            Some(_) if self.stores.admits(store, &names) => Ok(backend),
+            Some(_) => Err(store_access::refusal(store, &names)),
+        };
+        let is_repeated = id.is_some() && METHODS[method].takes_one_message();
+        let backend = match self.stores.running(store).map(&check) {
+            Some(Ok(backend)) => backend,
+            // The forwarding member can try another replica sooner than this one serves.
+            None if is_repeated && id == self.stores.id(store) => return Err(not_served(store)),
+            // This member's catalog may be the old one. `open` brings it up to date.
+            _ => match timeout(WAIT_MAX, self.stores.open(store)).await {
+                Err(_) | Ok(Err(StoreError::Etcd(_))) => return Err(not_served(store)),
+                Ok(opened) => check(opened?)?,
+            },
+        };
+        Ok(self.answer_here(backend, store, method, request).await)
+    }
+
+    async fn answer_here(
+        self: &Arc<Self>,
+        backend: Arc<dyn Backend>,
+        store: &str,
+        method: usize,
+        request: Request<CallBody>,
+    ) -> Response<Body> {
+        // The servers count as used as long as this variable exists.
+        let servers = self.servers(backend);
+        let Ok(answer) = servers.answer(method, request).await;
+        match answer.extensions().get::<Status>() {
+            Some(status) if servers.serving.has_left_before(status) => {
+                not_served(store).into_http()
+            }
+            _ => answer,
+        }
+    }
+}
+
+fn new_request_id() -> Option<HeaderValue> {
+    let client = u128::from_be_bytes(generate(&SystemRandom::new()).ok()?.expose());
+    format!("{client:032x}-1").parse().ok()
+}
+
+fn not_served(store: &str) -> Status {
+    StoreError::NotServed(store.to_owned()).into()
+}
+
+/// Whether the answer says that the call had no effect, and that another replica may serve it.
+fn is_unserved(answer: &Response<Body>, store: &str) -> bool {
+    Status::from_header_map(answer.headers()).is_some_and(|status| {
+        retries::is_starting(&status) || status.message() == not_served(store).message()
+    })
+}
+
+/// Sets the metadata that the receiver of a forwarded call checks. Removes any such metadata that
+/// the client has sent.
+fn address_to_store(headers: &mut HeaderMap, store: &str, id: Option<u64>, names: &[String]) {
+    headers.remove(STORE_ID);
+    headers.remove(CLIENT_NAME);
+    // The host name may not be enough, because the receiver may not know the stores' domain yet.
+    if let Ok(name) = HeaderValue::from_str(store) {
+        headers.insert(STORE, name);
+    }
+    headers.extend(id.map(|id| (STORE_ID, HeaderValue::from(id))));
+    // A name with control characters is not a valid value. No store lists such a name.
+    let names = names.iter().filter_map(|name| HeaderValue::from_bytes(name.as_bytes()).ok());
+    headers.extend(names.map(|name| (CLIENT_NAME, name)));
+}
+
+/// Reads the body of a call with one request. Stops early if the request is longer than
+/// `bytes_max`. The result then still makes the store's server refuse the request.
+async fn read_message(body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
+    let (mut body, mut message) = (LimitedBody::new(body, true), BytesMut::new());
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(Status::from_error)?;
+        message.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
+        if let Some([_, length @ ..]) = message.first_chunk::<PREFIX_BYTES>()
+            && (u32::from_be_bytes(*length) as usize).max(message.len() - PREFIX_BYTES) > bytes_max
+        {
+            break;
+        }
+    }
+    Ok(message.freeze())
+}

@@ -1,0 +1,233 @@
+//! The gRPC servers of one store.
+
+use std::error::Error;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use conclave_api::conclave::v1::console_server::ConsoleServer;
+use conclave_api::conclave::v1::nodes_server::NodesServer;
+use conclave_api::conclave::v1::stores_server::StoresServer;
+use conclave_api::conclave::v1::transactions_server::TransactionsServer;
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::auth_server::AuthServer;
+use conclave_api::etcdserverpb::cluster_server::ClusterServer;
+use conclave_api::etcdserverpb::kv_server::KvServer;
+use conclave_api::etcdserverpb::lease_server::LeaseServer;
+use conclave_api::etcdserverpb::maintenance_server::MaintenanceServer;
+use conclave_api::grpc::health::v1::health_server::HealthServer;
+use conclave_api::v3electionpb::election_server::ElectionServer;
+use conclave_api::v3lockpb::lock_server::LockServer;
+use conclave_config::Config;
+use conclave_console::{Console, ConsoleService};
+use conclave_runtime::arriving::LimitedBody;
+use conclave_services::{
+    AuthService, ClusterService, ElectionService, HealthService, KvService, LeaseService,
+    LockService, MaintenanceService, NodesService, Serving, StoresService, TransactionsService,
+    WatchService,
+    methods::{METHODS, Server},
+};
+use http::{HeaderMap, Request};
+use hyper::body::{Frame, Incoming, SizeHint};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+use tower_service::Service;
+
+use super::leaderless::{self, LeaderMonitor, ResponseFuture};
+use super::retries::{STARTING, WAIT_MAX};
+use super::stores::refused;
+
+/// Pause between two checks while a call waits for a replica that is starting.
+const START_PAUSE: Duration = Duration::from_millis(10);
+
+/// The body of a gRPC request. The body comes from a client or from the JSON gateway. Both kinds of
+/// bodies have the same type, so that the compiler generates each server only once.
+pub(super) enum CallBody {
+    Client(Incoming),
+    Gateway(Body),
+}
+
+impl hyper::body::Body for CallBody {
+    type Data = Bytes;
+    type Error = Box<dyn Error + Send + Sync>;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        match self.get_mut() {
+            Self::Client(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Client(body) => body.is_end_stream(),
+            Self::Gateway(body) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Client(body) => body.size_hint(),
+            Self::Gateway(body) => body.size_hint(),
+        }
+    }
+}
+
+/// The servers that belong to the node. All stores share them.
+#[derive(Clone)]
+pub(super) struct NodeServers {
+    pub(super) health: HealthServer<HealthService>,
+    pub(super) stores: StoresServer<StoresService>,
+    pub(super) nodes: NodesServer<NodesService>,
+    pub(super) transactions: TransactionsServer<TransactionsService>,
+    /// `None` if the console is turned off.
+    pub(super) console: Option<Arc<Console>>,
+}
+
+/// The servers of one store.
+pub(super) struct Servers {
+    pub(super) serving: Arc<Serving>,
+    node: NodeServers,
+    kv: KvServer<KvService>,
+    cluster: ClusterServer<ClusterService>,
+    maintenance: MaintenanceServer<MaintenanceService>,
+    lease: LeaseServer<LeaseService>,
+    lock: LockServer<LockService>,
+    election: ElectionServer<ElectionService>,
+    watch: WatchService,
+    auth: AuthServer<AuthService>,
+    /// `None` if the console is turned off.
+    console: Option<ConsoleServer<ConsoleService>>,
+    leaderless: Arc<LeaderMonitor>,
+}
+
+impl Servers {
+    pub(super) fn new(config: &Config, serving: Arc<Serving>, node: NodeServers) -> Self {
+        // gRPC refuses messages above this limit with its own error. The limit is higher than the
+        // configured maximum request size. So a request that is only a little too large reaches the
+        // service, and gets etcd's error.
+        let message_bytes_max = config.message_bytes_max();
+        let console =
+            node.console.clone().map(|console| ConsoleService::new(serving.clone(), console));
+        Self {
+            console: console.map(ConsoleServer::new),
+            node,
+            kv: KvServer::new(KvService(serving.clone()))
+                .max_decoding_message_size(message_bytes_max),
+            cluster: ClusterServer::new(ClusterService(serving.clone())),
+            maintenance: MaintenanceServer::new(MaintenanceService(serving.clone())),
+            lease: LeaseServer::new(LeaseService(serving.clone())),
+            lock: LockServer::new(LockService(serving.clone()))
+                .max_decoding_message_size(message_bytes_max),
+            election: ElectionServer::new(ElectionService(serving.clone()))
+                .max_decoding_message_size(message_bytes_max),
+            watch: WatchService::new(serving.clone(), message_bytes_max),
+            auth: AuthServer::new(AuthService(serving.clone())),
+            leaderless: LeaderMonitor::new(serving.backend.clone(), config.election_timeout),
+            serving,
+        }
+    }
+
+    /// Answers a call. `method` is the method's index in [`METHODS`].
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        method: usize,
+        request: Request<CallBody>,
+    ) -> ResponseFuture {
+        if !self.is_too_early(method, request.headers()) {
+            return self.answer_now(method, request);
+        }
+        let (servers, deadline) = (Arc::clone(self), Instant::now() + WAIT_MAX);
+        Box::pin(async move {
+            while servers.is_too_early(method, request.headers()) {
+                if Instant::now() >= deadline {
+                    return Ok(Status::unavailable(STARTING).into_http());
+                }
+                // A barrier usually ends just when the replica is ready.
+                let barrier = timeout_at(deadline, servers.serving.read_barrier()).await;
+                if barrier == Ok(Err(EtcdError::Stopped)) {
+                    return Ok(Status::from(EtcdError::Stopped).into_http());
+                }
+                if servers.is_too_early(method, request.headers()) {
+                    sleep(START_PAUSE).await;
+                }
+            }
+            servers.answer_now(method, request).await
+        })
+    }
+
+    /// Whether a call must wait, because the replica has only just started.
+    fn is_too_early(&self, method: usize, headers: &HeaderMap) -> bool {
+        let (backend, method) = (&self.serving.backend, &METHODS[method]);
+        // Operators need these calls to find out why a member does not join.
+        let is_diagnosis = || {
+            matches!(method.server, Server::Health | Server::Console)
+                || method.path == "/etcdserverpb.Maintenance/Status"
+        };
+        (backend.is_joining() && !is_diagnosis())
+            || (leaderless::requires_leader(headers) && backend.awaits_first_leader())
+            // The permission for a watch is checked only once, so the users must not be outdated.
+            || (method.server == Server::Watch && backend.awaits_first_barrier())
+    }
+
+    fn answer_now(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {
+        let one_message = METHODS[method].takes_one_message();
+        let arriving =
+            |request: Request<CallBody>| request.map(|body| LimitedBody::new(body, one_message));
+        let requires_leader = leaderless::requires_leader(request.headers());
+        let admission = self.serving.admission(METHODS[method].need, &request);
+        // These clones are cheap, because a server contains only an `Arc` and a few settings.
+        let future: ResponseFuture = match METHODS[method].server {
+            Server::Kv => self.kv.clone().call(arriving(request)),
+            Server::Cluster => self.cluster.clone().call(arriving(request)),
+            Server::Maintenance => self.maintenance.clone().call(arriving(request)),
+            Server::Lease => self.lease.clone().call(arriving(request)),
+            Server::Lock => self.lock.clone().call(arriving(request)),
+            Server::Election => self.election.clone().call(arriving(request)),
+            // The health service does not check for a leader itself. The other services do.
+            Server::Health if requires_leader && self.serving.backend.is_leaderless() => {
+                refused(EtcdError::NoLeader.into())
+            }
+            Server::Health => self.node.health.clone().call(arriving(request)),
+            Server::Watch => self.watch.call(arriving(request)),
+            Server::Auth => self.auth.clone().call(arriving(request)),
+            Server::Stores => self.node.stores.clone().call(arriving(request)),
+            Server::Nodes => self.node.nodes.clone().call(arriving(request)),
+            Server::Transactions => self.node.transactions.clone().call(arriving(request)),
+            Server::Console => match &self.console {
+                Some(console) => console.clone().call(arriving(request)),
+                None => {
+                    refused(Status::unimplemented("the console is turned off (--console=false)"))
+                }
+            },
+            Server::Unimplemented => refused(unserved(METHODS[method].path)),
+        };
+        // Wait for the `admission` check before `future` is polled. The call starts only with the
+        // first poll, so a refused call never starts.
+        let future: ResponseFuture = match admission {
+            Some(admission) => Box::pin(async move {
+                match admission.await {
+                    Ok(()) => future.await,
+                    Err(status) => Ok(status.into_http()),
+                }
+            }),
+            None => future,
+        };
+        if requires_leader && METHODS[method].is_stream() {
+            self.leaderless.supervise(future)
+        } else {
+            future
+        }
+    }
+}
+
+/// The error for an etcd method that a Conclave node does not support yet.
+fn unserved(path: &str) -> Status {
+    let what = path.trim_start_matches('/').replace('/', ".");
+    Status::unimplemented(format!("{what} is known to etcd but not served by conclave yet"))
+}

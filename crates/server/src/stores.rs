@@ -1,0 +1,325 @@
+//! Finds the store of each gRPC request, and the servers of that store.
+//!
+//! The first rule that applies selects the store:
+//!
+//! 1. The metadata `conclave-store` names the store.
+//! 2. The host of the request is `NAME.DOMAIN`, where `DOMAIN` is the cluster's DNS domain for
+//!    stores.
+//! 3. The request uses the store `default`.
+//!
+//! A request that names an unknown store gets an error. It never falls back to `default`.
+//!
+//! Right after a member starts, its catalog can be outdated. So some requests wait until the
+//! catalog is current. A request waits if its host name could select a store, or if the client
+//! might not be allowed to use the store.
+//!
+//! The servers of a store start with the first request for the store ([`started`](super::started)).
+
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use conclave_backend::{Backend, Stores};
+use conclave_catalog::{DEFAULT_NAME, check_name};
+use conclave_config::Config;
+use conclave_services::{Serving, StoreHost, store_below};
+use http::header::{HOST, HeaderMap, HeaderName};
+use http::uri::Authority;
+use http::{Request, Response};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::clients::Client;
+use super::forwarding::Forwarding;
+use super::leaderless::ResponseFuture;
+use super::retries::{NO_CATALOG, WAIT_MAX};
+use super::servers::{CallBody, NodeServers, Servers};
+use super::started::StartedServers;
+use super::store_access::StoreAccess;
+
+/// The metadata that chooses a store.
+pub(super) const STORE: HeaderName = HeaderName::from_static("conclave-store");
+
+/// The gRPC path and the JSON gateway's paths for requests that run a transaction across stores.
+/// Each part of such a request names its own store.
+const TXN_PATHS: [&str; 3] =
+    ["/conclave.v1.Transactions/Txn", "/v3/transactions/txn", "/v3beta/transactions/txn"];
+
+/// A request may have to wait until this member knows the DNS domain of the stores. This is the
+/// pause between two checks during the wait.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The servers of all stores except `default`.
+pub(super) struct OtherStores {
+    pub(super) stores: Arc<dyn Stores>,
+    pub(super) config: Config,
+    /// The state of the store `default`. It includes limits that all stores share, for example the
+    /// limit on long reads.
+    pub(super) default: Arc<Serving>,
+    node: NodeServers,
+    pub(super) forwarding: Forwarding,
+    /// Whether the node is stopping.
+    stopping: watch::Receiver<bool>,
+    started: StartedServers,
+}
+
+/// The store that a request chooses with its host name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NamedByHost {
+    store: String,
+    host: String,
+}
+
+impl OtherStores {
+    pub(super) fn new(
+        stores: Arc<dyn Stores>,
+        config: &Config,
+        default: Arc<Serving>,
+        node: NodeServers,
+        stopping: watch::Receiver<bool>,
+    ) -> Arc<Self> {
+        let (config, started) = (config.clone(), StartedServers::default());
+        let forwarding = Forwarding::new(Arc::clone(&stores), &config);
+        Arc::new(Self { stores, config, default, node, forwarding, stopping, started })
+    }
+
+    /// Returns the store that the request chooses with its host name. Returns `None` if the host
+    /// name is not a subdomain of the stores' DNS domain.
+    pub(super) fn named_by_host<B>(&self, request: &Request<B>) -> Option<NamedByHost> {
+        let domain = self.stores.domain()?;
+        let authority = authority(request)?;
+        let store = store_below(&domain, authority.host())?.to_ascii_lowercase();
+        Some(NamedByHost { host: format!("{store}.{domain}"), store })
+    }
+
+    /// Returns which stores a client can use. `names` are the names in the client's certificate.
+    pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
+        StoreAccess::new(Arc::clone(&self.stores), names)
+    }
+
+    /// Whether a request must wait until this member's catalog is current. `client` is `None` for
+    /// calls that another member forwards.
+    pub(super) fn must_wait<B>(&self, request: &Request<B>, client: Option<&Client>) -> bool {
+        !self.stores.knows_domain()
+            && (self.may_name_store(request)
+                || client.is_some_and(|client| self.may_be_limited(request, client)))
+    }
+
+    /// Whether the access lists in the catalog could forbid this request. Returns `true` in each of
+    /// these two cases:
+    ///
+    /// - The client has a certificate. Such a client can be refused by any store, even `default`.
+    /// - The client has no certificate, but this member checks client certificates, and the request
+    ///   might use a store other than `default`. Every client without a certificate can use
+    ///   `default`.
+    ///
+    /// Always returns `false` for a health check, because a health check uses no store.
+    fn may_be_limited<B>(&self, request: &Request<B>, client: &Client) -> bool {
+        let has_certificate = client.access().is_some_and(StoreAccess::has_certificate);
+        let knows_others = self.config.client_tls.trusted_ca_file.is_some();
+        let names_other = || {
+            request.headers().get(STORE).is_some_and(|store| store != DEFAULT_NAME)
+                || self.named_by_host(request).is_some()
+                || TXN_PATHS.contains(&request.uri().path())
+        };
+        (has_certificate || (knows_others && names_other()))
+            && !request.uri().path().starts_with("/grpc.health.")
+    }
+
+    /// Whether the request's host name might select a store once this member has learnt the DNS
+    /// domain of the stores. The member's own addresses never select a store.
+    fn may_name_store<B>(&self, request: &Request<B>) -> bool {
+        if self.named_by_host(request).is_some() {
+            return false;
+        }
+        let Some(authority) = authority(request) else { return false };
+        let host = authority.host();
+        let mut own = self.config.advertise_client_urls.iter();
+        // Only a host name with a dot can be a subdomain of the stores' DNS domain.
+        host.contains('.')
+            && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
+            && !own.any(|url| url.host().eq_ignore_ascii_case(host))
+    }
+
+    /// Waits until this member's catalog is current. `tries_others` says whether the sender of the
+    /// call tries another member after an error.
+    pub(super) async fn know_domain(&self, tries_others: bool) -> Result<(), Status> {
+        let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
+        let known = async {
+            while !self.stores.knows_domain() && !self.is_stopping() {
+                sleep(PAUSE).await;
+            }
+        };
+        let _ = timeout(patience, known).await;
+        if self.stores.knows_domain() {
+            return Ok(());
+        }
+        Err(Status::unavailable(NO_CATALOG))
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// The stores that clients currently use on this member.
+    pub(super) fn in_use(&self) -> Vec<Arc<Serving>> {
+        self.started.all()
+    }
+
+    /// Returns the servers for this backend. The first call starts them.
+    pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<Servers> {
+        self.started.find_or_start(&backend, || {
+            let (end, ended) = watch::channel(false);
+            let serving = self.default.of_store(&self.config, Arc::clone(&backend), ended);
+            let serving = Arc::new(serving);
+            let (all, of) = (Arc::downgrade(self), Arc::downgrade(&serving));
+            tokio::spawn(end_with(all, Arc::clone(&backend), of, end, self.stopping.clone()));
+            Servers::new(&self.config, serving, self.node.clone())
+        })
+    }
+}
+
+/// Drops the servers of a store when the store or the node stops, and ends their streams. Also
+/// drops the servers if they are not used for some time.
+async fn end_with(
+    all: Weak<OtherStores>,
+    backend: Arc<dyn Backend>,
+    serving: Weak<Serving>,
+    end: watch::Sender<bool>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let unused = async {
+        while serving.strong_count() > 0
+            && let Some(interval) = all.upgrade().map(|all| all.config.unload_after)
+        {
+            sleep(interval).await;
+            if let Some(all) = all.upgrade() {
+                all.started.remove_unused(&backend);
+            }
+        }
+    };
+    tokio::select! {
+        () = backend.stopped() => {}
+        // An error means that the server for clients (`Front`) was dropped. The streams end in this
+        // case too.
+        _ = stopping.wait_for(|stopping| *stopping) => {}
+        // No call uses the servers any more, so there are no streams to end.
+        () = unused => return,
+    }
+    end.send_replace(true);
+    if let Some(all) = all.upgrade() {
+        all.started.remove(&backend);
+    }
+}
+
+/// Checks that a client can use a store. `client` is `None` for calls that another member forwards.
+/// The module [`routing`](super::routing) checks those calls.
+pub(super) fn check_access(client: Option<&Client>, store: &str) -> Result<(), Status> {
+    client.and_then(Client::access).map_or(Ok(()), |access| access.check(store))
+}
+
+/// The store that a request chooses. `None` stands for `default`.
+///
+/// # Errors
+/// Fails if the request contains an invalid store name.
+pub(super) fn choose(
+    request: &mut Request<CallBody>,
+    by_host: Option<NamedByHost>,
+) -> Result<Option<String>, Status> {
+    let by_metadata = by_metadata(request.headers())?;
+    // The metadata has priority over the host name. So if the metadata names a different store, do
+    // not attach the host name to the request.
+    if let Some(NamedByHost { store, host }) = &by_host
+        && by_metadata.as_ref().is_none_or(|name| name == store)
+    {
+        request.extensions_mut().insert(StoreHost(host.as_str().into()));
+    }
+    let (store, host) = match (by_metadata, by_host) {
+        (Some(store), _) => (store, None),
+        (None, Some(NamedByHost { store, host })) => (store, Some(host)),
+        (None, None) => return Ok(None),
+    };
+    if store == DEFAULT_NAME {
+        return Ok(None);
+    }
+    match check_name(&store) {
+        Ok(()) => Ok(Some(store)),
+        Err(error) => Err(Status::invalid_argument(format!(
+            "{}: {error}",
+            host.as_deref().unwrap_or(STORE.as_str())
+        ))),
+    }
+}
+
+fn by_metadata(headers: &HeaderMap) -> Result<Option<String>, Status> {
+    let Some(name) = headers.get(STORE) else { return Ok(None) };
+    let refuse = |why| Status::invalid_argument(format!("{STORE}: {why}"));
+    if headers.get_all(STORE).iter().count() > 1 {
+        return Err(refuse("given more than once"));
+    }
+    let name = name.to_str().map_err(|_| refuse("the name of a store is not text"))?;
+    Ok(Some(name.to_owned()))
+}
+
+/// The host and port that the client wants to reach.
+pub(super) fn authority<B>(request: &Request<B>) -> Option<Authority> {
+    let header = || request.headers().get(HOST)?.to_str().ok()?.parse().ok();
+    request.uri().authority().cloned().or_else(header)
+}
+
+pub(super) fn refused(status: Status) -> ResponseFuture {
+    let response: Response<Body> = status.into_http();
+    Box::pin(std::future::ready(Ok(response)))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+    use tonic::body::Body;
+
+    use super::*;
+
+    fn chosen(metadata: &[&[u8]], host: Option<&str>) -> Result<Option<String>, String> {
+        let mut request = Request::new(CallBody::Gateway(Body::empty()));
+        for name in metadata {
+            request.headers_mut().append(STORE, HeaderValue::from_bytes(name).unwrap());
+        }
+        let by_host = host.map(|store| NamedByHost {
+            store: store.to_owned(),
+            host: format!("{store}.stores.example"),
+        });
+        choose(&mut request, by_host).map_err(|status| status.message().to_owned())
+    }
+
+    #[test]
+    fn metadata_goes_before_the_host() {
+        let t1 = || Ok(Some("t1".to_owned()));
+        assert_eq!(chosen(&[], None), Ok(None));
+        assert_eq!(chosen(&[b"t1"], None), t1());
+        assert_eq!(chosen(&[b"t1"], Some("t2")), t1());
+        assert_eq!(chosen(&[], Some("t1")), t1());
+        assert_eq!(chosen(&[b"default"], Some("t1")), Ok(None));
+        assert_eq!(chosen(&[], Some("default")), Ok(None));
+    }
+
+    #[test]
+    fn a_malformed_name_never_chooses_default() {
+        let long = [b'a'; 64];
+        let cases: [(&[&[u8]], _, _); 8] = [
+            (&[b""], None, "conclave-store: the name of a store must not be empty"),
+            (&[b"", b""], None, "conclave-store: given more than once"),
+            (&[b"default", b"default"], None, "conclave-store: given more than once"),
+            (&[b"t1\xff"], None, "conclave-store: the name of a store is not text"),
+            (&[&long], None, "conclave-store: the name of a store has at most 63 characters"),
+            (&[b"T1"], None, "conclave-store: the name of a store has only lower-case letters"),
+            (&[b" default"], None, "conclave-store: the name of a store has only lower-case"),
+            (&[], Some("a.t1"), "a.t1.stores.example: the name of a store has only lower-case"),
+        ];
+        for (metadata, host, expected) in cases {
+            let error = chosen(metadata, host).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Applies a command to one store as a step of a transaction across stores. The command runs on
+//! behalf of a user of that store.
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_auth::Credentials;
+use conclave_kv::command;
+use conclave_kv::feature::Feature;
+use tonic::Status;
+
+use super::Serving;
+
+impl Serving {
+    /// Applies a command, and returns the reply of the state machine. The store checks the user's
+    /// permissions. An empty command only raises the feature level, if necessary, so that the store
+    /// accepts transactions across stores.
+    pub async fn take_part(&self, user: &Credentials, command: Bytes) -> Result<Bytes, Status> {
+        if self.backend.is_learner() {
+            return Err(EtcdError::NotSupportedForLearner.into());
+        }
+        if command.is_empty() {
+            if self.backend.reader().feature_level() < Feature::Transactions.level() {
+                self.backend.require(Feature::Transactions).await?;
+            }
+            return Ok(command);
+        }
+        if let Some(full) = self.disk_full(&command) {
+            return Err(Status::resource_exhausted(full));
+        }
+        self.wait_for_token(user).await?;
+        let command = match self.auth.caller(user)? {
+            Some(caller) => command::called_by(&command, &caller),
+            None => command,
+        };
+        Ok(self.propose(command).await?)
+    }
+}

@@ -1,0 +1,109 @@
+//! `etcdserverpb.Cluster`: lists the members and changes the membership.
+
+use std::sync::Arc;
+
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::cluster_server::Cluster;
+use conclave_api::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
+};
+use conclave_backend::{Add, Change, Update};
+use conclave_config::url::Url;
+use tonic::{Request, Response, Status, async_trait};
+
+use super::Serving;
+
+/// Serves `etcdserverpb.Cluster` for one store.
+pub struct ClusterService(pub Arc<Serving>);
+
+/// The host name that a request used to select its store. `front` adds this value to the extensions
+/// of the request.
+#[derive(Clone, Debug)]
+pub struct StoreHost(pub Arc<str>);
+
+impl StoreHost {
+    /// Replaces the hosts in the members' client URLs with the host name of the store. Some clients
+    /// connect to these URLs later. With the original hosts, they would reach the store `default`.
+    fn replace_in(&self, members: &mut [Member]) {
+        for member in members {
+            let urls = std::mem::take(&mut member.client_ur_ls).into_iter();
+            // Unix sockets are left out, because their paths cannot name a store.
+            let urls = urls.filter_map(|url| {
+                let url = Url::parse(&url).ok().filter(|url| url.socket().is_none())?;
+                let own = Url::new(&*self.0, url.port());
+                Some(if url.scheme().is_secure() { own.secured() } else { own }.to_string())
+            });
+            member.client_ur_ls = urls.collect();
+        }
+    }
+}
+
+impl ClusterService {
+    /// Changes the membership. Returns the id of the affected member, and the list of members after
+    /// the change.
+    async fn change(&self, change: Change) -> Result<(u64, Vec<Member>), Status> {
+        let id = self.0.backend.change_members(change).await?;
+        Ok((id, self.0.backend.members()))
+    }
+}
+
+#[async_trait]
+impl Cluster for ClusterService {
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> Result<Response<MemberListResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        if request.get_ref().linearizable {
+            self.0.read_barrier().await?;
+        }
+        let mut members = self.0.backend.members();
+        if let Some(host) = request.extensions().get::<StoreHost>() {
+            host.replace_in(&mut members);
+        }
+        Ok(Response::new(MemberListResponse { header: Some(self.0.header()), members }))
+    }
+
+    async fn member_add(
+        &self,
+        request: Request<MemberAddRequest>,
+    ) -> Result<Response<MemberAddResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
+        let (id, members) = self.change(Change::Add(Add { peer_urls, learner })).await?;
+        let member = members.iter().find(|member| member.id == id).cloned();
+        // If the new member is missing in the list, another client has already removed it.
+        let member = Some(member.ok_or(EtcdError::MemberNotFound)?);
+        Ok(Response::new(MemberAddResponse { header: Some(self.0.header()), member, members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> Result<Response<MemberRemoveResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let (_, members) = self.change(Change::Remove(request.get_ref().id)).await?;
+        Ok(Response::new(MemberRemoveResponse { header: Some(self.0.header()), members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> Result<Response<MemberUpdateResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
+        let (_, members) = self.change(Change::Update(Update { id, peer_urls })).await?;
+        Ok(Response::new(MemberUpdateResponse { header: Some(self.0.header()), members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> Result<Response<MemberPromoteResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let (_, members) = self.change(Change::Promote(request.get_ref().id)).await?;
+        Ok(Response::new(MemberPromoteResponse { header: Some(self.0.header()), members }))
+    }
+}

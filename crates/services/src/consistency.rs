@@ -1,0 +1,133 @@
+//! Reads the metadata `conclave-consistency`, with which a client chooses the consistency of a
+//! read. Also writes the metadata of the answer. `docs/consistency.md` explains the levels to
+//! users.
+
+use std::time::Duration;
+
+use conclave_config::flags::parse_duration;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::{Response, Status};
+
+const CONSISTENCY: &str = "conclave-consistency";
+
+/// Key of the response metadata that says how fresh the answer is. If the value is `500ms`, the
+/// answer contains every write that was acknowledged at least 500 ms before the client sent the
+/// request.
+const FRESH_WITHIN: &str = "conclave-fresh-within";
+
+/// The error if the metadata does not name a valid consistency level.
+const LEVELS: &str = "unknown level: use linearizable, session=REVISION, bounded=DURATION (above \
+                      zero, for example 500ms) or stale";
+
+/// Which writes the answer to a read must contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Consistency {
+    /// The answer must contain every write that was acknowledged before the read began.
+    Linearizable,
+    /// The answer must contain every write up to this revision, which the client has already seen.
+    Session(i64),
+    /// The answer must contain every write that was acknowledged at least this long before the read
+    /// began.
+    Bounded(Duration),
+    /// The answer can show any committed state, even an old one.
+    Stale,
+}
+
+impl Consistency {
+    /// Returns the level that the client has chosen, or `None` if the request has no such metadata.
+    pub(super) fn chosen(metadata: &MetadataMap) -> Result<Option<Self>, Status> {
+        let refuse = |why| Status::invalid_argument(format!("{CONSISTENCY}: {why}"));
+        let mut given = metadata.get_all(CONSISTENCY).iter();
+        let Some(first) = given.next() else { return Ok(None) };
+        if given.next().is_some() {
+            return Err(refuse("given more than once"));
+        }
+        // If the metadata is not text, use an empty text, which is not a valid level.
+        let level = Self::parse(first.to_str().unwrap_or_default());
+        level.map(Some).ok_or_else(|| refuse(LEVELS))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        match text.split_once('=') {
+            None if text == "linearizable" => Some(Self::Linearizable),
+            None if text == "stale" => Some(Self::Stale),
+            Some(("session", revision)) => {
+                revision.parse().ok().filter(|revision| *revision >= 0).map(Self::Session)
+            }
+            Some(("bounded", age)) => {
+                parse_duration(age).filter(|age| !age.is_zero()).map(Self::Bounded)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The error for a session with a revision that the store has never had.
+pub(super) fn unknown_revision(asked: i64, newest: i64) -> Status {
+    Status::out_of_range(format!(
+        "{CONSISTENCY}: the newest revision is {newest}, not {asked}: a session needs a revision \
+         from an answer of the same store"
+    ))
+}
+
+/// Adds metadata that says how fresh the answer is. If the age is unknown, adds nothing.
+pub(super) fn with_freshness<T>(answer: T, fresh_within: Option<Duration>) -> Response<T> {
+    let mut response = Response::new(answer);
+    // Round up, because the answer must not look fresher than it is.
+    let text = fresh_within.map(|age| format!("{}ms", age.as_nanos().div_ceil(1_000_000)));
+    if let Some(value) = text.and_then(|text| AsciiMetadataValue::try_from(text).ok()) {
+        response.metadata_mut().insert(FRESH_WITHIN, value);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(values: &[&'static str]) -> Result<Option<Consistency>, String> {
+        let mut metadata = MetadataMap::new();
+        for value in values {
+            metadata.append(CONSISTENCY, AsciiMetadataValue::from_static(value));
+        }
+        Consistency::chosen(&metadata).map_err(|status| status.message().to_owned())
+    }
+
+    #[test]
+    fn each_level_has_one_notation() {
+        assert_eq!(chosen(&[]), Ok(None));
+        let cases = [
+            ("linearizable", Consistency::Linearizable),
+            ("session=0", Consistency::Session(0)),
+            ("session=9223372036854775807", Consistency::Session(i64::MAX)),
+            ("bounded=500ms", Consistency::Bounded(Duration::from_millis(500))),
+            ("bounded=2s", Consistency::Bounded(Duration::from_secs(2))),
+            ("stale", Consistency::Stale),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(chosen(&[text]), Ok(Some(expected)), "{text}");
+        }
+    }
+
+    #[test]
+    fn other_texts_are_refused_with_the_allowed_ones() {
+        let wrong = "|strong|Stale|stale |stale=1|linearizable=|session|session=|session=-1\
+            |session=1.5|session=9223372036854775808\
+            |bounded|bounded=|bounded=500|bounded=0|bounded=0s|bounded=-1s";
+        for text in wrong.split('|') {
+            assert_eq!(chosen(&[text]), Err(format!("{CONSISTENCY}: {LEVELS}")), "{text}");
+        }
+        let twice = chosen(&["stale", "stale"]);
+        assert_eq!(twice, Err("conclave-consistency: given more than once".to_owned()));
+    }
+
+    #[test]
+    fn an_answer_never_looks_fresher_than_it_is() {
+        let told = |nanos| {
+            let response = with_freshness((), Some(Duration::from_nanos(nanos)));
+            response.metadata().get(FRESH_WITHIN).unwrap().to_str().unwrap().to_owned()
+        };
+        assert_eq!([0, 1, 1_000_000, 1_000_001].map(told), ["0ms", "1ms", "1ms", "2ms"]);
+        assert!(with_freshness((), None).metadata().is_empty());
+    }
+}

@@ -1,0 +1,190 @@
+//! `etcdserverpb.KV`: reads from this member's store and writes through consensus.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use conclave_api::etcdserverpb::kv_server::Kv;
+use conclave_api::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
+    TxnRequest, TxnResponse, request_op::Request as Op,
+};
+use conclave_kv::command::{self, Revision};
+use conclave_kv::validate::{
+    validate_compaction, validate_delete_range, validate_put, validate_range,
+    validate_range_stream, validate_txn,
+};
+use conclave_kv::{Reply, only_reads};
+use conclave_load::{Kind, Sample};
+use futures::stream::{self, BoxStream, StreamExt};
+use tonic::{Request, Response, Status, async_trait};
+
+use super::Serving;
+use super::consistency::with_freshness;
+use super::reading::access;
+use super::serving::{Origin, mismatched, refusal};
+
+type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
+/// Serves `etcdserverpb.KV` for one store.
+pub struct KvService(pub Arc<Serving>);
+
+impl KvService {
+    /// If the request is sampled, records its key and its client, so that the console can show the
+    /// busiest keys and clients.
+    fn examine<T>(&self, request: &Request<T>, kind: Kind, key: impl FnOnce(&T) -> &[u8]) {
+        if let Some(sample) = request.extensions().get::<Sample>() {
+            self.0.busy.record(*sample, kind, key(request.get_ref()), Instant::now());
+        }
+    }
+
+    fn fill(&self, header: &mut Option<ResponseHeader>) {
+        self.0.fill(header.get_or_insert_default());
+    }
+
+    /// Answers a transaction that only reads. Such a transaction needs no entry in the log.
+    async fn read_txn(
+        &self,
+        request: Request<TxnRequest>,
+    ) -> Result<Response<TxnResponse>, Status> {
+        let read = self.0.admit_read(&request, false)?;
+        // Ignore a valid request id, because a read is always safe to repeat. But refuse a
+        // malformed id. To test whether the server supports ids, clients send an empty transaction
+        // with a malformed id, and expect an error.
+        Origin::of(&request)?;
+        let request = request.into_inner();
+        validate_txn(&request, &self.0.limits).map_err(refusal)?;
+        let (mut response, fresh_within) = self.0.read(&read, request).await?;
+        self.0.metrics.txns.increment();
+        self.fill(&mut response.header);
+        Ok(with_freshness(response, fresh_within))
+    }
+}
+
+/// The first key that a transaction names.
+fn first_key(txn: &TxnRequest) -> &[u8] {
+    fn key(op: &RequestOp) -> Option<&[u8]> {
+        match op.request.as_ref()? {
+            Op::RequestRange(range) => Some(&range.key),
+            Op::RequestPut(put) => Some(&put.key),
+            Op::RequestDeleteRange(delete) => Some(&delete.key),
+            Op::RequestTxn(_) => None,
+        }
+    }
+    let compared = txn.compare.first().map(|compare| &*compare.key);
+    compared.or_else(|| txn.success.iter().find_map(key)).unwrap_or_default()
+}
+
+#[async_trait]
+impl Kv for KvService {
+    async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<RangeResponse>, Status> {
+        let read = self.0.admit_read(&request, request.get_ref().serializable)?;
+        self.examine(&request, Kind::Read, |range| &range.key);
+        let request = request.into_inner();
+        validate_range(&request).map_err(refusal)?;
+        let (mut response, fresh_within) = self.0.read(&read, request).await?;
+        self.0.metrics.ranges.increment();
+        self.fill(&mut response.header);
+        Ok(with_freshness(response, fresh_within))
+    }
+
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Parts>, Status> {
+        let read = self.0.admit_read(&request, request.get_ref().serializable)?;
+        let request = request.into_inner();
+        validate_range_stream(&request).map_err(refusal)?;
+        let (view, fresh_within) = self.0.choose_view(&read, &request).await?;
+        let permit = self.0.permit(&read.credentials, access(&request))?;
+        let reader = self.0.backend.reader();
+        let parts = reader.range_stream_at(&request, view).map_err(refusal)?;
+        self.0.metrics.ranges.increment();
+        let serving = self.0.clone();
+        // Each part of the answer is read only when HTTP/2 has room for it. So the server holds at
+        // most one part in memory for a slow client.
+        let parts = stream::iter(parts).map(move |part| {
+            let mut part = part.map_err(refusal)?;
+            serving.confirm(permit)?;
+            if let Some(header) = &mut part.header {
+                serving.fill(header);
+            }
+            Ok(RangeStreamResponse { range_response: Some(part) })
+        });
+        Ok(with_freshness(parts.boxed(), fresh_within))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let origin = Origin::of(&request)?;
+        self.examine(&request, Kind::Write, |put| &put.key);
+        let request = request.into_inner();
+        validate_put(&request, &self.0.limits).map_err(refusal)?;
+        match self.0.apply(&origin, command::put(Revision::Next, &request)).await? {
+            Reply::Put(mut response) => {
+                self.0.metrics.puts.increment();
+                self.fill(&mut response.header);
+                Ok(Response::new(response))
+            }
+            _ => Err(mismatched(origin.id)),
+        }
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let origin = Origin::of(&request)?;
+        self.examine(&request, Kind::Write, |delete| &delete.key);
+        let request = request.into_inner();
+        validate_delete_range(&request, &self.0.limits).map_err(refusal)?;
+        match self.0.apply(&origin, command::delete_range(Revision::Next, &request)).await? {
+            Reply::DeleteRange(mut response) => {
+                self.0.metrics.deletes.increment();
+                self.fill(&mut response.header);
+                Ok(Response::new(response))
+            }
+            _ => Err(mismatched(origin.id)),
+        }
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let reads = only_reads(request.get_ref());
+        self.examine(&request, if reads { Kind::Read } else { Kind::Write }, first_key);
+        if reads {
+            return self.read_txn(request).await;
+        }
+        self.0.admit(request.metadata(), false)?;
+        let origin = Origin::of(&request)?;
+        let request = request.into_inner();
+        validate_txn(&request, &self.0.limits).map_err(refusal)?;
+        let Reply::Txn(mut response) =
+            self.0.apply(&origin, command::txn(Revision::Next, &request)).await?
+        else {
+            return Err(mismatched(origin.id));
+        };
+        self.0.metrics.txns.increment();
+        self.fill(&mut response.header);
+        Ok(Response::new(response))
+    }
+
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        self.0.admit(request.metadata(), false)?;
+        let origin = Origin::of(&request)?;
+        validate_compaction(request.get_ref(), &self.0.limits).map_err(refusal)?;
+        match self.0.apply(&origin, command::compaction(request.get_ref())).await? {
+            Reply::Compaction(mut response) => {
+                self.fill(&mut response.header);
+                Ok(Response::new(response))
+            }
+            _ => Err(mismatched(origin.id)),
+        }
+    }
+}

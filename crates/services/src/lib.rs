@@ -1,0 +1,44 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod across;
+mod admission;
+mod alarms;
+mod auth;
+mod cluster;
+mod consistency;
+mod downgrade;
+mod election;
+mod finishing;
+mod health;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+pub mod methods;
+mod new_snapshot;
+mod nodes;
+mod queue;
+mod reading;
+mod serving;
+mod snapshot;
+mod stores;
+mod transaction_metrics;
+mod transactions;
+mod watch;
+
+pub(crate) use alarms::text as alarm_text;
+pub use auth::AuthService;
+pub use cluster::{ClusterService, StoreHost};
+pub use election::ElectionService;
+pub use health::HealthService;
+pub use kv::KvService;
+pub use lease::LeaseService;
+pub use lock::LockService;
+pub use maintenance::MaintenanceService;
+pub use nodes::NodesService;
+pub use serving::{DISK_FULL, Serving, check_read};
+pub use stores::{OwnNames, StoresService, state_text, store_below};
+pub use transaction_metrics::TransactionMetrics;
+pub use transactions::{PartStores, PartsOfMembers, TransactionsService};
+pub use watch::{WatchService, Watches};

@@ -1,0 +1,333 @@
+//! Serves reads from this member's copy of the store, with the consistency that the client has
+//! chosen.
+//!
+//! Each read first waits until the copy is recent enough, and then chooses its revision.
+//! [`Serving::choose_view`] is the only function that performs these two steps. Ranges, streams of
+//! ranges and transactions all use it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+};
+use conclave_auth::Credentials;
+use conclave_kv::auth::{Access, Caller, Permit};
+use conclave_kv::command::{self, Revision};
+use conclave_kv::validate::ends_at_limit;
+use conclave_kv::{KvError, Reader, Reply, RevisionObserver, View};
+use conclave_storage::scheduling::release_memory;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Request, Status};
+
+use super::Serving;
+use super::consistency::{Consistency, unknown_revision};
+use super::serving::{Origin, refusal};
+
+/// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
+/// removed the chosen revision in the meantime.
+const ATTEMPTS_MAX: usize = 8;
+/// Maximum `limit` of a short range request. The thread that serves the connection reads short
+/// ranges directly (see [`ReadRequest::is_short`]).
+const SHORT_RANGE_KEYS: i64 = 1_000;
+/// Maximum number of comparisons and operations that a short transaction runs.
+const SHORT_TXN_OPS: usize = 16;
+/// A range request with a `limit` counts as short only if the store has at most this many keys. In
+/// a larger store, the request can take long, because it also counts all matching keys beyond the
+/// `limit`.
+const COUNTED_KEYS: u64 = 200_000;
+/// How long a `session` read waits for the revision that the client has named. After this time, the
+/// member asks the leader whether the revision exists. A member that is connected to the leader
+/// usually lags much less than this.
+const LATE_AFTER: Duration = Duration::from_millis(100);
+/// Maximum number of reads that can be waiting for the store to change. At this limit, the member
+/// refuses further reads.
+const WAITING_MAX: usize = 16_384;
+
+const ANSWER_TOO_LARGE: &str =
+    "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
+
+/// The metadata of a read.
+pub(super) struct Read {
+    pub(super) credentials: Credentials,
+    consistency: Consistency,
+    /// When the read arrived. `None` if the client does not want to know how fresh the answer is.
+    arrived: Option<Instant>,
+}
+
+/// A request that reads keys at a single revision, and gets its answer in one message.
+pub(super) trait ReadRequest: Clone + Send + Sync + 'static {
+    type Answer: Send + 'static;
+
+    /// Whether the read is short enough to run on the thread that serves the connection. A longer
+    /// read would delay the other connections of that thread.
+    fn is_short(&self, reader: &Reader) -> bool;
+
+    /// The ranges that the request may read at the newest revision. Each range consists of its
+    /// first key and its `range_end`.
+    fn ranges(&self) -> Vec<(Bytes, Bytes)>;
+
+    fn authorize(&self, reader: &Reader, caller: Option<&Caller>) -> Result<Permit, EtcdError>;
+
+    fn read(&self, reader: &Reader, view: View) -> Result<Self::Answer, KvError>;
+}
+
+pub(super) fn access(RangeRequest { key, range_end, .. }: &RangeRequest) -> Access<'_> {
+    Access::Read { key, range_end }
+}
+
+impl ReadRequest for RangeRequest {
+    type Answer = RangeResponse;
+
+    fn is_short(&self, reader: &Reader) -> bool {
+        let is_limited = ends_at_limit(self) && self.limit <= SHORT_RANGE_KEYS;
+        self.range_end.is_empty() || (is_limited && reader.live_keys() <= COUNTED_KEYS)
+    }
+
+    fn ranges(&self) -> Vec<(Bytes, Bytes)> {
+        let is_newest = self.revision <= 0;
+        is_newest.then(|| (self.key.clone(), self.range_end.clone())).into_iter().collect()
+    }
+
+    fn authorize(&self, reader: &Reader, caller: Option<&Caller>) -> Result<Permit, EtcdError> {
+        reader.authorize(caller, access(self))
+    }
+
+    fn read(&self, reader: &Reader, view: View) -> Result<RangeResponse, KvError> {
+        reader.range_at(self, view)
+    }
+}
+
+fn reads_single_keys(txn: &TxnRequest) -> bool {
+    let reads_one_key = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => range.range_end.is_empty(),
+        Some(request_op::Request::RequestTxn(_)) => false,
+        _ => true,
+    };
+    txn.compare.iter().all(|compare| compare.range_end.is_empty())
+        && txn.success.iter().chain(&txn.failure).all(reads_one_key)
+}
+
+impl ReadRequest for TxnRequest {
+    type Answer = TxnResponse;
+
+    /// A transaction is short if it has few operations, and each of them reads a single key.
+    fn is_short(&self, _: &Reader) -> bool {
+        let ops = self.compare.len() + self.success.len().max(self.failure.len());
+        ops <= SHORT_TXN_OPS && reads_single_keys(self)
+    }
+
+    fn ranges(&self) -> Vec<(Bytes, Bytes)> {
+        let compared = self.compare.iter().map(|of| (of.key.clone(), of.range_end.clone()));
+        let read = self.success.iter().chain(&self.failure).flat_map(|op| match &op.request {
+            Some(request_op::Request::RequestRange(range)) => range.ranges(),
+            Some(request_op::Request::RequestTxn(nested)) => nested.ranges(),
+            _ => Vec::new(),
+        });
+        compared.chain(read).collect()
+    }
+
+    fn authorize(&self, reader: &Reader, caller: Option<&Caller>) -> Result<Permit, EtcdError> {
+        reader.authorize_txn(caller, self)
+    }
+
+    fn read(&self, reader: &Reader, view: View) -> Result<TxnResponse, KvError> {
+        let outcome = reader.read_txn(self, view);
+        if matches!(outcome, Err(KvError::AnswerNotKept { .. })) {
+            // The allocator would keep the memory of the dropped answer for this thread. Repeated
+            // requests run on different threads, so this memory would add up.
+            release_memory();
+        }
+        outcome
+    }
+}
+
+impl Serving {
+    /// Returns the metadata of a read, or an error if this member cannot serve the read now.
+    /// `serializable` is etcd's flag in the request. The flag has an effect only if the metadata
+    /// does not name a consistency level.
+    pub(super) fn admit_read<T>(
+        &self,
+        request: &Request<T>,
+        serializable: bool,
+    ) -> Result<Read, Status> {
+        let chosen = Consistency::chosen(request.metadata())?;
+        let default = if serializable { Consistency::Stale } else { Consistency::Linearizable };
+        let consistency = chosen.unwrap_or(default);
+        self.admit(request.metadata(), consistency != Consistency::Linearizable)?;
+        let arrived = chosen.map(|_| Instant::now());
+        Ok(Read { credentials: Credentials::of(request), consistency, arrived })
+    }
+
+    /// Answers a request that the caller has validated. Also returns how fresh the answer is, if
+    /// the client has asked for this and the member knows it.
+    pub(super) async fn read<R: ReadRequest>(
+        &self,
+        read: &Read,
+        request: R,
+    ) -> Result<(R::Answer, Option<Duration>), Status> {
+        let reader = self.backend.reader();
+        let mut attempts = 1;
+        loop {
+            let (view, fresh_within) = self.choose_view(read, &request).await?;
+            let caller = self.auth.caller(&read.credentials)?;
+            let permit = request.authorize(reader, caller.as_ref())?;
+            let outcome = if request.is_short(reader) {
+                request.read(reader, view)
+            } else {
+                let request = request.clone();
+                self.blocking(move |reader| Ok(request.read(reader, view))).await?
+            };
+            // A compaction removed the revision during the read. The client asked only for the
+            // newest data and is not at fault, so read again.
+            if matches!(outcome, Err(KvError::Etcd(EtcdError::Compacted)))
+                && reader.is_outdated(view)
+                && attempts < ATTEMPTS_MAX
+            {
+                attempts += 1;
+                continue;
+            }
+            let answer = outcome.map_err(|error| match error {
+                KvError::AnswerNotKept { .. } => Status::resource_exhausted(ANSWER_TOO_LARGE),
+                error => refusal(error),
+            })?;
+            self.confirm(permit)?;
+            return Ok((answer, fresh_within));
+        }
+    }
+
+    /// Waits until this member's copy of the store is recent enough, and chooses the revision of
+    /// the read. Also returns the revision's maximum age, if it is known. An age `d` means that the
+    /// revision contains every write that was acknowledged at least `d` before the read arrived.
+    pub(super) async fn choose_view(
+        &self,
+        read: &Read,
+        request: &impl ReadRequest,
+    ) -> Result<(View, Option<Duration>), Status> {
+        let promised = match read.consistency {
+            Consistency::Linearizable => {
+                self.read_barrier().await?;
+                Some(Duration::ZERO)
+            }
+            Consistency::Bounded(age) => {
+                self.read_barrier_within(age).await?;
+                Some(age)
+            }
+            Consistency::Session(revision) => {
+                self.reach(revision).await?;
+                None
+            }
+            Consistency::Stale => None,
+        };
+        // Get the age first, then the revision. In the opposite order, a read barrier could
+        // complete between the two steps, and the old revision would look fresher than it is.
+        let fresh_within = read.arrived.and_then(|arrived| {
+            let waited = arrived.elapsed();
+            let known = self.backend.state_age().map(|age| age.saturating_sub(waited));
+            promised.into_iter().chain(known).min()
+        });
+        let view = match read.consistency {
+            Consistency::Linearizable => self.unlocked_view(&request.ranges()).await?,
+            _ => self.backend.reader().view(),
+        };
+        Ok((view, fresh_within))
+    }
+
+    /// Chooses the newest revision, for a linearizable read of these ranges. If a transaction
+    /// across stores has locked the ranges for writing, the function first waits for this
+    /// transaction. The reason is that the transaction's changes may already be visible in another
+    /// store.
+    async fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Result<View, Status> {
+        let reader = self.backend.reader();
+        if let Some(view) = reader.unlocked_view(ranges) {
+            return Ok(view);
+        }
+        let unlocked = self.until(|reader| reader.unlocked_view(ranges));
+        if let Ok(view) = timeout(self.request_timeout / 2, unlocked).await {
+            return Ok(view?);
+        }
+        // New transactions may lock the ranges again and again, so waiting could last forever.
+        // Instead, send the read through the log as a command. Commands in the log get their locks
+        // in the order of arrival. The reply to this command contains a revision at which the
+        // ranges have no write locks.
+        let count = |(key, range_end): &(Bytes, Bytes)| {
+            let (key, range_end) = (key.clone(), range_end.clone());
+            let range =
+                RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+            RequestOp { request: Some(request_op::Request::RequestRange(range)) }
+        };
+        let success = ranges.iter().map(count).collect();
+        let txn = TxnRequest { success, ..TxnRequest::default() };
+        match self.apply(&Origin::MEMBER, command::txn(Revision::Next, &txn)).await? {
+            Reply::Txn(TxnResponse { header: Some(header), .. }) => {
+                Ok(reader.view_at(header.revision))
+            }
+            _ => Err(refusal(KvError::Malformed)),
+        }
+    }
+
+    /// Waits until this member has applied `revision`.
+    async fn reach(&self, revision: i64) -> Result<(), Status> {
+        let reader = self.backend.reader();
+        if reader.revision() >= revision {
+            return Ok(());
+        }
+        let reached = self.until(|reader| (reader.revision() >= revision).then_some(()));
+        // If the revision does not arrive soon, it may not exist. A barrier shows whether it
+        // exists: afterwards, this member has applied every revision that any client had seen
+        // before the barrier.
+        let barrier = async {
+            sleep(LATE_AFTER).await;
+            self.read_barrier().await
+        };
+        tokio::select! {
+            reached = reached => return Ok(reached?),
+            passed = barrier => passed?,
+        }
+        match reader.revision() {
+            newest if newest < revision => Err(unknown_revision(revision, newest)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until `ready` returns a value. Calls `ready` again after each change of the store.
+    async fn until<T>(&self, ready: impl Fn(&Reader) -> Option<T>) -> Result<T, EtcdError> {
+        let advances = self.advances();
+        if advances.0.receiver_count() >= WAITING_MAX {
+            return Err(EtcdError::TooManyRequests);
+        }
+        let mut changes = advances.0.subscribe();
+        loop {
+            if let Some(found) = ready(self.backend.reader()) {
+                return Ok(found);
+            }
+            // `changed` cannot fail, because `advances` keeps the sender alive.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Returns the notifier for changes of the store. The store sends notifications only while a
+    /// read holds the notifier. So writes cost nothing extra while no read waits.
+    fn advances(&self) -> Arc<Advances> {
+        let mut shared = self.advances.lock();
+        shared.upgrade().unwrap_or_else(|| {
+            let new = Arc::<Advances>::default();
+            self.backend.reader().observe(&(Arc::clone(&new) as Arc<dyn RevisionObserver>));
+            *shared = Arc::downgrade(&new);
+            new
+        })
+    }
+}
+
+/// Tells waiting reads that this member has applied new revisions, or has released locks.
+#[derive(Debug, Default)]
+pub(super) struct Advances(watch::Sender<()>);
+
+impl RevisionObserver for Advances {
+    fn advanced(&self) {
+        self.0.send_replace(());
+    }
+}

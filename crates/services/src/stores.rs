@@ -1,0 +1,352 @@
+//! `conclave.v1.Stores`: creates, lists, changes and deletes the stores of the cluster.
+
+use std::future::Future;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::stores_server;
+use conclave_api::etcdserverpb::Member;
+use conclave_backend::{NewStore, StoreChange, StoreError, Stores};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
+use conclave_config::{Config, engine::Engine, flags::clean, url::Url};
+use conclave_runtime::turns::Turns;
+use tonic::{Extensions, Request, Response, Status, Streaming, async_trait};
+
+use super::finishing::Finishing;
+use super::{Serving, new_snapshot};
+
+/// Maximum length of a domain. A store's name, a dot and the domain must fit into a DNS name.
+const DOMAIN_BYTES_MAX: usize = 253 - 64;
+/// Maximum number of snapshots that this member receives at the same time. Each snapshot provides
+/// the data of a new store. Further snapshots wait.
+const SNAPSHOTS_MAX: usize = 4;
+
+/// The names in the certificate of the client that sends a request.
+#[derive(Clone, Debug)]
+pub struct OwnNames(pub Vec<String>);
+
+/// Serves `conclave.v1.Stores`.
+pub struct StoresService {
+    /// The store `default`, whose users administer the cluster.
+    serving: Arc<Serving>,
+    stores: Arc<dyn Stores>,
+    /// The consensus engine of the store `default`.
+    engine: Engine,
+    /// The directory for received snapshots.
+    directory: PathBuf,
+    snapshots: Turns,
+}
+
+impl StoresService {
+    /// Creates the service. The users of the store `default` administer the stores.
+    pub fn new(config: &Config, serving: Arc<Serving>, stores: Arc<dyn Stores>) -> Self {
+        let (engine, directory) = (config.engine, config.data_dir.clone());
+        Self { serving, stores, engine, directory, snapshots: Turns::new(SNAPSHOTS_MAX) }
+    }
+
+    /// Changes a store. The change continues even if the client disconnects, because it has several
+    /// steps and must not stop halfway.
+    async fn change<T, F>(
+        &self,
+        change: impl FnOnce(Arc<dyn Stores>) -> F + Send + 'static,
+    ) -> Result<T, StoreError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        Finishing::new(change(Arc::clone(&self.stores))).await
+    }
+
+    /// Describes the store `default`, which has no entry in the catalog.
+    fn default(&self) -> pb::Store {
+        let members = self.serving.backend.members();
+        let replica =
+            |Member { id: node_id, name: node_name, .. }| pb::Replica { node_id, node_name };
+        pb::Store {
+            name: DEFAULT_NAME.to_owned(),
+            id: DEFAULT.0,
+            engine: self.engine.name().to_owned(),
+            state: state(State::Active).to_owned(),
+            quota_bytes: self.serving.quota.shown_bytes(),
+            replica_count: members.len() as u32,
+            replicas: members.into_iter().map(replica).collect(),
+            purge_at: 0,
+            client_cert_names: Vec::new(),
+        }
+    }
+
+    fn shown(&self, store: Store) -> pb::Store {
+        self.shown_among(&self.serving.backend.members(), store)
+    }
+
+    /// Like [`shown`](Self::shown), but gets the list of the cluster's members from the caller. So
+    /// a caller that describes many stores reads this list only once.
+    fn shown_among(&self, members: &[Member], store: Store) -> pb::Store {
+        let name_of = |id| members.iter().find(|member| member.id == id).map(|it| it.name.clone());
+        let quota_bytes = match store.quota_bytes {
+            0 => self.serving.quota.shown_bytes(),
+            own => i64::try_from(own).unwrap_or(i64::MAX),
+        };
+        pb::Store {
+            id: store.group,
+            engine: Engine::from(store.engine()).name().to_owned(),
+            state: state_text(&store).to_owned(),
+            quota_bytes,
+            replica_count: store.wanted_replicas() as u32,
+            replicas: store
+                .replicas
+                .iter()
+                .map(|replica| pb::Replica {
+                    node_id: replica.node,
+                    node_name: name_of(replica.node).unwrap_or_default(),
+                })
+                .collect(),
+            purge_at: store.purge_at,
+            client_cert_names: store.client_names,
+            name: store.name,
+        }
+    }
+
+    /// Checks the DNS domain under which each store gets a host name. Refuses the domain if the
+    /// host in a member's client URL belongs to this domain. For example, requests to the member
+    /// `n1.DOMAIN` would go to a store `n1` instead of `default`.
+    fn check_domain(&self, domain: &str) -> Result<(), Status> {
+        let is_label = |label: &str| {
+            let is_inside = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+            !label.is_empty() && label.len() < 64 && label.bytes().all(is_inside)
+        };
+        if domain.is_empty() {
+            return Ok(());
+        }
+        if domain.len() > DOMAIN_BYTES_MAX || !domain.split('.').all(is_label) {
+            return Err(Status::invalid_argument(format!("{domain:?} is not a domain name")));
+        }
+        let members = self.serving.backend.members();
+        let urls = members.iter().flat_map(|member| &member.client_ur_ls);
+        for url in urls.filter_map(|url| Url::parse(url).ok()) {
+            if store_below(domain, url.host()).is_some() {
+                return Err(Status::failed_precondition(format!(
+                    "the client URL {url} of a member is below the domain {domain}: use a domain \
+                     that has only stores"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns `NAME` if `host` has the form `NAME.DOMAIN`, where `DOMAIN` is the domain of the stores.
+pub fn store_below<'a>(domain: &str, host: &'a str) -> Option<&'a str> {
+    let host = host.strip_suffix('.').unwrap_or(host);
+    let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
+    name.strip_suffix('.').filter(|_| end.eq_ignore_ascii_case(domain))
+}
+
+/// The state of a store, as the API shows it.
+pub fn state_text(store: &Store) -> &'static str {
+    if store.awaits_snapshot { "incomplete" } else { state(store.state()) }
+}
+
+fn state(state: State) -> &'static str {
+    match state {
+        State::Active => "active",
+        State::Deleted => "deleted",
+    }
+}
+
+/// Trims invisible characters from `names`. These are the certificate names of the clients that a
+/// request assigns to a store. An empty name stays in the list, and the catalog refuses it later.
+///
+/// # Errors
+/// Fails if the list contains a name of the calling client. A client that is assigned to a store
+/// cannot use the store `default`. So after the change, the caller would be unable to administer
+/// the cluster or to undo the change.
+fn client_names(names: Vec<String>, extensions: &Extensions) -> Result<Vec<String>, Status> {
+    let names: Vec<_> = names.iter().map(|name| clean(name).to_owned()).collect();
+    let own = extensions.get::<OwnNames>().map_or(&[][..], |own| &own.0);
+    match names.iter().find(|name| own.contains(name)) {
+        Some(name) => Err(Status::failed_precondition(format!(
+            "the certificate of this client has the name {name:?}: with this change, the client \
+             could no longer administer the cluster"
+        ))),
+        None => Ok(names),
+    }
+}
+
+fn new_store(request: pb::CreateRequest, extensions: &Extensions) -> Result<NewStore, Status> {
+    let pb::CreateRequest { name, engine, quota_bytes, client_cert_names, replica_count } = request;
+    let client_names = client_names(client_cert_names, extensions)?;
+    let engine = match Engine::named(&engine) {
+        None if !engine.is_empty() => {
+            return Err(Status::invalid_argument("the engine must be raft or paxos"));
+        }
+        engine => engine.map(Into::into),
+    };
+    let mut store = NewStore::default();
+    store.name = name;
+    store.engine = engine;
+    store.quota_bytes = quota_bytes;
+    store.client_names = client_names;
+    store.replica_count = replica_count;
+    Ok(store)
+}
+
+/// Returns an error if `name` is `default`, because this store cannot be changed or deleted.
+fn check_other(name: &str) -> Result<(), StoreError> {
+    if name == DEFAULT_NAME { Err(StoreError::Default) } else { Ok(()) }
+}
+
+#[async_trait]
+impl stores_server::Stores for StoresService {
+    async fn create(
+        &self,
+        request: Request<pb::CreateRequest>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let store = new_store(request, &extensions)?;
+        let store = self.change(|stores| async move { stores.create(store).await }).await?;
+        Ok(Response::new(self.shown(store)))
+    }
+
+    async fn create_from_snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotPiece>>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let (_, extensions, mut pieces) = request.into_parts();
+        let first = new_snapshot::next(&mut pieces).await?.unwrap_or_default();
+        let store = new_store(first.store.unwrap_or_default(), &extensions)?;
+        let turn = self.snapshots.next().await;
+        let directory = self.directory.clone();
+        let snapshot = new_snapshot::receive(first.blob, &mut pieces, directory).await?;
+        let create = move |stores: Arc<dyn Stores>| async move {
+            let _turn = turn;
+            stores.create_from(store, snapshot, first.bump_revision).await
+        };
+        let store = self.change(create).await?;
+        Ok(Response::new(self.shown(store)))
+    }
+
+    async fn list(
+        &self,
+        _: Request<pb::ListRequest>,
+    ) -> Result<Response<pb::ListResponse>, Status> {
+        let others = self.stores.list().await?;
+        let members = self.serving.backend.members();
+        let others = others.into_iter().map(|store| self.shown_among(&members, store));
+        Ok(Response::new(pb::ListResponse {
+            stores: [self.default()].into_iter().chain(others).collect(),
+            domain: self.stores.domain().map(|domain| domain.to_string()).unwrap_or_default(),
+        }))
+    }
+
+    async fn show(&self, request: Request<pb::ShowRequest>) -> Result<Response<pb::Store>, Status> {
+        let name = request.into_inner().name;
+        if name == DEFAULT_NAME {
+            return Ok(Response::new(self.default()));
+        }
+        let stores = self.stores.list().await?;
+        // `name` is a store's name or id. Several deleted stores can have the same name. The order
+        // of preference is:
+        //
+        // 1. the active store with this name;
+        // 2. the store with this id;
+        // 3. the newest deleted store with this name.
+        let found = stores
+            .iter()
+            .find(|store| store.name == name && store.state() == State::Active)
+            .or_else(|| stores.iter().find(|store| store.group.to_string() == name))
+            .or_else(|| stores.iter().rfind(|store| store.name == name));
+        match found {
+            Some(store) => Ok(Response::new(self.shown(store.clone()))),
+            None => Err(StoreError::NotFound(name).into()),
+        }
+    }
+
+    async fn set(&self, request: Request<pb::SetRequest>) -> Result<Response<pb::Store>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let pb::SetRequest { name, quota_bytes, client_cert_names, replica_count } = request;
+        let client_names = match &*client_cert_names {
+            [] => None,
+            [none] if none.is_empty() => Some(Vec::new()),
+            _ => Some(client_names(client_cert_names, &extensions)?),
+        };
+        let mut change = StoreChange::default();
+        change.quota_bytes = quota_bytes;
+        change.client_names = client_names;
+        change.replica_count = replica_count;
+        check_other(&name)?;
+        let store = self.change(|stores| async move { stores.set(&name, change).await }).await?;
+        Ok(Response::new(self.shown(store)))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::DeleteRequest>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let name = request.into_inner().name;
+        check_other(&name)?;
+        let store = self.change(|stores| async move { stores.delete(&name).await }).await?;
+        Ok(Response::new(self.shown(store)))
+    }
+
+    async fn undelete(
+        &self,
+        request: Request<pb::UndeleteRequest>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let pb::UndeleteRequest { name, new_name } = request.into_inner();
+        check_other(&name)?;
+        let restore = |stores: Arc<dyn Stores>| async move {
+            let new_name = Some(new_name.as_str()).filter(|name| !name.is_empty());
+            stores.undelete(&name, new_name).await
+        };
+        let store = self.change(restore).await?;
+        Ok(Response::new(self.shown(store)))
+    }
+
+    async fn purge(
+        &self,
+        request: Request<pb::PurgeRequest>,
+    ) -> Result<Response<pb::Store>, Status> {
+        let pb::PurgeRequest { name, force } = request.into_inner();
+        check_other(&name)?;
+        let store =
+            self.change(move |stores| async move { stores.purge(&name, force).await }).await?;
+        let state = "purged".to_owned();
+        Ok(Response::new(pb::Store {
+            state,
+            purge_at: 0,
+            replicas: Vec::new(),
+            ..self.shown(store)
+        }))
+    }
+
+    async fn set_domain(
+        &self,
+        request: Request<pb::SetDomainRequest>,
+    ) -> Result<Response<pb::SetDomainResponse>, Status> {
+        let domain = request.into_inner().domain;
+        let domain = domain.trim_matches('.').to_ascii_lowercase();
+        self.check_domain(&domain)?;
+        let new = domain.clone();
+        self.change(|stores| async move { stores.set_domain(&new).await }).await?;
+        Ok(Response::new(pb::SetDomainResponse { domain }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::store_below;
+
+    #[test]
+    fn a_store_is_named_by_the_part_of_the_host_before_the_domain() {
+        let named = |host| store_below("stores.example", host);
+        assert_eq!(named("t1.stores.example"), Some("t1"));
+        assert_eq!(named("T1.Stores.EXAMPLE."), Some("T1"));
+        assert_eq!(named("a.t1.stores.example"), Some("a.t1"));
+        for host in ["stores.example", "t1stores.example", "t1.other.example", "example", "", "ü.x"]
+        {
+            assert_eq!(named(host), None, "{host}");
+        }
+    }
+}

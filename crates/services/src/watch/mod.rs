@@ -1,0 +1,100 @@
+//! `etcdserverpb.Watch`: sends changes when this member applies them.
+//!
+//! The hub in `conclave_kv::watch` contains the logic. This module adds gRPC, a thread that reads
+//! the store, and timers.
+//!
+//! ```text
+//!   client ──requests──> Responses ──create, cancel──> ┌─────┐ <──pages── pump thread <──signals── apply thread
+//!          <──frames──── (polled by its connection) <──│ hub │                 │
+//!                                                      └─────┘                 └──reads──> store
+//! ```
+//! A stream has no separate task: its connection polls it. The connection reads the stream's next
+//! request only if the stream's queue has room. So if a client does not read its responses, the
+//! size of the queue limits the memory that its stream uses.
+//!
+//! Watches that are up to date have priority. For watches that lag behind, the thread reads the
+//! history. The thread normally spends at most half of its time on history, no matter how much
+//! history these watches need.
+//!
+//! A stream ends with `Stopped` when the member stops, and with an internal error if the store
+//! cannot be read. The `front` module ends a stream if the client requires a leader and the leader
+//! is lost. In each case, the client can connect to another member and continue from the last
+//! revision that it saw. The same is true after a restart of the member. Streams stay open when a
+//! member installs a snapshot. The thread then reads the missed changes from the snapshot. If a
+//! compaction has removed the next change of a watch, the watch gets an error.
+
+mod codec;
+mod details;
+mod pump;
+mod responses;
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::WatchRequest;
+use conclave_auth::Credentials;
+use conclave_load::Connected;
+use http::Request;
+use tonic::body::Body;
+use tonic::server::{Grpc, StreamingService};
+use tonic::{Response, Status, Streaming};
+
+use self::codec::{Reply, WatchCodec};
+use self::responses::Responses;
+use super::Serving;
+
+pub use self::pump::Watches;
+
+/// Serves `etcdserverpb.Watch` for one store.
+#[derive(Clone)]
+pub struct WatchService {
+    serving: Arc<Serving>,
+    message_bytes_max: usize,
+}
+
+type Answer = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
+
+impl WatchService {
+    /// Creates the service, with a limit for the size of a message.
+    pub fn new(serving: Arc<Serving>, message_bytes_max: usize) -> Self {
+        Self { serving, message_bytes_max }
+    }
+
+    /// Opens a stream for a request. The function does not use the generated gRPC server, because
+    /// that server would encode every event again for each watch.
+    pub fn call<B>(&self, request: Request<B>) -> Answer
+    where
+        B: hyper::body::Body<Error: Into<Box<dyn Error + Send + Sync>> + Send> + Send + 'static,
+    {
+        let service = self.clone();
+        Box::pin(async move {
+            let mut grpc = Grpc::new(WatchCodec)
+                .apply_max_message_size_config(Some(service.message_bytes_max), None);
+            Ok(grpc.streaming(service, request).await)
+        })
+    }
+}
+
+impl StreamingService<WatchRequest> for WatchService {
+    type Response = Reply;
+    type ResponseStream = Responses;
+    type Future = std::future::Ready<Result<Response<Responses>, Status>>;
+
+    fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
+        let opened = self.serving.admit(request.metadata(), false).and_then(|()| {
+            let connected = request.extensions().get::<Arc<Connected>>().cloned();
+            let stream = self.serving.watches.open(connected).ok_or(EtcdError::Stopped)?;
+            Ok(Response::new(Responses::new(
+                Arc::clone(&self.serving),
+                stream,
+                Credentials::of(&request),
+                request.into_inner(),
+            )))
+        });
+        std::future::ready(opened)
+    }
+}

@@ -1,0 +1,200 @@
+//! Implements the response stream of one watch client. The client's connection polls this stream.
+
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::watch_request::RequestUnion;
+use conclave_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
+use conclave_auth::Credentials;
+use conclave_kv::auth::{Access, Permit};
+use futures::Stream;
+use tokio::time::{Duration, sleep};
+use tonic::{Status, Streaming};
+
+use super::codec::Reply;
+use super::pump::{Next, OpenStream};
+use crate::Serving;
+
+/// Maximum number of requests that the stream reads before it sends responses.
+const REQUESTS_MAX: usize = 64;
+/// Maximum number of consecutive responses that the stream sends before it reads requests again.
+const RESPONSES_MAX: u32 = 64;
+/// Time for which an ending stream continues, so that it can report its progress.
+const LAST_PROGRESS: Duration = Duration::from_millis(250);
+
+/// The second permission check for a new watch. It runs if the first check has failed.
+type SecondCheck =
+    Pin<Box<dyn Future<Output = (WatchCreateRequest, Result<Permit, EtcdError>)> + Send>>;
+
+fn read_access(WatchCreateRequest { key, range_end, .. }: &WatchCreateRequest) -> Access<'_> {
+    Access::Read { key, range_end }
+}
+
+/// The responses of a stream. Polling this stream also reads requests.
+pub struct Responses {
+    serving: Arc<Serving>,
+    stream: OpenStream,
+    credentials: Credentials,
+    /// The requests of the client. `None` after the client has closed its side of the stream. The
+    /// client's watches continue even then.
+    requests: Option<Streaming<WatchRequest>>,
+    /// The pending second permission check for a new watch. The first check may have failed only
+    /// because this member lags behind. So the member checks again after a read barrier. All later
+    /// requests of this stream wait for the result.
+    second_check: Option<SecondCheck>,
+    stops: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Number of responses that the stream has sent since it last looked for requests.
+    responses_since_read: u32,
+    /// The oldest revision in the history when the stream opened. `None` once the stream is ending.
+    oldest_at_start: Option<i64>,
+    ended: bool,
+}
+
+impl Responses {
+    pub(super) fn new(
+        serving: Arc<Serving>,
+        stream: OpenStream,
+        credentials: Credentials,
+        requests: Streaming<WatchRequest>,
+    ) -> Self {
+        let oldest_at_start = Some(serving.backend.reader().now().oldest);
+        let of = Arc::clone(&serving);
+        let stops = async move { of.stopped().await };
+        Self {
+            serving,
+            stream,
+            credentials,
+            requests: Some(requests),
+            second_check: None,
+            stops: Box::pin(stops),
+            responses_since_read: 0,
+            oldest_at_start,
+            ended: false,
+        }
+    }
+
+    /// Reads the requests that have arrived, as long as the queue has room for their responses.
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        for _ in 0..REQUESTS_MAX {
+            if let Some(second_check) = &mut self.second_check {
+                let Poll::Ready((create, verdict)) = second_check.as_mut().poll(cx) else {
+                    return Ok(());
+                };
+                self.second_check = None;
+                match verdict {
+                    Ok(_) => self.stream.create(&create),
+                    Err(error) => self.stream.refuse(error),
+                }
+            }
+            let Some(requests) = &mut self.requests else { return Ok(()) };
+            if !self.stream.has_room() {
+                // The queue is full. No waker is needed, because the connection polls this stream
+                // again after it has sent a response.
+                return Ok(());
+            }
+            match pin!(requests).poll_next(cx) {
+                Poll::Pending => return Ok(()),
+                Poll::Ready(None) => self.requests = None,
+                Poll::Ready(Some(request)) => self.handle(request?),
+            }
+        }
+        cx.waker().wake_by_ref();
+        Ok(())
+    }
+
+    fn handle(&mut self, request: WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create),
+            Some(RequestUnion::CancelRequest(cancel)) => self.stream.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.stream.ask_progress(),
+            // The request is empty, or has a type from a later version. Ignore it, because an error
+            // would end all watches of the stream.
+            None => {}
+        }
+    }
+
+    /// Handles a request to create a watch. As in etcd, this member checks the permission only when
+    /// it creates the watch. A later change of the permission does not end the watch.
+    fn create(&mut self, mut create: WatchCreateRequest) {
+        if create.key.is_empty() {
+            // As in etcd, an empty key stands for the smallest possible key, which is a single zero
+            // byte.
+            create.key = Bytes::from_static(&[0]);
+        }
+        if self.serving.permit(&self.credentials, read_access(&create)).is_ok() {
+            return self.stream.create(&create);
+        }
+        let (serving, credentials) = (Arc::clone(&self.serving), self.credentials.clone());
+        self.second_check = Some(Box::pin(async move {
+            let verdict = serving.permit_after_barrier(&credentials, read_access(&create)).await;
+            (create, verdict)
+        }));
+    }
+
+    /// Sends the responses that are ready, and only then looks for requests. Requests are rare, so
+    /// looking first would usually be wasted work. This order matters when ten thousand streams
+    /// have responses at once.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
+        if self.responses_since_read < RESPONSES_MAX
+            && let Poll::Ready(reply) = self.poll_frame(cx)
+        {
+            self.responses_since_read += 1;
+            return Poll::Ready(reply);
+        }
+        self.responses_since_read = 0;
+        while self.stops.as_mut().poll(cx).is_ready() {
+            if !self.sends_last_progress() {
+                return Poll::Ready(Err(EtcdError::Stopped.into()));
+            }
+            self.stream.ask_progress();
+            self.stops = Box::pin(sleep(LAST_PROGRESS));
+        }
+        if let Err(status) = self.poll_requests(cx) {
+            return Poll::Ready(Err(match status.code() {
+                tonic::Code::Cancelled => EtcdError::WatchCanceled.into(),
+                _ => status,
+            }));
+        }
+        self.poll_frame(cx)
+    }
+
+    /// Whether the client needs the current revision before the stream ends. A client continues a
+    /// watch after its last response. For an idle watch, a compaction may have removed this
+    /// revision. A move, or the restart of a member that the client does not even use, would then
+    /// end the watch. Neither affects the store `default`. Returns true at most once.
+    fn sends_last_progress(&mut self) -> bool {
+        let backend = &self.serving.backend;
+        let oldest = self.oldest_at_start.take();
+        backend.store_id() != conclave_catalog::DEFAULT.0
+            && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
+    }
+
+    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
+        match self.stream.next(cx) {
+            Next::Frame(frame) => {
+                let mut header = ResponseHeader::default();
+                self.serving.fill(&mut header);
+                Poll::Ready(Ok(Reply { header, frame }))
+            }
+            Next::Failed => Poll::Ready(Err(Status::internal("the store cannot be read"))),
+            Next::Nothing => Poll::Pending,
+        }
+    }
+}
+
+impl Stream for Responses {
+    type Item = Result<Reply, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let reply = ready!(self.poll(cx));
+        self.ended = reply.is_err();
+        Poll::Ready(Some(reply))
+    }
+}

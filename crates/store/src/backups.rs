@@ -1,0 +1,448 @@
+//! Saves stores to a directory at regular intervals. `conclave snapshot restore` and etcd's tools
+//! can read the files.
+//!
+//! A member checks each file before it gives the file its final name. So every file with a final
+//! name is complete. Members can share a directory, because each one deletes only its own files.
+
+mod room;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime};
+
+use conclave_kv::Reader;
+use conclave_kv::snapshot_file::{ExportError, LogPosition};
+use conclave_storage::DiskSpace;
+use thiserror::Error;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+pub use self::room::Room;
+use conclave_config::{Backup, layout};
+use conclave_datadir::{
+    backup_list::List,
+    backup_names::{self, DATA, Kind, LIST, STORES},
+    snapshot_file::{self, SnapshotFileError},
+};
+use conclave_membership::group::Group;
+use conclave_metrics::{BackupMetrics, Counter};
+use conclave_runtime::utc;
+
+/// Maximum pause before a failed back-up is repeated.
+pub const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Maximum time that a back-up waits for this member to apply all acknowledged writes.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+
+/// Follows the time in the name of a file that may lack acknowledged writes. An older file of
+/// another member can have newer data.
+const UNCONFIRMED: &str = "-unconfirmed";
+/// The additional suffix of an unfinished file's name, as in `.db.part`.
+const UNFINISHED: &str = ".part";
+
+/// The back-ups of one store.
+#[derive(Debug)]
+pub(crate) struct Backups {
+    interval: Duration,
+    files: Files,
+    counts: BackupCounts,
+}
+
+/// The results of back-ups since this member started.
+#[derive(Debug, Default)]
+pub struct BackupCounts {
+    /// Number of failed back-ups.
+    pub failed: Counter,
+    /// The time at which the last successful back-up began, in seconds since 1970. Zero if there is
+    /// none.
+    pub saved_at: AtomicU64,
+}
+
+impl BackupCounts {
+    /// The present values.
+    pub fn metrics(&self) -> BackupMetrics {
+        BackupMetrics { failed: self.failed.value(), saved_at: self.saved_at.load(Relaxed) }
+    }
+}
+
+/// Why a back-up failed.
+#[derive(Debug, Error)]
+pub enum BackupError {
+    /// The directory of the back-ups cannot be used.
+    #[error("cannot use the directory {}: {source}", .path.display())]
+    Directory {
+        /// The path of the directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        r#source: io::Error,
+    },
+    /// The data of the store cannot be exported.
+    #[error(transparent)]
+    Export(#[from] ExportError),
+    /// The file cannot be written.
+    #[error(transparent)]
+    File(#[from] SnapshotFileError),
+    /// This replica lags behind.
+    #[error("this member does not have all acknowledged changes yet")]
+    Behind,
+    /// The thread that writes the file has stopped.
+    #[error("the thread that wrote it has stopped")]
+    Stopped,
+}
+
+impl BackupError {
+    /// Whether the volume, or the user's quota on it, has no space left.
+    fn is_full(&self) -> bool {
+        let cause = match self {
+            Self::Directory { source, .. }
+            | Self::File(SnapshotFileError::Write { source, .. })
+            | Self::Export(ExportError::Scratch(source))
+            | Self::Export(ExportError::File(conclave_bolt::Error::Io(source))) => source,
+            _ => return false,
+        };
+        matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    }
+}
+
+impl Backups {
+    pub(crate) fn new(settings: Backup, member_id: u64) -> Self {
+        let files = Files::new(&settings, member_id, settings.dir.clone(), DATA);
+        Self { interval: settings.interval, files, counts: BackupCounts::default() }
+    }
+
+    pub(crate) fn metrics(&self) -> BackupMetrics {
+        self.counts.metrics()
+    }
+
+    /// Saves the store at regular intervals until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>, group: Group) {
+        loop {
+            let this = Arc::clone(&self);
+            // If the directory cannot be read, the back-up starts immediately and reports the
+            // error.
+            let pause = spawn_blocking(move || this.pause().unwrap_or_default()).await;
+            let Ok(pause) = pause else { return };
+            sleep(pause).await;
+            let (began, began_at) = (Instant::now(), utc::now().as_secs());
+            // Apply all acknowledged writes first. After a restart, this member's state can lack
+            // writes that its last back-up contains. Catching up can take too long, for example if
+            // there is no leader. In that case, save the current state anyway.
+            let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
+            let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
+            match save(Files { mark, ..self.files.clone() }, &group).await {
+                Ok((file, size_bytes)) => {
+                    self.counts.saved_at.store(began_at, Relaxed);
+                    let (file, took) = (file.display(), began.elapsed());
+                    tracing::info!(%file, size_bytes, ?took, "saved a back-up");
+                    let files = self.files.clone();
+                    let _ = spawn_blocking(move || {
+                        let space = DiskSpace::of(&files.directory);
+                        space.map(|space| files.room.leave_for_others(space.free_bytes))
+                    })
+                    .await;
+                }
+                Err(error) => {
+                    self.counts.failed.increment();
+                    let retry_in = self.interval.min(RETRY_PAUSE_MAX);
+                    tracing::error!(
+                        error = &error as &dyn std::error::Error,
+                        ?retry_in,
+                        "cannot save a back-up"
+                    );
+                    sleep(retry_in).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the time until the next back-up. The time depends on the age of the newest file, so
+    /// a restart of the node does not delay the back-up. Even if the clock was set back, the result
+    /// is at most one interval.
+    fn pause(&self) -> Result<Duration, BackupError> {
+        let Some(saved_at) = self.files.newest()? else { return Ok(Duration::ZERO) };
+        Ok(self.interval.saturating_sub(saved_at.elapsed().unwrap_or_default()))
+    }
+}
+
+/// Saves this member's state of a store to a new file, and deletes old files. Returns the path and
+/// the size of the new file.
+pub async fn save(files: Files, group: &Group) -> Result<(PathBuf, u64), BackupError> {
+    let log = LogPosition { index: group.applied().0, term: group.role().ballot.round };
+    let reader = group.reader.clone();
+    let saving = spawn_blocking(move || files.save_store(&reader, log));
+    saving.await.unwrap_or(Err(BackupError::Stopped))
+}
+
+/// The back-up files that one member has written for one store.
+#[derive(Clone, Debug)]
+pub struct Files {
+    directory: PathBuf,
+    prefix: String,
+    /// The suffix of the file names.
+    ending: &'static str,
+    /// The text between the time and `ending` in the name of a new file.
+    mark: &'static str,
+    keep: u32,
+    room: Room,
+}
+
+impl Files {
+    fn new(settings: &Backup, member_id: u64, directory: PathBuf, kind: Kind) -> Self {
+        let room = Room::new(&settings.dir, member_id);
+        let prefix = format!("{}{}-", kind.prefix, room.member);
+        Self { directory, prefix, ending: kind.ending, mark: "", keep: settings.keep, room }
+    }
+
+    /// This member's back-ups of a store other than `default`.
+    pub fn of_store(settings: &Backup, member_id: u64, name: &str, id: u64) -> Self {
+        Self::new(settings, member_id, settings.dir.join(STORES).join(format!("{name}.{id}")), DATA)
+    }
+
+    /// This member's back-ups of the catalog. Each file contains a list of all stores.
+    pub fn of_list(settings: &Backup, member_id: u64) -> Self {
+        Self::new(settings, member_id, settings.dir.join(STORES), LIST)
+    }
+
+    /// The time at which the newest file was saved or [renewed](Self::renew). `None` if there is no
+    /// file.
+    pub fn newest(&self) -> Result<Option<SystemTime>, BackupError> {
+        Ok(self.find(self.ending)?.pop().map(|(saved_at, _)| saved_at))
+    }
+
+    /// Sets the modification time of the newest file to now, to record that the data in the file is
+    /// still up to date. Returns false if there is no file.
+    pub fn renew(&self) -> Result<bool, BackupError> {
+        let Some((_, path)) = self.find(self.ending)?.pop() else { return Ok(false) };
+        let renewed = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
+        renewed.map_err(|source| BackupError::Directory { path, source })?;
+        Ok(true)
+    }
+
+    /// This member's files whose names end with `ending`, from old to new.
+    fn find(&self, ending: &str) -> Result<Vec<(SystemTime, PathBuf)>, BackupError> {
+        let path = &self.directory;
+        let directory = |source| BackupError::Directory { path: path.clone(), source };
+        fs::create_dir_all(path).map_err(directory)?;
+        let mut files = Vec::new();
+        for entry in fs::read_dir(path).map_err(directory)? {
+            let entry = entry.map_err(directory)?;
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            if name.starts_with(&self.prefix) && name.ends_with(ending) {
+                match entry.metadata().and_then(|metadata| metadata.modified()) {
+                    // The back-up of another store has deleted the file, to make room.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    saved_at => files.push((saved_at.map_err(directory)?, entry.path())),
+                }
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+
+    fn save_store(&self, reader: &Reader, log: LogPosition) -> Result<(PathBuf, u64), BackupError> {
+        // The state also contains replaced data, so the file can be smaller than the state.
+        self.save(reader.usage().size_bytes / 2, |file| {
+            snapshot_file::save(file, |out| {
+                let mut export = snapshot_file::export(reader, log, &self.directory)?;
+                Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?)
+            })
+        })
+    }
+
+    /// Keeps this member's newest list for good if another cluster than that of `current` may have
+    /// written it, and returns whether it did. The members of a restored cluster have the ids of
+    /// the lost members, and would delete the list that the restore still needs. The file gets the
+    /// id 0, which no member has.
+    pub fn preserve_list_of_other_cluster(&self, current: &List) -> Result<bool, BackupError> {
+        let lists = backup_names::files(&self.directory, LIST).unwrap_or_default();
+        let is_other = |file: &backup_names::Named| {
+            List::read(&file.path).is_ok_and(|list| !list.origin.is_same(&current.origin))
+        };
+        let newest = lists.into_iter().rfind(|file| file.member == self.room.member);
+        let Some(file) = newest.filter(is_other) else { return Ok(false) };
+        let name = format!("{}{}-{}{}", LIST.prefix, backup_names::id(0), file.time, LIST.ending);
+        let renamed = fs::rename(&file.path, self.directory.join(name));
+        renamed.map(|()| true).map_err(|source| BackupError::Directory { path: file.path, source })
+    }
+
+    /// Saves a list of stores to a new file, and deletes old files.
+    pub fn save_list(&self, list: &List) -> Result<PathBuf, BackupError> {
+        let saved = self.save(0, |file| {
+            let mut unfinished = file.as_os_str().to_owned();
+            unfinished.push(UNFINISHED);
+            layout::replace(Path::new(&unfinished), file, list)
+                .and_then(|()| File::open(&self.directory)?.sync_all())
+                .map_err(|source| BackupError::Directory { path: file.to_owned(), source })
+        });
+        saved.map(|(file, ())| file)
+    }
+
+    /// Calls `write` to create a new file, and then deletes old files. Returns the path of the new
+    /// file, and the result of `write`. If the volume is full, [makes room](room) and tries again.
+    fn save<T>(
+        &self,
+        size_bytes_min: u64,
+        write: impl Fn(&Path) -> Result<T, BackupError>,
+    ) -> Result<(PathBuf, T), BackupError> {
+        let name = format!("{}{}{}{}", self.prefix, backup_names::now(), self.mark, self.ending);
+        let file = self.directory.join(name);
+        let written = self.room.write(size_bytes_min, || {
+            // Remove the unfinished files of interrupted back-ups.
+            for (_, unfinished) in self.find(&format!("{}{UNFINISHED}", self.ending))? {
+                remove(&unfinished)?;
+            }
+            write(&file)
+        })?;
+        let mut older = self.find(self.ending)?;
+        // Never delete the new file. If the clock was set back, the new file can seem to be the
+        // oldest file.
+        older.retain(|(_, path)| *path != file);
+        // If the clock was set back, older files can have a later date in their name than the new
+        // file. Delete these files first.
+        older.sort_by_key(|(_, path)| *path < file);
+        if !is_confirmed(&file)
+            && let Some(good) = older.iter().rposition(|(_, path)| is_confirmed(path))
+        {
+            older.remove(good);
+        }
+        let surplus = (older.len() + 1).saturating_sub(self.keep as usize);
+        for (_, old) in &older[..surplus] {
+            remove(old)?;
+        }
+        Ok((file, written))
+    }
+}
+
+/// Whether the file has all writes that were acknowledged before its time. An unconfirmed file
+/// never replaces the last confirmed one.
+fn is_confirmed(file: &Path) -> bool {
+    !file.file_stem().is_some_and(|stem| stem.to_string_lossy().ends_with(UNCONFIRMED))
+}
+
+fn remove(file: &Path) -> Result<(), BackupError> {
+    layout::remove(file).map_err(|source| BackupError::Directory { path: file.to_owned(), source })
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_consensus::GroupId;
+    use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+    use conclave_kv::{Machine, Options};
+    use conclave_storage::{MemoryEngine, StateEngine as _};
+
+    use super::*;
+
+    fn backups(dir: &Path, member_id: u64) -> Backups {
+        let interval = Duration::from_secs(3600);
+        Backups::new(Backup { dir: dir.to_owned(), interval, keep: 2 }, member_id)
+    }
+
+    fn reader() -> Reader {
+        let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
+        Machine::open(store, Options::default()).unwrap().1
+    }
+
+    #[test]
+    fn each_member_keeps_its_newest_files_and_leaves_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/directory");
+        let (one, two) = (backups(&path, 1), backups(&path, 2));
+        assert_eq!(one.pause().unwrap(), Duration::ZERO);
+        let others = two.files.save_store(&reader(), LogPosition::default()).unwrap().0;
+        fs::write(path.join("notes.txt"), "").unwrap();
+        let interrupted = path.join(format!("{}2026.db.part", one.files.prefix));
+        fs::write(&interrupted, "").unwrap();
+        let saved: Vec<PathBuf> = (0..4)
+            .map(|_| one.files.save_store(&reader(), LogPosition::default()).unwrap().0)
+            .collect();
+        let left: Vec<_> =
+            one.files.find(DATA.ending).unwrap().into_iter().map(|(_, file)| file).collect();
+        assert_eq!(left, saved[2..]);
+        assert!(!interrupted.exists());
+        assert!(others.exists() && path.join("notes.txt").exists());
+        SnapshotFile::open(&saved[3], HashCheck::Required).unwrap();
+        let pause = one.pause().unwrap();
+        assert!((Duration::from_secs(3500)..=one.interval).contains(&pause), "{pause:?}");
+        assert!(one.files.renew().unwrap() && !backups(dir.path(), 3).files.renew().unwrap());
+    }
+
+    #[test]
+    fn new_backups_stay_even_if_others_seem_to_be_newer() {
+        let dir = tempfile::tempdir().unwrap();
+        let backups = backups(dir.path(), 1);
+        let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+        for name in ["2100", "2101"] {
+            let file = File::create(dir.path().join(format!("{}{name}.db", backups.files.prefix)));
+            file.unwrap().set_modified(tomorrow).unwrap();
+        }
+        assert_eq!(backups.pause().unwrap(), backups.interval);
+        let save = || backups.files.save_store(&reader(), LogPosition::default()).unwrap().0;
+        let saved = [save(), save()];
+        let left = backups.files.find(DATA.ending).unwrap().into_iter().map(|(_, file)| file);
+        assert!(left.eq(saved), "the files from before the clock was set back are left");
+    }
+
+    #[test]
+    fn a_full_volume_loses_the_oldest_files_but_never_the_newest_good_one_of_a_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Backup { dir: dir.path().to_owned(), interval: Duration::MAX, keep: 24 };
+        let three = |member, store| {
+            let files = Files::of_store(&settings, member, store, 16);
+            [(); 3].map(|()| files.save_store(&reader(), LogPosition::default()).unwrap().0)
+        };
+        let left = |files: &[PathBuf; 3]| files.each_ref().map(|file| file.exists());
+        let (others, a, b) = (three(2, "a"), three(1, "a"), three(1, "b"));
+        fs::write(&b[2], "damaged").unwrap();
+        let new = Files::of_store(&settings, 1, "new", 17);
+        let fail = |kind: io::ErrorKind| {
+            Err::<(), _>(BackupError::Export(ExportError::Scratch(kind.into())))
+        };
+        new.save(0, |_| fail(io::ErrorKind::PermissionDenied)).unwrap_err();
+        assert_eq!(left(&a), [true; 3]);
+        let full = || fail(io::ErrorKind::StorageFull);
+        new.save(u64::MAX, |_| full()).unwrap_err();
+        assert_eq!(left(&a), [true; 3], "this file can never fit");
+        new.save(0, |_| if a[0].exists() { full() } else { Ok(()) }).unwrap();
+        assert_eq!((left(&a), left(&b)), ([false, true, true], [true; 3]));
+        new.save(0, |_| full()).unwrap_err();
+        assert_eq!((left(&a), left(&b)), ([false, false, true], [false, true, true]));
+
+        // The other member makes the room that this member cannot make.
+        Room::new(dir.path(), 2).leave_for_others(1 << 30);
+        assert_eq!(left(&others), [true; 3]);
+        Room::new(dir.path(), 2).leave_for_others(0);
+        assert_eq!(left(&others), [false, false, true]);
+    }
+
+    #[test]
+    fn unconfirmed_files_never_replace_the_last_confirmed_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = backups(dir.path(), 1).files;
+        let saved = ["", "", UNCONFIRMED, UNCONFIRMED, UNCONFIRMED].map(|mark| {
+            Files { mark, ..files.clone() }.save_store(&reader(), LogPosition::default()).unwrap().0
+        });
+        let left = || saved.each_ref().map(|file| file.exists());
+        assert_eq!(left(), [false, true, false, true, true]);
+        let full = || BackupError::Export(ExportError::Scratch(io::ErrorKind::StorageFull.into()));
+        files.save(0, |_| Err::<(), _>(full())).unwrap_err();
+        assert_eq!(left(), [false, true, false, false, true]);
+    }
+
+    #[test]
+    fn a_failed_backup_leaves_no_file_and_deletes_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let backups = backups(dir.path(), 1);
+        let saved = backups.files.save_store(&reader(), LogPosition::default()).unwrap().0;
+        let failed = snapshot_file::save(&dir.path().join("x.db"), |out| {
+            io::Write::write_all(out, b"not a snapshot").map_err(ExportError::from)?;
+            Ok::<_, BackupError>(())
+        });
+        assert!(matches!(failed, Err(BackupError::File(_))), "{failed:?}");
+        let left: Vec<_> =
+            fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+        assert_eq!(left, [saved]);
+    }
+}

@@ -1,0 +1,448 @@
+//! Implements the backend of the services for one store. The backend consists of the store's
+//! replicated group, and the parts of the node that all stores share.
+
+use std::{
+    fmt,
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use conclave_api::{errors::EtcdError, etcdserverpb::Member};
+use conclave_auth::SimpleTokens;
+use conclave_backend::{
+    Backend, BarrierError, BoxFuture, Change, Downgrade, FeatureError, ProposeError, RaftStatus,
+    Room, StorageStatus, awaited::AwaitedKeys,
+};
+use conclave_config::Config;
+use conclave_consensus::{GroupId, NodeId};
+use conclave_datadir::identity::Identity;
+use conclave_kv::{Reader, feature::Feature};
+use conclave_membership::{Members, features::Features, leadership};
+use conclave_metrics::{
+    BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
+    SnapshotMetrics,
+};
+use conclave_replica::ShellObserver;
+use conclave_storage::WalObserver;
+use conclave_transport::{PeerStats, TcpTransport};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
+
+use crate::{
+    Store,
+    durable::{DATA, Durable},
+    shared_tokens::SharedTokens,
+};
+
+/// Minimum size that the node reports for its state. The real size can be zero before the first
+/// checkpoint, but `etcdctl endpoint status` divides by the reported size.
+const EMPTY_STATE_BYTES: u64 = 16 << 10;
+
+/// Receives the events of the log and of all groups.
+#[derive(Debug, Default)]
+pub struct Observer {
+    log_sync: Histogram,
+    checkpoint: Histogram,
+}
+
+impl WalObserver for Observer {
+    fn synced(&self, took: Duration) {
+        self.log_sync.observe(took);
+    }
+}
+
+impl ShellObserver for Observer {
+    fn checkpointed(&self, _: GroupId, took: Duration) {
+        self.checkpoint.observe(took);
+    }
+}
+
+/// The parts of a node that all its stores share.
+pub struct NodeParts {
+    /// The settings of the node.
+    pub config: Config,
+    /// The members of the cluster.
+    pub members: Arc<Members>,
+    /// The features that all members support.
+    pub features: Arc<Features>,
+    /// The log and the state engine.
+    pub durable: Durable,
+    /// The connections to the other members.
+    pub transport: Arc<TcpTransport>,
+    /// Measures syncs and checkpoints.
+    pub observer: Arc<Observer>,
+    /// The simple tokens of all stores.
+    pub tokens: Arc<SharedTokens>,
+}
+
+/// The backend of a store on this node.
+pub struct Replicated {
+    node: Arc<NodeParts>,
+    identity: Identity,
+    /// The running store.
+    pub store: Store,
+    barriers_failed: Counter,
+    /// The store's own quota in bytes. 0 means that the quota in the node's flags applies.
+    quota_bytes: AtomicU64,
+    /// Whether this node has stopped serving the store.
+    stopped: watch::Sender<bool>,
+    /// See [`Backend::has_left`].
+    has_left: AtomicBool,
+    /// Each proposal holds this lock for reading until it has its reply.
+    proposing: RwLock<()>,
+}
+
+impl fmt::Debug for Replicated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replicated")
+            .field("identity", &self.identity)
+            .field("group", &self.store.group.id())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Replicated {
+    /// Creates the backend of a running store.
+    pub fn new(node: Arc<NodeParts>, store: Store) -> Self {
+        Self {
+            identity: node.members.identity(),
+            node,
+            store,
+            barriers_failed: Counter::default(),
+            quota_bytes: AtomicU64::new(0),
+            stopped: watch::Sender::new(false),
+            has_left: AtomicBool::new(false),
+            proposing: RwLock::new(()),
+        }
+    }
+
+    /// The parts that all stores of this node share.
+    pub fn node(&self) -> &NodeParts {
+        &self.node
+    }
+
+    /// Sets the store's own quota. With 0, the quota in the node's flags applies.
+    pub fn set_quota(&self, bytes: u64) {
+        self.quota_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Tells the client-facing server that this node no longer serves the store.
+    pub fn stop(&self) {
+        self.stopped.send_replace(true);
+    }
+
+    /// Ends all streams, and refuses all further commands. The server sends them to other replicas.
+    pub fn leave(&self) {
+        self.has_left.store(true, Ordering::SeqCst);
+        self.stop();
+    }
+
+    /// Counts a proposal until the result is dropped. Returns `None` if the backend has left.
+    pub fn begin_proposal(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        self.proposing.try_read().ok().filter(|_| !self.has_left())
+    }
+
+    /// Waits until all commands that were proposed before [`leave`](Self::leave) have replies.
+    pub async fn proposals_answered(&self) {
+        drop(self.proposing.write().await);
+    }
+
+    async fn replicate(&self, command: Bytes) -> Result<Bytes, ProposeError> {
+        use conclave_replica::ProposeError as Failure;
+        let group = &self.store.group;
+        let _proposal = self.begin_proposal().ok_or(ProposeError::Stopped)?;
+        if !group.load().await {
+            return Err(ProposeError::Stopped);
+        }
+        group.propose(command).await.map_err(|error| match error {
+            Failure::Busy => ProposeError::Overloaded,
+            Failure::NoLeader => ProposeError::NoLeader,
+            Failure::LeaderChanged => ProposeError::Dropped,
+            Failure::TooLarge => ProposeError::TooLarge,
+            Failure::Unknown => ProposeError::Unknown,
+            Failure::Stopped | Failure::NoGroup if self.is_default() => ProposeError::Stopped,
+            // The command may still take effect, so the server must not send it to another replica.
+            Failure::Stopped | Failure::NoGroup => ProposeError::Unknown,
+        })
+    }
+
+    /// Whether this is the store `default`. Only `default` handles requests that concern the whole
+    /// cluster.
+    fn is_default(&self) -> bool {
+        self.store.group.id() == DATA
+    }
+
+    /// Whether the given member of the cluster has a replica of the store. Returns true if the
+    /// store's membership is not known yet.
+    fn is_member(&self, member: &Member) -> bool {
+        let membership = self.store.group.membership.borrow();
+        membership.nodes.is_empty() || membership.nodes.values().any(|node| node.0 == member.id)
+    }
+
+    /// Whether this member has been connected to the leader for at least `span`. If this member is
+    /// the leader itself, it must have been connected to a majority for that time.
+    fn is_connected_for(&self, leader: NodeId, span: Duration) -> bool {
+        let since = |peer: &PeerStats| peer.consensus.connected_since;
+        // If the clock was set back, `since` can be in the future. Treat the connection as old
+        // enough in this case.
+        let lasts =
+            |since: SystemTime| since.elapsed().map_or(true, |connected_for| connected_for >= span);
+        let peers = self.node.transport.stats().peers;
+        let mut connected =
+            peers.iter().filter(|peer| since(peer).is_some_and(lasts)).map(|peer| peer.node);
+        if leader.0 == self.identity.member_id {
+            1 + connected.count() > self.node.members.list().len() / 2
+        } else {
+            connected.any(|node| node == leader)
+        }
+    }
+}
+
+impl Backend for Replicated {
+    fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
+        Box::pin(self.replicate(command))
+    }
+
+    fn read_barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), BarrierError>> {
+        Box::pin(async move {
+            if self.has_left() || !self.store.group.load().await {
+                return Err(BarrierError::Stopped);
+            }
+            self.store.group.read_barrier_within(age).await.map_err(|error| {
+                self.barriers_failed.increment();
+                match error {
+                    conclave_replica::BarrierError::Busy => BarrierError::Overloaded,
+                    conclave_replica::BarrierError::Stopped
+                    | conclave_replica::BarrierError::NoGroup => BarrierError::Stopped,
+                }
+            })?;
+            // Refuse reads of a sealed store. Only a deleted store gets a seal. So a sealed store
+            // is deleted, even if this node's catalog does not show the deletion yet.
+            if self.store.group.reader.is_sealed() { Err(BarrierError::Stopped) } else { Ok(()) }
+        })
+    }
+
+    fn state_age(&self) -> Option<Duration> {
+        self.store.group.state_age()
+    }
+
+    fn reader(&self) -> &Reader {
+        &self.store.group.reader
+    }
+
+    fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    fn raft(&self) -> RaftStatus {
+        let group = &self.store.group;
+        let role = group.role();
+        RaftStatus {
+            term: role.ballot.round,
+            leader: role.leader.map(|node| node.0),
+            committed_index: group.committed().0,
+            applied_index: group.applied().0,
+            is_learner: self.is_learner(),
+        }
+    }
+
+    fn term(&self) -> u64 {
+        self.store.group.role().ballot.round
+    }
+
+    /// Only the store `default` reports this member as a learner. In that store, a learner refuses
+    /// most requests, as in etcd. In other stores, a replica serves all requests even before it has
+    /// a vote.
+    fn is_learner(&self) -> bool {
+        self.is_default() && self.node.members.is_learner()
+    }
+
+    fn is_joining(&self) -> bool {
+        self.is_default() && self.node.members.is_joining()
+    }
+
+    fn awaits_first_leader(&self) -> bool {
+        !self.store.contact.has_begun() && !self.has_left()
+    }
+
+    fn awaits_first_barrier(&self) -> bool {
+        self.state_age().is_none()
+    }
+
+    /// One election is no reason to fail, because the error "no leader" ends a watch for good.
+    /// Planned work causes such elections.
+    fn is_leaderless(&self) -> bool {
+        let contact = &self.store.contact;
+        self.store.group.role().leader.is_none()
+            && !self.has_left()
+            && (!contact.has_begun() || contact.is_lost_for(2 * self.node.config.election_timeout))
+    }
+
+    fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::SeqCst)
+    }
+
+    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
+        Some(Arc::clone(&self.store.tokens))
+    }
+
+    fn search_token(&self, digest: Bytes) -> BoxFuture<'_, ()> {
+        let (peers, group) = (self.node.transport.stats().peers, &self.store.group);
+        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        let members = connected.map(|peer| peer.node).collect();
+        Box::pin(self.node.tokens.search(&group.handle, members, group.id(), digest))
+    }
+
+    /// Returns the error for a command that has timed out. As in etcd, the error names the cause:
+    /// the leader has failed, the connection was lost, or the cluster is slow.
+    fn late(&self, waited: Duration) -> EtcdError {
+        let group = &self.store.group;
+        let led_for = group.led_since().map(|since| group.handle.now().since(since));
+        let election_timeout = self.node.config.election_timeout;
+        if led_for
+            .is_some_and(|led_for| led_for < waited && waited < led_for + 2 * election_timeout)
+        {
+            return EtcdError::TimeoutDueToLeaderFail;
+        }
+        if group.role().leader.is_some_and(|leader| self.is_connected_for(leader, waited)) {
+            EtcdError::Timeout
+        } else {
+            EtcdError::TimeoutDueToConnectionLost
+        }
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let mut members = self.node.members.list();
+        if !self.is_default() {
+            members.retain(|member| self.is_member(member));
+        }
+        members
+    }
+
+    fn change_members(&self, change: Change) -> BoxFuture<'_, Result<u64, EtcdError>> {
+        if !self.is_default() {
+            return Box::pin(ready(Err(EtcdError::NotCapable)));
+        }
+        Box::pin(self.node.members.change(change))
+    }
+
+    fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        let own = NodeId(self.identity.member_id);
+        let patience = self.node.config.request_timeout();
+        Box::pin(leadership::move_to(&self.store.group, own, NodeId(to), patience))
+    }
+
+    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
+        Box::pin(self.node.features.require_in(&self.store.group, feature))
+    }
+
+    fn is_downgrading(&self) -> bool {
+        self.node.features.is_downgrading()
+    }
+
+    fn downgrade(&self, step: Downgrade) -> BoxFuture<'_, Result<(), FeatureError>> {
+        if !self.is_default() {
+            return Box::pin(ready(Err(EtcdError::NotCapable.into())));
+        }
+        Box::pin(self.node.features.downgrade(step))
+    }
+
+    fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
+        Box::pin(self.store.leases.renew(id))
+    }
+
+    fn lease_left(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
+        Box::pin(self.store.leases.left(id))
+    }
+
+    fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>> {
+        let ids = ids.to_vec();
+        Box::pin(async move { self.store.leases.all_left(&ids).await })
+    }
+
+    fn store_id(&self) -> u64 {
+        self.store.group.id().0
+    }
+
+    fn quota_bytes(&self) -> Option<u64> {
+        Some(self.quota_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        let mut stopped = self.stopped.subscribe();
+        Box::pin(async move {
+            // `wait_for` cannot fail, because the sender lives as long as `self`.
+            let _ = stopped.wait_for(|stopped| *stopped).await;
+        })
+    }
+
+    fn awaited_keys(&self) -> &AwaitedKeys {
+        &self.store.awaited
+    }
+
+    fn storage(&self) -> StorageStatus {
+        let size_bytes = self.store.state.size_bytes().max(EMPTY_STATE_BYTES);
+        StorageStatus { size_bytes, in_use_bytes: size_bytes }
+    }
+
+    fn room(&self) -> Room {
+        self.store.group.handle.room()
+    }
+
+    fn others_are_full(&self) -> bool {
+        self.node.members.have_full_disks(&self.store.group.membership)
+    }
+
+    fn metrics(&self) -> BackendMetrics {
+        let stats = self.node.transport.stats();
+        let peers = stats.peers.iter().map(|peer| PeerMetrics {
+            id: peer.node.0,
+            sent_bytes: peer.consensus.sent_bytes + peer.bulk.sent_bytes,
+            received_bytes: peer.consensus.received_bytes + peer.bulk.received_bytes,
+            sent_failures: peer.consensus.dropped() + peer.bulk.dropped(),
+            connected: peer.consensus.connected_since.is_some(),
+        });
+        let group = &self.store.group;
+        let counters = group.handle.counters();
+        BackendMetrics {
+            leader_changes: counters.leader_changes,
+            proposals_pending: group.handle.proposals_pending() as u64,
+            proposals_failed: counters.proposals_failed,
+            read_barriers_failed: self.barriers_failed.value(),
+            wal_fsync: self.node.observer.log_sync.snapshot(),
+            wal_written_bytes: self.node.durable.wal.stats().bytes,
+            backend_commit: self.node.observer.checkpoint.snapshot(),
+            peers: peers.collect(),
+            snapshots: SnapshotMetrics {
+                begun: counters.fetches,
+                resumed: counters.fetches_resumed,
+                failed: counters.fetches_failed,
+                bytes: counters.fetched_bytes,
+            },
+            keys: group.reader.stats().keys,
+            leases: self.store.leases.metrics(),
+        }
+    }
+
+    fn newer_metrics(&self) -> NewerMetrics {
+        let stats = self.node.transport.stats();
+        let connections = stats.peers.iter().map(|peer| {
+            let is_connected = peer.consensus.connected_since.is_some();
+            let mut metrics = ConnectionMetrics::default();
+            metrics.id = peer.node.0;
+            metrics.disconnects = peer.consensus.connects.saturating_sub(is_connected.into());
+            metrics.sent_messages = peer.consensus.sent_packets + peer.bulk.sent_packets;
+            metrics.round_trips = self.node.members.round_trips(peer.node);
+            metrics
+        });
+        let backups = self.store.backups.as_ref().map(|backups| backups.metrics());
+        let mut metrics = NewerMetrics::default();
+        metrics.backups = backups;
+        metrics.connections = connections.collect();
+        metrics
+    }
+}
