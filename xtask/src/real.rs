@@ -21,9 +21,9 @@ pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
     if wanted.is_some() {
         return Ok(());
     }
-    // Helm is installed now, so the test that needs it for all settings of the chart can run.
+    // Helm is installed now, so the tests of all settings of the chart can run.
     let mut path: Vec<_> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
     path.push(workspace::target().join("real/helm/bin"));
-    let mut test = command::cargo(["test", "--workspace", "--test", "deploy", "helm_renders"]);
+    let mut test = command::cargo(["test", "--workspace", "--test", "deploy", "chart::"]);
     command::run(test.env("PATH", env::join_paths(path)?))
 }

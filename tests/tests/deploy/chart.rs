@@ -2,17 +2,15 @@
 //! settings.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use conclave_node::config::CONCLAVE_VERSION;
 use serde_json::{Value as Json, json};
-use xtask::{skipped, workspace};
+use xtask::workspace;
 
 use super::configuration;
-use super::render::{RELEASE, file, folder, render};
-use super::yaml::{list, parse, word};
+use super::helm::{Helm, file, folder};
+use super::yaml::{list, word};
 
 /// Settings that change the chart's objects or their contents.
 fn cases() -> Vec<Json> {
@@ -144,7 +142,7 @@ fn check_settings(members: &Json) -> Result<()> {
     let name = word(members, "/metadata/name");
     let count = members["spec"]["replicas"].as_u64().context("no replicas")?;
     let variables = list(members, "/spec/template/spec/containers/0/env");
-    let keys = workspace::root().join("crates/node/testdata/jwt");
+    let keys = workspace::root().join("crates/tokens/testdata/jwt");
     for number in 0..count {
         let pod = format!("{name}-{number}");
         let own = variables.iter().filter(|variable| variable["name"] != "POD_NAME");
@@ -203,16 +201,18 @@ fn check(objects: &[Json]) -> Result<()> {
 
 #[test]
 fn the_objects_of_the_chart_fit_together() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
     for values in cases() {
-        let objects = render(&values)?;
-        check(&objects).with_context(|| format!("{values:#}\n{:#}", Json::Array(objects)))?;
+        let objects = helm.render(&folder(), &values)?;
+        check(&objects).with_context(|| values.to_string())?;
     }
     Ok(())
 }
 
 #[test]
 fn numbers_keep_their_digits() -> Result<()> {
-    let text = Json::Array(render(&numbers())?).to_string();
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let text = Json::Array(helm.render(&folder(), &numbers())?).to_string();
     for millions in 1..=9 {
         assert!(text.contains(&format!("{millions}000000\"")), "{millions} million: {text}");
     }
@@ -263,8 +263,9 @@ fn refusals() -> Vec<(Json, &'static str)> {
 
 #[test]
 fn settings_that_cannot_work_are_refused() {
+    let Some(helm) = Helm::find() else { return };
     for (values, reason) in refusals() {
-        let error = format!("{:#}", render(&values).unwrap_err());
+        let error = format!("{:#}", helm.render(&folder(), &values).unwrap_err());
         assert!(error.contains(reason), "{error}");
     }
 }
@@ -310,35 +311,33 @@ fn the_chart_installs_the_version_of_this_workspace() -> Result<()> {
     Ok(())
 }
 
+/// Helm treats a misspelt name as a setting without a value.
 #[test]
-fn helm_renders_the_same_objects_if_it_is_installed() -> Result<()> {
-    let Some(helm) = workspace::on_path("helm") else {
-        skipped::record("Helm is not installed, so only the tests' own renderer read the chart");
-        return Ok(());
-    };
-    let sorted = |mut objects: Vec<Json>| {
-        objects.sort_by_key(|object| {
-            (word(object, "/kind").to_owned(), word(object, "/metadata/name").to_owned())
-        });
-        objects
-    };
-    let template = |chart: &Path, values: &Json| {
-        let settings = tempfile::NamedTempFile::new()?;
-        std::fs::write(settings.path(), values.to_string())?;
-        let mut command = Command::new(&helm);
-        command.args(["template", RELEASE.0, "--namespace", RELEASE.1, "--values"]);
-        let output = command.arg(settings.path()).arg(chart).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        parse(&String::from_utf8(output.stdout)?).map(sorted)
-    };
-    for values in cases() {
-        assert_eq!(template(&folder(), &values)?, sorted(render(&values)?), "{values:#}");
+fn the_templates_use_only_settings_that_exist() -> Result<()> {
+    let mut defaults = file("values.yaml")?;
+    defaults["enabled"] = json!(true);
+    let names = defaults.to_string();
+    for entry in std::fs::read_dir(folder().join("templates"))? {
+        let text = std::fs::read_to_string(entry?.path())?;
+        let actions = text.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
+        let code = actions.filter(|it| !it.contains("/*")).flat_map(|it| it.split('"').step_by(2));
+        for word in code.flat_map(|it| it.split(|c: char| !c.is_alphanumeric() && c != '.')) {
+            if let Some((_, path)) = word.split_once(".Values") {
+                ensure!(defaults.pointer(&path.replace('.', "/")).is_some(), "no setting {word}");
+            }
+            // Other paths start at a variable, so only their single names can be checked.
+            for name in word.split('.').skip(1).filter(|it| it.starts_with(char::is_lowercase)) {
+                let quoted = format!("{name:?}");
+                ensure!(names.contains(&quoted) || text.contains(&quoted), "no setting {word}");
+            }
+        }
     }
-    for (values, reason) in refusals() {
-        let error = template(&folder(), &values).unwrap_err().to_string();
-        assert!(error.contains(reason), "{error}");
-    }
+    Ok(())
+}
 
+#[test]
+fn the_chart_works_as_a_subchart() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
     let parent = tempfile::tempdir()?;
     workspace::copy_dir(&folder(), &parent.path().join("charts/conclave"))?;
     let subchart = json!({
@@ -349,8 +348,8 @@ fn helm_renders_the_same_objects_if_it_is_installed() -> Result<()> {
     });
     std::fs::write(parent.path().join("Chart.yaml"), about.to_string())?;
     let values = |enabled: bool| json!({ "my_DB": { "enabled": enabled }, "global": { "a": "b" } });
-    assert!(template(parent.path(), &values(false))?.is_empty());
-    let objects = template(parent.path(), &values(true))?;
+    assert!(helm.render(parent.path(), &values(false))?.is_empty());
+    let objects = helm.render(parent.path(), &values(true))?;
     assert!(objects.iter().all(|object| word(object, "/metadata/name").starts_with("db-my-db")));
     check(&objects)
 }

@@ -1,8 +1,8 @@
 //! Checks that the files in `deploy/` match the program's settings, metrics and version.
 
 mod chart;
+mod helm;
 mod metrics;
-mod render;
 mod service;
 mod yaml;
 

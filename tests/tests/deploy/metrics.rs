@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 use xtask::server::{Launch, Ports, http_get};
 use xtask::workspace;
 
-use super::render::{file, folder};
+use super::helm::{file, folder};
 
 /// The prefixes in the names of a node's metrics.
 const PREFIXES: [&str; 5] = ["conclave_", "etcd_", "grpc_server_", "os_", "process_"];
@@ -69,12 +69,10 @@ fn the_metrics_of_an_expression_are_found() {
 #[tokio::test]
 async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let ports = Ports::free(3)?;
+    let ports = Ports::free(3);
     let flags = [format!("--backup-dir={}", dir.path().join("backup").display())];
     let program = program()?;
-    let mut cluster =
-        Launch { flags: &flags, ..Launch::new(&program, dir.path(), &ports) }.start()?;
-    cluster.wait_ready(Duration::from_secs(30))?;
+    let cluster = Launch::at(&ports).flags(flags).start()?;
     // The latency metrics of a method exist only after its first call.
     connect(&cluster.endpoints()[0])?.put(PutRequest::default()).await.unwrap_err();
     // Per-store metrics exist only after a store was created.
