@@ -1,230 +1,101 @@
 //! Drives a headless Chromium, for tests of web pages and for screenshots.
 //!
-//! This program and the browser exchange messages of the DevTools protocol over two pipes. Each
-//! message is JSON, and ends with a zero byte. If this program ends, the pipes close, and the
-//! browser ends too.
+//! Chromium's own driver, `chromedriver`, controls the browser. This module sends it the commands
+//! of the WebDriver standard, which are JSON over HTTP.
 
-use std::collections::HashMap;
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::workspace;
+use crate::server::{Ports, Process};
+use crate::{gateway, workspace};
 
-/// The possible names of the browser's program.
-const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
-/// Flags for Chromium. Among other things, they turn off its background network requests and its
-/// throttling of hidden pages.
-const FLAGS: [&str; 12] = [
+/// Flags for Chromium. The driver adds more, which turn off background network requests.
+const FLAGS: [&str; 8] = [
     "--headless",
+    // With a pipe, the browser ends when the driver ends.
     "--remote-debugging-pipe",
-    "--no-first-run",
     "--disable-gpu",
     "--disable-quic",
-    "--disable-background-networking",
     "--disable-component-update",
-    "--disable-sync",
-    "--disable-renderer-backgrounding",
     "--hide-scrollbars",
     // Otherwise Chromium starts extra processes for each page, which double its CPU time.
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess",
     // Containers often have very little shared memory.
     "--disable-dev-shm-usage",
 ];
-/// A shell script that moves stdin to descriptor 3 and stdout to descriptor 4. Chromium expects its
-/// two pipes on these descriptors, but Rust's standard library can redirect only descriptors 0
-/// to 2.
-const REDIRECT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
-/// Maximum time until a page fulfils a condition, even on a busy machine.
+/// Maximum time until the driver answers or a page fulfils a condition, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Maximum time to wait for an answer of the browser.
-const ANSWER: Duration = Duration::from_secs(60);
-/// Maximum time to wait for the browser to end by itself, before it is killed.
-const END: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(20);
+const POLL: Duration = Duration::from_millis(50);
 
-/// The browser's program, if it is installed.
+/// The driver's program, if it is installed.
 pub fn program() -> Option<PathBuf> {
-    PROGRAMS.into_iter().find_map(workspace::on_path)
+    workspace::on_path("chromedriver")
 }
 
-/// A running browser with a new profile.
+/// A running driver.
 #[derive(Debug)]
 pub struct Browser {
-    child: Child,
-    wire: Arc<Wire>,
-    _profile: TempDir,
+    _driver: Process,
+    url: String,
+    _profiles: TempDir,
 }
 
 impl Browser {
-    /// Starts the browser.
+    /// Starts the driver.
     ///
     /// # Errors
-    /// If the browser is not installed or does not start.
+    /// If the driver is not installed or does not start.
     pub fn start() -> Result<Self> {
-        let program = program().context("Chromium is not installed")?;
-        let profile = tempfile::tempdir()?;
-        let mut command = Command::new("sh");
-        command.args(["-c", REDIRECT]).arg(program).args(FLAGS);
-        command.arg(format!("--user-data-dir={}", profile.path().display()));
-        // Keep the browser's temporary files in the profile directory.
-        command.env("TMPDIR", profile.path());
-        // Chromium refuses to run as root with its sandbox on. Turning the sandbox off is safe
-        // here, because all pages come from our own servers.
-        if rustix::process::geteuid().is_root() {
-            command.arg("--no-sandbox");
+        let (profiles, port) = (tempfile::tempdir()?, Ports::free(1)[0].client);
+        let mut driver = Command::new(program().context("chromedriver is not installed")?);
+        driver.arg(format!("--port={port}")).env("TMPDIR", profiles.path()).stdout(Stdio::null());
+        let url = format!("http://127.0.0.1:{port}");
+        let browser = Self { _driver: Process::spawn(&mut driver)?, url, _profiles: profiles };
+        let began = Instant::now();
+        while let Err(error) = send(minreq::get(format!("{}/status", browser.url))) {
+            ensure!(began.elapsed() < PATIENCE, "chromedriver does not answer: {error}");
+            thread::sleep(POLL);
         }
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("starting Chromium")?;
-        let input = child.stdin.take().context("no pipe to the browser")?;
-        let output = child.stdout.take().context("no pipe from the browser")?;
-        let wire = Arc::new(Wire { input: Mutex::new(input), heard: Mutex::default() });
-        let reader = Arc::clone(&wire);
-        thread::spawn(move || reader.listen(output));
-        let browser = Self { child, wire, _profile: profile };
-        browser.wire.ask("", "Browser.getVersion", json!({}))?;
         Ok(browser)
     }
 
-    /// Opens an empty page, which shares no data with other pages.
+    /// Opens an empty page, which shares no data with other pages. The page accepts certificates of
+    /// unknown authorities, such as those that tests make.
     ///
     /// # Errors
-    /// If the browser has ended.
+    /// If the browser does not start.
     pub fn page(&self) -> Result<Page> {
-        let context = self.wire.ask("", "Target.createBrowserContext", json!({}))?;
-        let context = &context["browserContextId"];
-        let target = json!({"url": "about:blank", "browserContextId": context, "newWindow": true});
-        let target = self.wire.ask("", "Target.createTarget", target)?;
-        let attach = json!({"targetId": target["targetId"], "flatten": true});
-        let attached = self.wire.ask("", "Target.attachToTarget", attach)?;
-        let session = attached["sessionId"].as_str().context("a page without a session")?;
-        let page = Page {
-            wire: Arc::clone(&self.wire),
-            session: session.to_owned(),
-            context: context.clone(),
-        };
-        for domain in ["Page", "Runtime", "Log"] {
-            page.ask(&format!("{domain}.enable"), json!({}))?;
-        }
-        page.ask("Emulation.setFocusEmulationEnabled", json!({"enabled": true}))?;
+        // Chromium refuses to run as root with its sandbox on. All pages come from our own servers.
+        let mut flags = FLAGS.to_vec();
+        flags.extend(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
+        let wanted = json!({"capabilities": {"alwaysMatch": {
+            "acceptInsecureCerts": true,
+            "timeouts": {"script": PATIENCE.as_millis()},
+            "goog:chromeOptions": {"args": flags},
+            "goog:loggingPrefs": {"browser": "SEVERE"},
+        }}});
+        let url = format!("{}/session", self.url);
+        let session = send(minreq::post(&url).with_body(wanted.to_string()))?;
+        let id = session["sessionId"].as_str().context("a session without an id")?;
+        let page = Page { url: format!("{url}/{id}") };
+        page.emulate("setFocusEmulationEnabled", json!({"enabled": true}))?;
         page.resize(1280, 800, false)?;
         Ok(page)
     }
 }
 
-impl Drop for Browser {
-    fn drop(&mut self) {
-        let _ = self.wire.ask("", "Browser.close", json!({}));
-        let began = Instant::now();
-        while began.elapsed() < END {
-            if !matches!(self.child.try_wait(), Ok(None)) {
-                return;
-            }
-            thread::sleep(POLL);
-        }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// The connection to the browser. Several threads can use it at the same time.
-#[derive(Debug)]
-struct Wire {
-    input: Mutex<ChildStdin>,
-    heard: Mutex<Heard>,
-}
-
-#[derive(Debug, Default)]
-struct Heard {
-    requests: u64,
-    /// The threads that wait for an answer, by request id.
-    waiting: HashMap<u64, Sender<Value>>,
-    /// The errors of each page, by the page's session id.
-    mistakes: HashMap<String, Vec<String>>,
-}
-
-impl Wire {
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Sends a request and waits for its answer. If `session` is empty, the request goes to the
-    /// browser itself.
-    fn ask(&self, session: &str, method: &str, parameters: Value) -> Result<Value> {
-        let (sender, answer) = mpsc::channel();
-        let id = {
-            let mut heard = self.heard();
-            heard.requests += 1;
-            let id = heard.requests;
-            heard.waiting.insert(id, sender);
-            id
-        };
-        let mut request = json!({"id": id, "method": method, "params": parameters});
-        if !session.is_empty() {
-            request["sessionId"] = session.into();
-        }
-        let mut message = request.to_string().into_bytes();
-        message.push(0);
-        self.input.lock().unwrap_or_else(PoisonError::into_inner).write_all(&message)?;
-        let answer =
-            answer.recv_timeout(ANSWER).with_context(|| format!("no answer to {method}"))?;
-        match answer.get("error") {
-            Some(error) => Err(anyhow!("{method} failed: {}", error["message"])),
-            None => Ok(answer["result"].clone()),
-        }
-    }
-
-    /// Reads messages until the browser ends.
-    fn listen(&self, output: ChildStdout) {
-        for message in BufReader::new(output).split(0).map_while(Result::ok) {
-            let Ok(message) = serde_json::from_slice::<Value>(&message) else { continue };
-            let mut heard = self.heard();
-            if let Some(waiting) = message["id"].as_u64().and_then(|id| heard.waiting.remove(&id)) {
-                // Ignore an error, because the thread that sent the request may have stopped
-                // waiting.
-                let _ = waiting.send(message);
-            } else if let (Some(session), Some(mistake)) =
-                (message["sessionId"].as_str(), mistake(&message))
-            {
-                heard.mistakes.entry(session.to_owned()).or_default().push(mistake);
-            }
-        }
-        // The browser has ended. Drop the senders, so that all waiting threads get an error.
-        self.heard().waiting.clear();
-    }
-}
-
-/// The error text, if `event` reports an error in the page.
-fn mistake(event: &Value) -> Option<String> {
-    let details = &event["params"];
-    match event["method"].as_str()? {
-        "Runtime.exceptionThrown" => {
-            let exception = &details["exceptionDetails"];
-            let text = exception["exception"]["description"].as_str();
-            Some(text.or(exception["text"].as_str())?.to_owned())
-        }
-        "Log.entryAdded" if details["entry"]["level"] == "error" => {
-            let entry = &details["entry"];
-            // Ignore failed API calls, because the page handles these failures. All other errors
-            // count, such as a missing file.
-            let is_call = entry["url"].as_str().is_some_and(|url| url.contains("/v3/"));
-            (!is_call).then(|| format!("{} {}", entry["text"], entry["url"]))
-        }
-        _ => None,
-    }
+/// Sends a command to the driver, and returns its result.
+fn send(request: minreq::Request) -> Result<Value> {
+    let answer = request.with_timeout(PATIENCE.as_secs()).send()?;
+    let value = serde_json::from_slice::<Value>(answer.as_bytes())?["value"].take();
+    ensure!(answer.status_code == 200, "{}", value["message"]);
+    Ok(value)
 }
 
 /// Functions for the scripts of [`Page`]. `pick` finds a visible element by the beginning of its
@@ -236,35 +107,29 @@ const pick = (selector, text = '') => [...document.querySelectorAll(selector)].f
   (!text || (element.ariaLabel ?? element.innerText).trim().startsWith(text)));
 const text = (selector) => pick(selector)?.innerText.trim();";
 
-/// A page in its own window.
+/// A page in its own browser.
 #[derive(Debug)]
 pub struct Page {
-    wire: Arc<Wire>,
-    session: String,
-    context: Value,
+    url: String,
 }
 
 impl Page {
-    fn ask(&self, method: &str, parameters: Value) -> Result<Value> {
-        self.wire.ask(&self.session, method, parameters)
+    fn post(&self, command: &str, parameters: Value) -> Result<Value> {
+        send(minreq::post(format!("{}/{command}", self.url)).with_body(parameters.to_string()))
     }
 
-    /// Opens a URL. Does not wait until the page has loaded.
+    /// Changes a setting for which WebDriver has no command.
+    fn emulate(&self, method: &str, parameters: Value) -> Result<()> {
+        let command = json!({"cmd": format!("Emulation.{method}"), "params": parameters});
+        self.post("goog/cdp/execute", command).map(drop)
+    }
+
+    /// Opens a URL.
     ///
     /// # Errors
     /// If the address cannot be reached.
     pub fn open(&self, url: &str) -> Result<()> {
-        let opened = self.ask("Page.navigate", json!({"url": url}))?;
-        ensure!(opened.get("errorText").is_none(), "opening {url}: {}", opened["errorText"]);
-        Ok(())
-    }
-
-    /// Lets this page accept certificates of unknown authorities, such as those that tests make.
-    ///
-    /// # Errors
-    /// If the browser has ended.
-    pub fn accept_unknown_certificates(&self) -> Result<()> {
-        self.ask("Security.setIgnoreCertificateErrors", json!({"ignore": true})).map(drop)
+        self.post("url", json!({"url": url})).map(drop)
     }
 
     /// Sets the size of the page in pixels, and whether it uses the dark colour scheme.
@@ -274,10 +139,10 @@ impl Page {
     pub fn resize(&self, width: u32, height: u32, is_dark: bool) -> Result<()> {
         let size =
             json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.ask("Emulation.setDeviceMetricsOverride", size)?;
+        self.emulate("setDeviceMetricsOverride", size)?;
         let scheme = if is_dark { "dark" } else { "light" };
         let feature = json!({"name": "prefers-color-scheme", "value": scheme});
-        self.ask("Emulation.setEmulatedMedia", json!({"features": [feature]})).map(drop)
+        self.emulate("setEmulatedMedia", json!({"features": [feature]}))
     }
 
     /// Runs the body of an asynchronous function in the page, and returns its result.
@@ -285,16 +150,8 @@ impl Page {
     /// # Errors
     /// If the script fails.
     pub fn run(&self, script: &str) -> Result<Value> {
-        let expression = format!("(async () => {{ {FUNCTIONS}\n{script}\n}})()");
-        let request = json!({
-            "expression": expression, "awaitPromise": true, "returnByValue": true,
-            "userGesture": true,
-        });
-        let answer = self.ask("Runtime.evaluate", request)?;
-        if let Some(exception) = answer.get("exceptionDetails") {
-            bail!("{script}: {}", exception["exception"]["description"]);
-        }
-        Ok(answer["result"]["value"].clone())
+        let body = format!("return (async () => {{ {FUNCTIONS}\n{script}\n}})()");
+        self.post("execute/sync", json!({"script": body, "args": []})).context(script.to_owned())
     }
 
     /// Waits until an expression is true.
@@ -339,7 +196,8 @@ impl Page {
         let found = format!("pick({})", json!(selector));
         self.until(&found)?;
         self.run(&format!("{found}.focus(); {found}.select()"))?;
-        self.ask("Input.insertText", json!({"text": text})).map(drop)
+        let insert = json!({"cmd": "Input.insertText", "params": {"text": text}});
+        self.post("goog/cdp/execute", insert).map(drop)
     }
 
     /// Presses a key, for example `Enter`.
@@ -348,23 +206,16 @@ impl Page {
     /// If this function does not know the key.
     pub fn press(&self, key: &str) -> Result<()> {
         let code = match key {
-            "Tab" => 9,
-            "Enter" => 13,
-            "Escape" => 27,
-            "End" => 35,
-            "ArrowLeft" => 37,
-            "ArrowDown" => 40,
-            "/" => 191,
-            _ => bail!("unknown key {key}"),
+            "Enter" => "\u{E006}",
+            "Escape" => "\u{E00C}",
+            "End" => "\u{E010}",
+            "ArrowLeft" => "\u{E012}",
+            "ArrowDown" => "\u{E015}",
+            character => character,
         };
-        let mut event =
-            json!({"type": "keyDown", "key": key, "code": key, "windowsVirtualKeyCode": code});
-        if key == "Enter" {
-            event["text"] = "\r".into();
-        }
-        self.ask("Input.dispatchKeyEvent", event.clone())?;
-        event["type"] = "keyUp".into();
-        self.ask("Input.dispatchKeyEvent", event).map(drop)
+        let strokes = ["keyDown", "keyUp"].map(|stroke| json!({"type": stroke, "value": code}));
+        let keyboard = json!({"type": "key", "id": "keyboard", "actions": strokes});
+        self.post("actions", json!({"actions": [keyboard]})).map(drop)
     }
 
     /// A picture of the visible part of the page, as PNG.
@@ -372,21 +223,26 @@ impl Page {
     /// # Errors
     /// If the browser has ended.
     pub fn screenshot(&self) -> Result<Vec<u8>> {
-        let picture = self.ask("Page.captureScreenshot", json!({"format": "png"}))?;
-        Ok(STANDARD.decode(picture["data"].as_str().context("no picture")?)?)
+        gateway::decoded(&send(minreq::get(format!("{}/screenshot", self.url)))?)
     }
 
-    /// All errors of the page so far: exceptions, missing files, and violations of the content
-    /// security policy.
+    /// The errors of the page since the last call: exceptions, missing files, and violations of the
+    /// content security policy. Failed API calls do not count, because the page handles them.
     pub fn mistakes(&self) -> Vec<String> {
-        self.wire.heard().mistakes.get(&self.session).cloned().unwrap_or_default()
+        let is_call = |entry: &Value| {
+            entry["source"] == "network" && entry["message"].to_string().contains("/v3/")
+        };
+        match self.post("se/log", json!({"type": "browser"})) {
+            Ok(Value::Array(log)) => {
+                log.iter().filter(|entry| !is_call(entry)).map(Value::to_string).collect()
+            }
+            other => vec![format!("no log of the browser: {other:?}")],
+        }
     }
 }
 
 impl Drop for Page {
-    /// Closes the page.
     fn drop(&mut self) {
-        let context = json!({"browserContextId": self.context});
-        let _ = self.wire.ask("", "Target.disposeBrowserContext", context);
+        let _ = send(minreq::delete(&self.url));
     }
 }

@@ -1,10 +1,8 @@
 //! Calls the JSON gateway of a node on this machine.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -62,22 +60,14 @@ impl Gateway {
     /// # Errors
     /// If the node does not answer, or answers with an error.
     pub fn call(&self, method: &str, request: &Value) -> Result<Value> {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let body = request.to_string();
-        // The request uses HTTP/1.0, so that the node does not split the body into chunks.
-        write!(stream, "POST /v3/{method} HTTP/1.0\r\nHost: 127.0.0.1\r\n")?;
-        write!(stream, "conclave-store: {}\r\nContent-Length: {}\r\n", self.store, body.len())?;
-        if let Some(token) = &self.token {
-            write!(stream, "Authorization: {token}\r\n")?;
-        }
-        write!(stream, "\r\n{body}")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-        if head.split(' ').nth(1) != Some("200") {
-            bail!("{method} failed: {body}");
-        }
+        let answer = minreq::post(format!("http://127.0.0.1:{}/v3/{method}", self.port))
+            .with_header("conclave-store", &self.store)
+            .with_headers(self.token.iter().map(|token| ("Authorization", token)))
+            .with_body(request.to_string())
+            .with_timeout(PATIENCE.as_secs())
+            .send()?;
+        let body = answer.as_str()?;
+        ensure!(answer.status_code == 200, "{method} failed: {body}");
         serde_json::from_str(body).with_context(|| format!("the answer of {method}: {body}"))
     }
 

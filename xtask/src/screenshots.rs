@@ -6,20 +6,18 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use xtask::browser::{Browser, Page};
 use xtask::gateway::Gateway;
-use xtask::server::{Launch, Ports};
+use xtask::server::Launch;
 use xtask::workspace;
 
 /// The folder for the pictures.
 const FOLDER: &str = "docs/console";
 /// Functions that write the sample data and act as clients.
 const SAMPLE: &str = include_str!("screenshots/sample.js");
-const READY: Duration = Duration::from_secs(60);
 /// Maximum size of a picture in bytes. GitHub shows larger pictures slowly.
 const BYTES_MAX: usize = 150_000;
 /// The stores besides `default`.
@@ -102,10 +100,8 @@ const BROKEN: Picture = Picture {
 pub(crate) fn run() -> Result<()> {
     let given = std::env::var_os("CONCLAVE_BIN").map(PathBuf::from);
     let program = given.map_or_else(workspace::development_node, Ok)?;
-    let (directory, ports) = (tempfile::tempdir()?, Ports::free(3)?);
-    let mut cluster = Launch::new(&program, directory.path(), &ports).start()?;
-    cluster.wait_ready(READY)?;
-    let node = Gateway::new(ports[0].client);
+    let mut cluster = Launch::nodes(3).program(&program).start()?;
+    let node = Gateway::new(cluster.ports()[0].client);
     for store in STORES {
         node.call("stores/create", &json!({"name": store}))?;
     }

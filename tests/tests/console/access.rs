@@ -1,11 +1,10 @@
 //! Tests logins and permissions in the console. Also tests the console over TLS and on the metrics
 //! port.
 
-use std::fs;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use conclave_tls::{Authority, Subject};
+use conclave_tests::access::Certificates;
 use serde_json::json;
 use xtask::gateway::encoded as base64;
 use xtask::server::Ports;
@@ -110,17 +109,11 @@ fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
 
 #[test]
 fn the_console_works_behind_tls() -> Result<()> {
-    let files = tempfile::tempdir()?;
-    let authority = Authority::new("console")?;
-    let server = authority.issue(&Subject::new("server", ["127.0.0.1"]))?;
-    fs::write(files.path().join("ca.pem"), authority.certificate())?;
-    fs::write(files.path().join("server.pem"), server.certificate)?;
-    fs::write(files.path().join("server.key"), server.key)?;
+    let files = Certificates::create()?;
     // Clear the trusted CA. Otherwise, the server would ask the browser for a client certificate.
     let flags = ["--trusted-ca-file=".to_owned()];
-    let start = || Nodes::start_with(1, &flags, Some(files.path())).map(Arc::new);
+    let start = || Nodes::start_with(1, &flags, Some(files.dir())).map(Arc::new);
     let Some(site) = Site::of(start)? else { return Ok(()) };
-    site.page.accept_unknown_certificates()?;
     site.page.open(&format!("{}/console/", site.nodes.servers().servers()[0].endpoint()))?;
     site.page
         .until("location.protocol === 'https:' && pick('.headline p', '1 member answers.')")?;
@@ -136,7 +129,7 @@ fn the_console_works_behind_tls() -> Result<()> {
 
 #[test]
 fn the_address_for_metrics_shows_the_state_but_no_keys() -> Result<()> {
-    let url = format!("http://127.0.0.1:{}", Ports::free(1)?[0].client);
+    let url = format!("http://127.0.0.1:{}", Ports::free(1)[0].client);
     let flags = [format!("--listen-metrics-urls={url}")];
     let start = || Nodes::start_with(1, &flags, None).map(Arc::new);
     let Some(site) = Site::of(start)? else { return Ok(()) };

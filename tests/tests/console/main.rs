@@ -1,8 +1,8 @@
 //! Tests the console in a real browser. The console is the web page that each node serves. The
-//! tests of one run share one browser and one cluster. Tests that stop nodes or create users have
-//! their own cluster.
+//! tests of one process share one cluster. Tests that stop nodes or create users have their own
+//! cluster.
 //!
-//! If Chromium is not installed, the tests are skipped.
+//! If Chromium's driver, `chromedriver`, is not installed, the tests are skipped.
 
 mod access;
 mod cluster;

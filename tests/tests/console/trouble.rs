@@ -102,3 +102,19 @@ fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Re
     }
     site.check()
 }
+
+#[test]
+fn the_tests_notice_exceptions_missing_files_and_forbidden_scripts() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    site.open("now")?;
+    for mistake in [
+        "setTimeout(() => { throw new Error('thrown'); })",
+        "await fetch('/console/missing.js')",
+        "document.body.setAttribute('onclick', '1'); document.body.click()",
+    ] {
+        site.check()?;
+        site.page.run(&format!("try {{ {mistake} }} catch {{}} await fetch('/version')"))?;
+        ensure!(site.check().is_err(), "not noticed: {mistake}");
+    }
+    Ok(())
+}
