@@ -3,9 +3,7 @@
 //! The command runs the tests of all packages that use `expect-test`. The command does not change
 //! the golden bytes of released formats, such as the frames between nodes.
 
-use std::process::Stdio;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use xtask::command;
 
 /// The crate that compares results with expected texts, and can rewrite these texts.
@@ -14,14 +12,9 @@ const EXPECTING: &str = "expect-test";
 const WRITE: (&str, &str) = ("UPDATE_EXPECT", "1");
 
 pub(crate) fn run() -> Result<()> {
-    let users =
-        command::cargo(["tree", "--locked", "--workspace", "--invert", EXPECTING, "--depth", "1"])
-            .args(["--edges", "dev", "--prefix", "none", "--format", "{p}"])
-            .stderr(Stdio::inherit())
-            .output()
-            .context("starting cargo tree")?;
-    ensure!(users.status.success(), "cargo tree of {EXPECTING} failed");
-    let packages = packages(std::str::from_utf8(&users.stdout)?);
+    let mut users = command::cargo(["tree", "--locked", "--workspace", "--invert", EXPECTING]);
+    let users = command::output(users.args(["--depth=1", "--edges=dev", "--prefix=none"]))?;
+    let packages = packages(&users);
     ensure!(!packages.is_empty(), "no package uses {EXPECTING}");
     let mut test = command::cargo(["test", "--locked"]);
     test.args(packages.iter().flat_map(|package| ["--package", package]));

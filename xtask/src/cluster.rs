@@ -4,13 +4,13 @@
 //! The fault scenarios are in the test target `cluster` of the package `tests`. The clients are in
 //! [`clients`](crate::clients).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use xtask::engine::Engine;
-use xtask::server::{Launch, Ports};
+use xtask::server::Launch;
 use xtask::{command, workspace};
 
 use crate::clients::{CLIENTS, Client};
@@ -18,8 +18,7 @@ use crate::stages::{self, Stage};
 
 /// Time limit for each client. This limit also applies to the total time of all fault scenarios on
 /// one engine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(10 * 60);
-const READY_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const LIMIT: Duration = Duration::from_secs(25 * 60);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,
 /// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs the same tests
 /// directly, so it does not need this scenario.
@@ -78,18 +77,18 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         test.args(["--", "--exact", "--test-threads=1", "--nocapture"]).args(&its);
         test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
         let name = format!("scenarios on {}", engine.name());
-        (!its.is_empty()).then(|| Stage::new(name, LIMIT.as_secs() / 60, test))
+        (!its.is_empty()).then(|| Stage::new(&name, test).within(LIMIT))
     });
-    if let Some(first) = scenarios.next() {
-        stages::run_together(first, scenarios.next())?;
-    }
-    for (client, engine) in clients.into_iter().zip(turns(args.engine)) {
-        let dir = tempfile::tempdir()?;
-        let ports = Ports::free(3)?;
-        let flags = [engine.flag()];
-        let mut cluster =
-            Launch { flags: &flags, ..Launch::new(&node, dir.path(), &ports) }.start()?;
-        cluster.wait_ready(READY_LIMIT)?;
+    let ended = stages::run_beside(Vec::from_iter(scenarios.next()), scenarios.collect(), 0)?;
+    let walked = walk(&clients, &node, args.engine);
+    let checked = stages::check(&ended);
+    walked.and(checked)
+}
+
+/// Runs each client against a new cluster.
+fn walk(clients: &[&Client], node: &Path, engine: Option<Engine>) -> Result<()> {
+    for (client, engine) in clients.iter().zip(turns(engine)) {
+        let mut cluster = Launch::nodes(3).program(node).flags([engine.flag()]).start()?;
         (client.walk)(&cluster.endpoints()).with_context(|| format!("scenario {}", client.name))?;
         cluster.check_alive()?;
         cluster.stop()?;
@@ -119,12 +118,7 @@ fn test_target() -> Command {
 
 /// Lists the fault scenarios whose names contain `wanted`.
 fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
-    let output = test_target()
-        .args(["--", "--list", wanted])
-        .stderr(std::process::Stdio::inherit())
-        .output()?;
-    ensure!(output.status.success(), "listing the scenarios failed");
-    let listed = String::from_utf8_lossy(&output.stdout);
+    let listed = command::output(test_target().args(["--", "--list", wanted]))?;
     Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }
 

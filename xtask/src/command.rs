@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal};
-use serde_json::Value;
 
 use crate::workspace;
 
@@ -17,6 +16,8 @@ use crate::workspace;
 const POLL: Duration = Duration::from_millis(20);
 /// Maximum time to wait until an interrupted command ends by itself.
 const END_WAIT: Duration = Duration::from_secs(5);
+/// Errors show only this many characters of a command.
+const SHOWN_MAX: usize = 160;
 
 /// A cargo command that runs in the workspace's root folder. Uses the cargo binary that started
 /// this program.
@@ -40,18 +41,20 @@ pub fn run(command: &mut Command) -> Result<()> {
     check(&shown, status)
 }
 
-/// Runs a cargo command that builds something. Returns cargo's messages, which name the built
-/// files. The errors of the compiler appear on the terminal.
+/// Whether a subcommand of cargo is installed, such as `nextest`.
+pub fn cargo_has(subcommand: &str) -> bool {
+    cargo([subcommand, "--version"]).output().is_ok_and(|output| output.status.success())
+}
+
+/// Runs a command and returns its standard output. Its errors appear on the terminal.
 ///
 /// # Errors
 /// If the command cannot be started or fails.
-pub fn build_messages(command: &mut Command) -> Result<Vec<Value>> {
-    command.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
-    let shown = show(command);
+pub fn output(command: &mut Command) -> Result<String> {
+    let shown = show(command.stderr(Stdio::inherit()));
     let output = command.output().with_context(|| format!("starting `{shown}`"))?;
     check(&shown, output.status)?;
-    let lines = String::from_utf8(output.stdout)?;
-    Ok(lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Runs a command in a new process group and kills the group after `limit`. This way, a hanging
@@ -71,8 +74,9 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
             return check(&shown, status);
         }
         if started.elapsed() > limit {
+            // The command gets time to end the process groups that it has started itself.
+            end_group(&mut child, END_WAIT)?;
             signal_group(&child, Signal::KILL);
-            child.wait()?;
             bail!("`{shown}` took longer than {} minutes and was ended", limit.as_secs() / 60);
         }
         if interrupted() {
@@ -81,28 +85,6 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
         }
         thread::sleep(POLL);
     }
-}
-
-/// Runs another `cargo xtask` command, which has its own time limits. If this process is
-/// interrupted, this function asks the command to end. The function then waits until the command
-/// has stopped its own child processes.
-///
-/// # Errors
-/// If the command cannot be started or fails.
-pub fn run_task(command: &mut Command) -> Result<()> {
-    // The signal handlers must exist before the child does, or a signal leaves the child running.
-    interrupted();
-    let shown = show(command);
-    let mut child = command.spawn().with_context(|| format!("starting `{shown}`"))?;
-    while !interrupted() {
-        if let Some(status) = child.try_wait()? {
-            return check(&shown, status);
-        }
-        thread::sleep(POLL);
-    }
-    terminate(&child);
-    child.wait()?;
-    bail!("interrupted")
 }
 
 /// Asks a command's process group to end (SIGTERM), and kills the group if the command still runs
@@ -184,7 +166,7 @@ fn show(command: &Command) -> String {
         shown.push(' ');
         shown.push_str(&arg.to_string_lossy());
     }
-    shown
+    if shown.len() > SHOWN_MAX { format!("{shown:.SHOWN_MAX$}…") } else { shown }
 }
 
 mod interrupt {

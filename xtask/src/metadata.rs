@@ -1,16 +1,13 @@
 //! Parses the output of `cargo metadata`. Keeps only the fields that xtask uses.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 use xtask::command;
 
 pub(crate) struct Metadata {
-    packages: BTreeMap<String, Package>,
-    members: BTreeSet<String>,
+    members: Vec<Package>,
 }
 
 pub(crate) struct Package {
@@ -37,42 +34,22 @@ impl Package {
 
 impl Metadata {
     pub(crate) fn read() -> Result<Metadata> {
-        let output = command::cargo(["metadata", "--format-version=1", "--locked"])
-            .stderr(Stdio::inherit())
-            .output()
-            .context("starting cargo metadata")?;
-        ensure!(output.status.success(), "cargo metadata failed");
-        Metadata::parse(&serde_json::from_slice(&output.stdout)?)
-    }
-
-    fn parse(json: &Value) -> Result<Metadata> {
-        let mut packages = BTreeMap::new();
-        for package in array(&json["packages"]) {
-            packages.insert(text(&package["id"])?, parse_package(package)?);
-        }
-        let members = array(&json["workspace_members"]).iter().map(text).collect::<Result<_>>()?;
-        Ok(Metadata { packages, members })
-    }
-
-    /// Number of packages, including dependencies.
-    pub(crate) fn len(&self) -> usize {
-        self.packages.len()
-    }
-
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Package> {
-        self.packages.values()
+        let mut read = command::cargo(["metadata", "--format-version=1", "--no-deps"]);
+        let json: Value = serde_json::from_str(&command::output(&mut read)?)?;
+        let members = list(&json["packages"]).iter().map(parse_package).collect::<Result<_>>()?;
+        Ok(Metadata { members })
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
-        self.members.iter().filter_map(|id| self.packages.get(id))
+        self.members.iter()
     }
 }
 
 fn parse_package(json: &Value) -> Result<Package> {
-    let targets = array(&json["targets"])
+    let targets = list(&json["targets"])
         .iter()
         .map(|t| {
-            let kinds: Vec<&str> = array(&t["kind"]).iter().filter_map(Value::as_str).collect();
+            let kinds: Vec<&str> = list(&t["kind"]).iter().filter_map(Value::as_str).collect();
             Ok((kinds.join(","), PathBuf::from(text(&t["src_path"])?)))
         })
         .collect::<Result<_>>()?;
@@ -83,14 +60,14 @@ fn parse_package(json: &Value) -> Result<Package> {
         readme: json["readme"].as_str().map(str::to_owned),
         license: json["license"].as_str().map(str::to_owned),
         rust_version: json["rust_version"].as_str().map(str::to_owned),
-        categories: array(&json["categories"]).len(),
+        categories: list(&json["categories"]).len(),
         documents_all_features: json["metadata"]["docs"]["rs"]["all-features"] == true,
         shipped: !json["publish"].as_array().is_some_and(Vec::is_empty),
         targets,
     })
 }
 
-fn array(json: &Value) -> &[Value] {
+pub(crate) fn list(json: &Value) -> &[Value] {
     json.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 

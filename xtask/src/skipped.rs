@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use crate::workspace;
+use crate::{postgres, workspace};
 
 fn file() -> PathBuf {
     workspace::target().join("skipped-tests.txt")
@@ -27,7 +27,13 @@ pub fn forget() {
     let _ = fs::remove_file(file());
 }
 
-/// The stored reasons.
-pub fn reasons() -> BTreeSet<String> {
-    fs::read_to_string(file()).unwrap_or_default().lines().map(str::to_owned).collect()
+/// Prints each stored reason once.
+pub fn report() {
+    if postgres::programs().is_none() {
+        println!("skipped: transactions over PostgreSQL, because it is not installed");
+    }
+    let reasons = fs::read_to_string(file()).unwrap_or_default();
+    for reason in BTreeSet::from_iter(reasons.lines()) {
+        println!("skipped: {reason}");
+    }
 }

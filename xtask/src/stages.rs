@@ -1,263 +1,190 @@
-//! Runs commands as stages. At the end, prints the duration of each stage, and the last lines of
-//! each failed stage.
-//!
-//! Each stage has a time limit far above its usual time on two cores. A command that exceeds its
-//! limit is killed.
+//! Runs commands as stages. A failed stage does not stop the others. The summary at the end has the
+//! duration of each stage, and repeats the messages of the failures.
 
-use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{self, IsTerminal, Write as _};
-use std::os::unix::fs::FileExt;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::panic::resume_unwind;
-use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::command;
+use tempfile::NamedTempFile;
+use xtask::{command, skipped};
 
+/// The niceness of stages that get only the CPU time that other stages leave.
+pub(crate) const IDLE: i32 = 19;
+/// A stage that runs for this long hangs, and is ended.
+const LIMIT: Duration = Duration::from_secs(75 * 60);
 /// Interval at which new output of a stage is copied to the terminal.
 const COPY_EVERY: Duration = Duration::from_millis(50);
-/// Maximum number of output lines that the summary repeats for each failed stage.
+/// The summary repeats this many lines from the start of each message, and from the output's end.
+const MESSAGE_LINES: usize = 8;
+/// The summary repeats no further messages of a stage after this many lines.
 const REPEATED_LINES_MAX: usize = 40;
-/// Maximum size of the output that the summary repeats for each failed stage, in bytes.
-const REPEATED_BYTES_MAX: u64 = 16 << 10;
-/// The summary omits successful stages that took less than this number of minutes.
-const SHOWN_MINUTES_MIN: f64 = 0.05;
+/// The summary cuts lines after this many characters.
+const COLUMNS_MAX: usize = 400;
+/// The heading of each failure in the summary.
+const FAILURE: &str = "== FAILED: ";
 
 pub(crate) struct Stage {
     name: String,
-    /// The time limit. `None` if the stage runs another `cargo xtask` command, because these
-    /// commands have their own time limits.
-    limit_minutes: Option<u64>,
     command: Command,
+    limit: Duration,
 }
 
 impl Stage {
-    pub(crate) fn new(name: impl Into<String>, limit_minutes: u64, command: Command) -> Stage {
-        Stage { name: name.into(), limit_minutes: Some(limit_minutes), command }
+    pub(crate) fn new(name: &str, command: Command) -> Stage {
+        Stage { name: name.to_owned(), command, limit: LIMIT }
     }
 
-    pub(crate) fn cargo(name: &str, limit_minutes: u64, args: &[&str]) -> Stage {
-        Stage::new(name, limit_minutes, command::cargo(args))
+    /// A stage that runs cargo. Spaces separate the arguments.
+    pub(crate) fn cargo(name: &str, args: &str) -> Stage {
+        Stage::new(name, command::cargo(args.split_whitespace()))
     }
 
-    /// A stage that runs another `cargo xtask` command. `xtask` is the path of the program file.
-    pub(crate) fn task(name: &str, xtask: &Path, task: &str) -> Stage {
-        let mut command = Command::new(xtask);
-        command.arg(task);
-        Stage { name: name.to_owned(), limit_minutes: None, command }
-    }
-
-    /// Like [`task`](Self::task), but starts the command through cargo, as a user does.
-    pub(crate) fn cargo_xtask(task: &str) -> Stage {
-        let command = command::cargo(["xtask", task]);
-        Stage { name: format!("cargo xtask {task}"), limit_minutes: None, command }
+    pub(crate) fn within(self, limit: Duration) -> Stage {
+        Stage { limit, ..self }
     }
 
     /// Runs the stage and writes its output to a file.
-    fn run(mut self, output: &File) -> Result<()> {
-        self.command.stdout(output.try_clone()?).stderr(output.try_clone()?);
-        match self.limit_minutes {
-            Some(limit) => command::run_within(&mut self.command, Duration::from_secs(limit * 60)),
-            None => command::run_task(&mut self.command),
-        }
+    fn run(mut self, file: NamedTempFile) -> Result<Ended> {
+        ensure!(!command::interrupted(), "interrupted");
+        self.command.stdout(file.as_file().try_clone()?).stderr(file.as_file().try_clone()?);
+        // A backtrace would bury the message of a failure.
+        self.command.stdin(Stdio::null()).env("RUST_BACKTRACE", "0");
+        let started = Instant::now();
+        let outcome = command::run_within(&mut self.command, self.limit);
+        let output = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
+        Ok(Ended { name: self.name, took: started.elapsed(), outcome, output })
     }
 
-    /// Like [`run`](Self::run), but also copies the output to the terminal while the stage runs.
-    fn run_on_terminal(mut self, output: &File) -> Result<()> {
+    /// Runs the stage, and copies its output to the terminal meanwhile.
+    fn run_on_terminal(self) -> Result<Ended> {
         println!("== {}", self.name);
-        if io::stdout().is_terminal() {
-            // Ask cargo for colours, because it uses none by default if its output goes to a file.
-            self.command.env("CARGO_TERM_COLOR", "always");
-        }
-        thread::scope(|scope| {
-            let running = scope.spawn(|| self.run(output));
-            let mut copied_bytes = 0;
-            loop {
-                let is_last = running.is_finished();
-                copied_bytes = print_from(output, copied_bytes)?;
-                if is_last {
-                    return running.join().unwrap_or_else(|panic| resume_unwind(panic));
-                }
-                thread::sleep(COPY_EVERY);
+        let file = NamedTempFile::new()?;
+        let mut output = File::open(&file)?;
+        let running = thread::spawn(|| self.run(file));
+        loop {
+            let is_last = running.is_finished();
+            io::copy(&mut output, &mut io::stdout())?;
+            io::stdout().flush()?;
+            if is_last {
+                return running.join().unwrap_or_else(|panic| resume_unwind(panic));
             }
-        })
-    }
-}
-
-/// Prints a file from `offset` on. Returns the offset of the file's end.
-fn print_from(file: &File, mut offset: u64) -> io::Result<u64> {
-    let (mut terminal, mut bytes) = (io::stdout().lock(), [0; 8 << 10]);
-    loop {
-        let read = file.read_at(&mut bytes, offset)?;
-        if read == 0 {
-            terminal.flush()?;
-            return Ok(offset);
+            thread::sleep(COPY_EVERY);
         }
-        terminal.write_all(&bytes[..read])?;
-        offset += read as u64;
     }
-}
-
-/// The last lines of a stage's output.
-fn last_lines(output: &File) -> io::Result<String> {
-    let end = output.metadata()?.len();
-    let from = end.saturating_sub(REPEATED_BYTES_MAX);
-    let mut bytes = vec![0; (end - from) as usize];
-    output.read_exact_at(&mut bytes, from)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().collect();
-    Ok(lines[lines.len().saturating_sub(REPEATED_LINES_MAX)..].join("\n"))
 }
 
 /// A stage that has ended.
 pub(crate) struct Ended {
-    stage: String,
-    minutes: f64,
-    limit_minutes: Option<u64>,
+    name: String,
+    took: Duration,
     outcome: Result<()>,
-    output: File,
+    output: String,
 }
 
 impl Ended {
     pub(crate) fn is_successful(&self) -> bool {
         self.outcome.is_ok()
     }
-}
 
-/// Runs the stages one after the other with the function `run`, until a stage fails.
-fn run_with(stages: Vec<Stage>, run: fn(Stage, &File) -> Result<()>) -> Result<Vec<Ended>> {
-    let mut ended = Vec::new();
-    for stage in stages {
-        let (name, limit_minutes, started) =
-            (stage.name.clone(), stage.limit_minutes, Instant::now());
-        let output = tempfile::tempfile()?;
-        let outcome = run(stage, &output);
-        let (failed, minutes) = (outcome.is_err(), started.elapsed().as_secs_f64() / 60.0);
-        ended.push(Ended { stage: name, minutes, limit_minutes, outcome, output });
-        if failed {
-            break;
+    /// The messages of a failed stage, and the last lines of its output.
+    fn failure(&self) -> Option<String> {
+        let error = self.outcome.as_ref().err()?;
+        // A stage that has stages of its own has already selected the lines.
+        if let Some(start) = self.output.find(&format!("\n{FAILURE}")) {
+            return Some(self.output[start..].trim().to_owned());
         }
+        let lines: Vec<&str> = self.output.lines().filter(|line| !line.trim().is_empty()).collect();
+        let (mut kept, mut message_end) = (Vec::new(), 0);
+        for (number, line) in lines.iter().enumerate() {
+            let starts_message = line.starts_with("error")
+                || ["panicked at", "Error: "].iter().any(|mark| line.contains(mark));
+            if starts_message && kept.len() < REPEATED_LINES_MAX {
+                message_end = number + MESSAGE_LINES;
+            }
+            let names_test = line.ends_with("... FAILED") && kept.len() < REPEATED_LINES_MAX;
+            if names_test || number < message_end || number + MESSAGE_LINES >= lines.len() {
+                kept.push(format!("{line:.COLUMNS_MAX$}\n"));
+            }
+        }
+        Some(format!("{FAILURE}{}: {error:#}\n{}", self.name, kept.concat()))
     }
-    Ok(ended)
 }
 
-/// Runs stages one after the other until a stage fails. Their output appears on the terminal.
+/// Runs stages one after the other. Their output appears on the terminal.
 pub(crate) fn run(stages: Vec<Stage>) -> Result<Vec<Ended>> {
-    run_with(stages, Stage::run_on_terminal)
+    stages.into_iter().map(Stage::run_on_terminal).collect()
 }
 
-/// Like [`run`], but also runs the stages in `background` at the same time, with the lowest
-/// priority. The output of the background stages appears at the end.
-pub(crate) fn run_beside(stages: Vec<Stage>, background: Vec<Stage>) -> Result<Vec<Ended>> {
-    run_both(stages, || {
-        // On Linux, this call changes only the priority of this thread. Child processes inherit the
-        // priority.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(19);
-        run_with(background, Stage::run)
-    })
-}
-
-/// Runs two stages at the same time. The output of the second stage appears at the end.
-///
-/// # Errors
-/// If a stage fails.
-pub(crate) fn run_together(first: Stage, second: Option<Stage>) -> Result<()> {
-    let ended = match second {
-        Some(second) => run_both(vec![first], || run_with(vec![second], Stage::run))?,
-        None => run(vec![first])?,
-    };
-    ended.into_iter().try_for_each(|ended| ended.outcome)
-}
-
-/// Runs `stages` with their output on the terminal. Calls `beside` on another thread at the same
-/// time.
-fn run_both(
+/// Like [`run`], but also runs the stages in `background` at the same time, with this `niceness`.
+/// Their output appears at the end.
+pub(crate) fn run_beside(
     stages: Vec<Stage>,
-    beside: impl FnOnce() -> Result<Vec<Ended>> + Send,
+    background: Vec<Stage>,
+    niceness: i32,
 ) -> Result<Vec<Ended>> {
-    let (ended, beside) = thread::scope(|scope| {
-        let beside = scope.spawn(beside);
-        let ended = run(stages);
-        println!("== waiting for the stages in the background");
-        (ended, beside.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    let beside = thread::spawn(move || -> Result<Vec<Ended>> {
+        // Only Linux has a priority for each thread. Child processes inherit it.
+        if cfg!(target_os = "linux") {
+            let _ = rustix::process::nice(niceness);
+        }
+        background.into_iter().map(|stage| stage.run(NamedTempFile::new()?)).collect()
     });
-    let (mut ended, beside) = (ended?, beside?);
-    for Ended { stage, output, .. } in &beside {
-        println!("== {stage}");
-        print_from(output, 0)?;
+    let ended = run(stages);
+    println!("== waiting for the stages in the background");
+    let beside = beside.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+    for Ended { name, output, .. } in &beside {
+        print!("== {name}\n{output}");
     }
-    ended.extend(beside);
-    Ok(ended)
+    Ok(ended?.into_iter().chain(beside).collect())
 }
 
-/// Prints the summary of all stages that have run since `started`.
-///
-/// # Errors
-/// If a stage has failed.
+/// Prints the minutes of the stages since `started` and the skipped checks. Then calls [`check`].
 pub(crate) fn summarize(ended: &[Ended], started: Instant) -> Result<()> {
-    println!("== summary\n{:<44}{:>9}{:>9}", "stage", "minutes", "limit");
-    for stage in ended {
-        let Ended { stage: name, minutes, limit_minutes, .. } = stage;
-        if stage.is_successful() && *minutes < SHOWN_MINUTES_MIN {
-            continue;
-        }
-        let limit = limit_minutes.map(|limit| limit.to_string()).unwrap_or_default();
-        let failed = if stage.is_successful() { "" } else { "  FAILED" };
-        println!("{name:<44}{minutes:>9.1}{limit:>9}{failed}");
+    println!("== minutes");
+    let long = ended.iter().filter(|stage| stage.took.as_secs() >= 3);
+    let times = long.map(|stage| (&*stage.name, stage.took));
+    for (name, took) in times.chain([("all", started.elapsed())]) {
+        println!("{:>5.1}  {name}", took.as_secs_f64() / 60.0);
     }
-    crate::report_skipped_tests();
-    println!("{:<44}{:>9.1}", "all", started.elapsed().as_secs_f64() / 60.0);
-    print!("{}", failures(ended)?);
+    skipped::report();
+    check(ended)
+}
+
+/// Repeats the messages of the failed stages. Fails if there is such a stage.
+pub(crate) fn check(ended: &[Ended]) -> Result<()> {
+    ended.iter().filter_map(Ended::failure).for_each(|failure| println!("{failure}"));
     let failed: Vec<&str> =
-        ended.iter().filter(|stage| !stage.is_successful()).map(|stage| &*stage.stage).collect();
+        ended.iter().filter(|stage| !stage.is_successful()).map(|stage| &*stage.name).collect();
     ensure!(failed.is_empty(), "failed stages: {}", failed.join(", "));
     Ok(())
-}
-
-/// The last lines and the error of each failed stage. The summary repeats these lines, because
-/// later output may have pushed them off the screen.
-fn failures(ended: &[Ended]) -> Result<String> {
-    let mut text = String::new();
-    for Ended { stage, outcome, output, .. } in ended {
-        if let Err(error) = outcome {
-            writeln!(text, "== end of the failed stage {stage}\n{}", last_lines(output)?)?;
-            writeln!(text, "{error:#}")?;
-        }
-    }
-    Ok(text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shell(name: &str, script: &str) -> Stage {
-        let mut command = Command::new("sh");
-        command.args(["-c", script]);
-        Stage::new(name, 1, command)
-    }
-
     #[test]
-    fn the_end_shows_the_last_lines_of_each_failed_stage() {
+    fn all_stages_run_and_the_message_of_each_failure_is_repeated() {
+        let shell = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            Stage::new("shell", command)
+        };
         let stages = vec![
-            shell("good", "echo fine"),
-            shell("bad", "seq 1000; echo the reason >&2; exit 3"),
-            shell("never run", "echo fine"),
+            shell("seq 99; echo Error: backtrace $RUST_BACKTRACE >&2; seq 99; exit 3"),
+            shell("echo Error: expected"),
+            shell(&format!("seq 99; echo '{FAILURE}inner'; exit 1")),
         ];
-        let background = vec![shell("worse", "echo another reason; exit 4")];
-        let text = failures(&run_beside(stages, background).unwrap()).unwrap();
-        let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[0], "== end of the failed stage bad");
-        assert_eq!(lines[1], "962");
-        assert_eq!(lines[REPEATED_LINES_MAX], "the reason");
-        assert!(lines[REPEATED_LINES_MAX + 1].ends_with("failed: exit status: 3"), "{text}");
-        assert_eq!(
-            lines[REPEATED_LINES_MAX + 2..][..2],
-            ["== end of the failed stage worse", "another reason"]
-        );
+        let ended = run_beside(vec![shell("echo a reason; exit 4")], stages, IDLE).unwrap();
+        let failures: Vec<String> = ended.iter().filter_map(Ended::failure).collect();
+        let [plain, buried, nested] = &failures[..] else { panic!("{failures:?}") };
+        assert_eq!(buried.lines().nth(1), Some("Error: backtrace 0"));
+        assert_eq!(buried.lines().count(), 1 + 2 * MESSAGE_LINES);
+        assert_eq!(*nested, format!("{FAILURE}inner"));
+        assert!(plain.ends_with("exit status: 4\na reason\n"), "{plain}");
     }
 }

@@ -7,16 +7,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask::server::{Cluster, Ports};
-use xtask::{command, workspace};
+use xtask::server::Launch;
+use xtask::{command, skipped, workspace};
 
 use crate::cluster;
-
-const READY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Whether the machine has the static C library. macOS does not have this library, and some Linux
 /// distributions have it in a separate package.
@@ -29,7 +26,7 @@ fn has_static_library() -> bool {
 
 pub(crate) fn run() -> Result<()> {
     if !has_static_library() {
-        println!("this machine has no static C library: a static node was not tested");
+        skipped::record("this machine has no static C library: a static node was not tested");
         return Ok(());
     }
     let program = link(&library()?)?;
@@ -38,17 +35,16 @@ pub(crate) fn run() -> Result<()> {
     // The ELF segment `INTERP` names the program that loads shared libraries.
     let needs_loader = String::from_utf8_lossy(&segments.stdout).contains("INTERP");
     ensure!(!needs_loader, "the node still needs shared libraries");
-    let (dir, ports) = (tempfile::tempdir()?, Ports::free(1)?);
-    let mut node = Cluster::start(&program, dir.path(), &ports)?;
-    node.wait_ready(READY_LIMIT)?;
-    node.stop()?;
+    Launch::nodes(1).program(&program).start()?.stop()?;
     println!("{} is static and starts", program.display());
     Ok(())
 }
 
 /// Builds the node's library and returns its path.
 fn library() -> Result<PathBuf> {
-    let messages = command::build_messages(&mut command::cargo(cluster::BUILD_NODE))?;
+    let mut build = command::cargo(cluster::BUILD_NODE);
+    let messages = command::output(build.arg("--message-format=json-render-diagnostics"))?;
+    let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
     let file = |message: Value| {
         let is_library = message["target"]["name"] == "conclave_node";
         let files = message["filenames"].as_array().filter(|_| is_library)?;
@@ -58,7 +54,7 @@ fn library() -> Result<PathBuf> {
             .find(|file| file.ends_with(".rlib"))
             .map(PathBuf::from)
     };
-    messages.into_iter().filter_map(file).next_back().context("cargo names no library of the node")
+    messages.filter_map(file).next_back().context("cargo names no library of the node")
 }
 
 fn link(library: &Path) -> Result<PathBuf> {

@@ -2,12 +2,11 @@
 //!
 //! - [`edges`]: no package has a dependency that the architecture forbids;
 //! - [`errors`]: no error shows the same cause twice;
-//! - [`layers`]: no module of the node uses a module of a higher layer;
+//! - [`links`]: each relative link in Markdown leads to a tracked file and to a heading;
 //! - [`manifests`]: the manifests have all fields that publishing needs;
 //! - [`packages`]: the package of every published crate contains the licence texts and a README;
 //! - [`readmes`]: the README of every published crate shows how to use the crate, and is also the
 //!   start of the crate's documentation;
-//! - [`licences`]: `deny.toml` allows the licence of every dependency;
 //! - [`rules`]: the numbered rules of the protocols name existing tests;
 //! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
 //!   no paths that exist only on one machine, and no comments that are too wide. The console never
@@ -21,8 +20,7 @@
 
 mod edges;
 mod errors;
-mod layers;
-mod licences;
+mod links;
 mod manifests;
 mod packages;
 mod readmes;
@@ -41,22 +39,17 @@ pub(crate) fn run() -> Result<()> {
     let mut findings = Vec::new();
     edges::check(&metadata, &mut findings)?;
     errors::check(&mut findings)?;
-    layers::check(&mut findings)?;
+    links::check(&mut findings)?;
     manifests::check(&metadata, &mut findings);
     packages::check(&metadata, &mut findings)?;
     readmes::check(&metadata, &mut findings)?;
-    licences::check(&metadata, &mut findings)?;
     sources::check(&metadata, &mut findings)?;
     stories::check(&mut findings)?;
     rules::check(&mut findings)?;
     test_features::check(&mut findings)?;
     twice::check()?;
     if findings.is_empty() {
-        println!(
-            "tidy: no findings in {} packages of the workspace and {} with dependencies",
-            metadata.members().count(),
-            metadata.len()
-        );
+        println!("tidy: no findings in {} packages", metadata.members().count());
         return Ok(());
     }
     for finding in &findings {

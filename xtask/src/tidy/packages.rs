@@ -5,9 +5,8 @@
 //! on Windows may replace them with plain text files.
 
 use std::fs;
-use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use xtask::{command, workspace};
 
 use crate::metadata::{Metadata, Package};
@@ -42,11 +41,9 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
 
 /// The files that cargo would put into these packages.
 fn files(packages: &[&Package]) -> Result<Vec<String>> {
-    let mut list = command::cargo(["package", "--list", "--locked", "--offline", "--allow-dirty"]);
+    let mut list = command::cargo(["package", "--list", "--locked", "--allow-dirty"]);
     for package in packages {
         list.args(["--package", &package.name]);
     }
-    let output = list.stderr(Stdio::inherit()).output().context("starting cargo package")?;
-    ensure!(output.status.success(), "cargo package does not list its files");
-    Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect())
+    Ok(command::output(&mut list)?.lines().map(str::to_owned).collect())
 }

@@ -4,9 +4,8 @@
 //! of a crate, cargo compiles this crate only once.
 
 use std::collections::BTreeSet;
-use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use xtask::command;
 
 pub(super) fn check() -> Result<()> {
@@ -22,13 +21,8 @@ pub(super) fn check() -> Result<()> {
 /// Lists the dependencies of the selected packages, one per line. Each line starts with the name
 /// and the version, followed by `|features|`.
 pub(super) fn tree(selection: &str) -> Result<String> {
-    let output = command::cargo(["tree", "--locked", selection])
-        .args(["--edges", "normal,build", "--prefix", "none", "--format", "{p}|{f}|"])
-        .stderr(Stdio::inherit())
-        .output()
-        .context("starting cargo tree")?;
-    ensure!(output.status.success(), "cargo tree {selection} failed");
-    Ok(String::from_utf8(output.stdout)?)
+    let mut tree = command::cargo(["tree", "--locked", selection, "--edges=normal,build"]);
+    command::output(tree.args(["--prefix=none", "--format={p}|{f}|"]))
 }
 
 /// The crates that are in both trees, but with different features.
