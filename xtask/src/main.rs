@@ -23,7 +23,7 @@ mod protos;
 mod prove;
 mod real;
 mod recovery;
-mod released_programs;
+mod released;
 mod rust_versions;
 mod screenshots;
 mod sim;
@@ -39,7 +39,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use xtask::{engine::Engine, postgres, skipped};
+use xtask::engine::Engine;
 
 #[derive(Parser)]
 #[command(
@@ -102,12 +102,11 @@ enum Task {
     /// Measure in the simulator how long writes stop after the loss of links or leaders. Draws
     /// docs/partitions.svg.
     Recovery(recovery::Args),
-    /// Take the pictures of the console for the README and its manual (needs Chromium).
+    /// Take the pictures of the console for the README and its manual (needs chromedriver).
     Screenshots,
     /// Run libFuzzer on every decoder (needs a nightly compiler and cargo-fuzz).
     Fuzz(fuzz::Args),
-    /// Check rules that the compiler does not check: dependencies, manifests, licences, unfinished
-    /// code.
+    /// Check rules that the compiler does not check: dependencies, manifests, unfinished code.
     Tidy,
     /// Run the gate, which every change must pass, and print the duration of each stage.
     Ci,
@@ -123,17 +122,6 @@ fn main() -> ExitCode {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Prints which tests were skipped, and why. Cargo does not show this, because it counts a skipped
-/// test as passed and hides its output.
-fn report_skipped_tests() {
-    if postgres::programs().is_none() {
-        println!("PostgreSQL is not installed: transactions over its databases were not tested");
-    }
-    for reason in skipped::reasons() {
-        println!("skipped tests: {reason}");
     }
 }
 

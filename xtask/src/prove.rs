@@ -6,7 +6,7 @@ use std::num::NonZeroUsize;
 use anyhow::{Context, Result, ensure};
 use xtask::{command, engine::Engine, postgres};
 
-use crate::{cluster, mutants, real, released_programs, rust_versions, sim, transactions, upgrade};
+use crate::{cluster, mutants, real, released, rust_versions, sim, transactions, upgrade};
 
 /// Number of simulated hours in a full proof.
 const SIMULATED_HOURS: u64 = 500;
@@ -142,12 +142,14 @@ pub(crate) enum Proof {
         #[arg(long, value_enum, default_value_t)]
         engine: Engine,
     },
-    /// Compile the examples of the first released version with the current crates.
+    /// Compile the examples and the public paths of the released versions with the current crates.
     ReleasedPrograms,
+    /// Compare the API of all crates with the released versions (needs cargo-semver-checks).
+    Semver,
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
     /// these compilers with rustup.
     RustVersions,
-    /// Run all proofs: released programs, old compilers, crash points, exploration, placement,
+    /// Run all proofs: the released API, old compilers, crash points, exploration, placement,
     /// users, two-phase commit, transactions across stores, transfers (if PostgreSQL is installed),
     /// an upgrade, real programs, mutants, stores and locks. Then run five hundred simulated hours
     /// and ten rounds of all scenarios on each engine.
@@ -173,10 +175,12 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Users => users(),
         Proof::Upgrade => upgrade::run(),
         Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
-        Proof::ReleasedPrograms => released_programs::run(),
+        Proof::ReleasedPrograms => released::programs::run(),
+        Proof::Semver => released::semver(),
         Proof::RustVersions => rust_versions::run(),
         Proof::All => {
-            released_programs::run()?;
+            released::programs::run()?;
+            released::semver()?;
             rust_versions::run()?;
             crash_points()?;
             explore(&[])?;

@@ -2,15 +2,11 @@
 //! released version, and the others run this version.
 
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::Result;
-use xtask::{command, engine::Engine, workspace};
+use xtask::{command, engine::Engine};
 
-use crate::cluster;
-
-/// The commit of the first released version.
-const RELEASED: &str = "c0fe8cc";
+use crate::{cluster, released};
 
 pub(crate) fn run() -> Result<()> {
     let released = released()?;
@@ -36,22 +32,10 @@ fn released() -> Result<PathBuf> {
     if let Some(program) = std::env::var_os("CONCLAVE_RELEASED_BIN") {
         return Ok(program.into());
     }
-    let source = released_source()?;
+    let source = released::source(released::COMMITS[0])?;
     let built = source.join("target");
     let mut build = command::cargo(["build", "--locked", "--bin", "conclave", "--manifest-path"]);
     build.arg(source.join("Cargo.toml")).arg("--target-dir").arg(&built);
     command::run(&mut build)?;
     Ok(built.join("debug").join("conclave"))
-}
-
-/// A folder with the source code of the first released version.
-pub(crate) fn released_source() -> Result<PathBuf> {
-    let source = workspace::target().join("released");
-    if !source.exists() {
-        let mut clone = Command::new("git");
-        clone.args(["clone", "--quiet", "--shared", "--no-checkout"]);
-        command::run(clone.arg(workspace::root()).arg(&source))?;
-    }
-    command::run(Command::new("git").arg("-C").arg(&source).args(["checkout", "-q", RELEASED]))?;
-    Ok(source)
 }

@@ -1,63 +1,83 @@
 //! `cargo xtask prove released-programs`: compiles old programs against the current crates. These
-//! programs were written for the first released version.
+//! programs were written for the released versions.
 //!
-//! The programs are the examples and benchmarks of the released version, and the examples in its
-//! documentation. A program may get warnings about deprecated names, but it must compile.
+//! The programs are the examples and benchmarks of each version, and the examples in its
+//! documentation. One more program names every public path of `conclave_node`. A program may get
+//! warnings about deprecated names, but it must compile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use xtask::{command, workspace};
 
-use crate::upgrade;
+use super::{COMMITS, api, cargo, described, features, folder, packages, source, text};
+use crate::metadata::list;
 
 /// Packages of the released repository that were never published.
 const TOOLS: [&str; 2] = ["xtask", "conclave-benches"];
+/// The compiler reports these errors if it has found a generic method, but cannot infer its types.
+const NOT_INFERRED: [&str; 4] = ["E0282", "E0283", "E0284", "E0790"];
 
 pub(crate) fn run() -> Result<()> {
-    let released = upgrade::released_source()?;
-    let folder = workspace::target().join("released-programs");
-    let programs = folder.join("programs");
+    let programs = folder().join("programs");
     if programs.exists() {
         fs::remove_dir_all(&programs)?;
     }
-    for package in packages(&released)? {
-        write_package(&package, &programs)?;
+    for commit in COMMITS {
+        for package in packages(&source(commit)?)? {
+            write_package(&package, commit, &programs)?;
+        }
     }
-    fs::write(
-        folder.join("Cargo.toml"),
-        "[workspace]\nresolver = \"3\"\nmembers = [\"programs/*\"]\n",
-    )?;
-    fs::copy(workspace::root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
-    let mut check = command::cargo(["check", "--examples", "--keep-going", "--manifest-path"]);
-    check.arg(folder.join("Cargo.toml")).arg("--target-dir").arg(folder.join("target"));
-    command::run(&mut check).context(
-        "a program for the first released version no longer compiles; keep the old names as \
-         deprecated names",
+    let manifest = "[workspace]\nresolver = \"3\"\nmembers = [\"conclave-*\"]\n";
+    fs::write(programs.join("Cargo.toml"), manifest)?;
+    fs::copy(workspace::root().join("Cargo.lock"), programs.join("Cargo.lock"))?;
+    let check = |targets| cargo(&programs, &["check", "--keep-going", targets]);
+    let examples = command::run(&mut check("--examples"));
+    check_paths(check("--bins")).and(examples).context(
+        "a program for a released version no longer compiles; keep the old names as deprecated \
+         names",
     )
 }
 
-/// The packages of the released version, as `cargo metadata` describes them.
-fn packages(released: &Path) -> Result<Vec<Value>> {
-    let mut read = command::cargo(["metadata", "--no-deps", "--format-version=1"]);
-    read.arg("--manifest-path").arg(released.join("Cargo.toml"));
-    let output = read.stderr(Stdio::inherit()).output().context("starting cargo metadata")?;
-    ensure!(output.status.success(), "cargo metadata failed for the released version");
-    let mut json: Value = serde_json::from_slice(&output.stdout)?;
-    match json["packages"].take() {
-        Value::Array(packages) => Ok(packages),
-        _ => Ok(Vec::new()),
+/// Compiles the programs that name all paths. They cannot know the types for generic methods.
+fn check_paths(mut check: Command) -> Result<()> {
+    let output = check.arg("--message-format=json").output()?;
+    let (mut generic, mut missing) = (0, 0);
+    for line in String::from_utf8(output.stdout)?.lines() {
+        let message = &serde_json::from_str::<Value>(line)?["message"];
+        if NOT_INFERRED.contains(&text(&message["code"]["code"])) {
+            generic += 1;
+        } else if message["level"] == "error" {
+            eprint!("{}", text(&message["rendered"]));
+            missing += 1;
+        }
     }
+    ensure!(missing == 0, "{missing} errors in the paths of conclave_node");
+    ensure!(output.status.success() || generic > 0, "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// A program that names each public path of a released `conclave_node` in a function of its own.
+fn paths(commit: &str) -> Result<String> {
+    let api = serde_json::from_slice(&fs::read(described(commit)?)?)?;
+    let statements = api::statements(&api, "conclave_node");
+    ensure!(statements.len() > 1, "no paths found; has rustdoc's format changed?");
+    println!("conclave_node of {commit} has {} public paths", statements.len());
+    let mut program = "#![allow(warnings)]\nfn main() {}\n".to_owned();
+    for (number, statement) in statements.iter().enumerate() {
+        writeln!(program, "fn path_{number}() {{ {statement} }}")?;
+    }
+    Ok(program)
 }
 
 /// Writes a package with the programs of one released package. Does nothing if the released package
 /// has no programs.
-fn write_package(package: &Value, programs: &Path) -> Result<()> {
+fn write_package(package: &Value, commit: &str, programs: &Path) -> Result<()> {
     let name = text(&package["name"]);
     let source = PathBuf::from(text(&package["manifest_path"]));
     let source = source.parent().context("a manifest has a folder")?;
@@ -74,15 +94,18 @@ fn write_package(package: &Value, programs: &Path) -> Result<()> {
     if targets.is_empty() && documented.is_empty() {
         return Ok(());
     }
-    let folder = programs.join(name);
+    let folder = programs.join(format!("{name}-{commit}"));
     fs::create_dir_all(folder.join("src"))?;
     fs::write(folder.join("src/lib.rs"), "")?;
+    if name == "conclave-node" {
+        fs::write(folder.join("src/main.rs"), paths(commit)?)?;
+    }
     if !documented.is_empty() {
         fs::write(folder.join("documented.rs"), documented)?;
         targets += "\n[[example]]\nname = \"documented\"\npath = \"documented.rs\"\n";
     }
     let mut manifest = format!(
-        "[package]\nname = \"released-{name}\"\nedition = \"2024\"\nautoexamples = \
+        "[package]\nname = \"{name}-{commit}\"\nedition = \"2024\"\nautoexamples = \
          false\n\n[dependencies]\n"
     );
     for (name, dependency) in dependencies(package) {
@@ -123,9 +146,7 @@ fn dependencies(package: &Value) -> BTreeMap<&str, String> {
     }
     let name = text(&package["name"]);
     if today(name).is_some() {
-        let features = package["features"].as_object().into_iter().flatten();
-        let features = features.map(|(name, _)| &**name).filter(|name| *name != "mutants");
-        found.entry(name).or_default().1.extend(features.chain(["default"]));
+        found.entry(name).or_default().1.extend(features(package).chain(["default"]));
     }
     let value = |(name, (version, mut features)): (_, (&str, BTreeSet<&str>))| {
         let origin = match today(name) {
@@ -201,14 +222,6 @@ fn examples<'a>(markdown: impl Iterator<Item = &'a str>) -> Vec<String> {
         }
     }
     found
-}
-
-fn list(json: &Value) -> &[Value] {
-    json.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-fn text(json: &Value) -> &str {
-    json.as_str().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,0 +1,91 @@
+//! Checks that programs for the released versions still compile.
+
+mod api;
+pub(crate) mod programs;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use xtask::{command, workspace};
+
+use crate::metadata::list;
+
+/// The commits of the released versions, oldest first.
+pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
+
+/// `cargo xtask prove semver`: compares the API of all crates with each released version. The
+/// module [`api`] ensures that an item which has moved to another crate is compared too.
+pub(crate) fn semver() -> Result<()> {
+    ensure!(command::cargo_has("semver-checks"), "run `cargo install cargo-semver-checks` first");
+    let current = folder().join("current.json");
+    api::describe(&workspace::root(), &current)?;
+    let mut broken = Vec::new();
+    for commit in COMMITS {
+        println!("== {commit}");
+        let mut check = command::cargo(["semver-checks", "--release-type=minor"]);
+        check.arg("--baseline-rustdoc").arg(described(commit)?);
+        if !check.arg("--current-rustdoc").arg(&current).status()?.success() {
+            broken.push(commit);
+        }
+    }
+    ensure!(broken.is_empty(), "the API is not compatible with {}", broken.join(" and "));
+    Ok(())
+}
+
+/// A folder with the source code of a released version.
+pub(crate) fn source(commit: &str) -> Result<PathBuf> {
+    let source = folder().join(commit);
+    if !source.exists() {
+        let mut clone = Command::new("git");
+        clone.args(["clone", "--quiet", "--shared", "--no-checkout"]);
+        command::run(clone.arg(workspace::root()).arg(&source))?;
+    }
+    command::run(Command::new("git").arg("-C").arg(&source).args(["checkout", "-q", commit]))?;
+    Ok(source)
+}
+
+/// The file with the API of a released version. The first call writes it.
+fn described(commit: &str) -> Result<PathBuf> {
+    let file = folder().join(format!("{commit}.json"));
+    if !file.exists() {
+        let (source, draft) = (source(commit)?, file.with_extension("draft"));
+        // Cargo would mistake the builds of another commit with the same version for this one's.
+        command::run(&mut cargo(&source, &["clean", "--workspace"]))?;
+        api::describe(&source, &draft)?;
+        fs::rename(draft, &file)?;
+    }
+    Ok(file)
+}
+
+fn folder() -> PathBuf {
+    workspace::target().join("releases")
+}
+
+/// A cargo command for the workspace in `source`. All these commands share one target folder.
+fn cargo(source: &Path, args: &[&str]) -> Command {
+    let mut cargo = command::cargo(args);
+    cargo.arg("--manifest-path").arg(source.join("Cargo.toml"));
+    // Rustdoc's JSON needs `RUSTC_BOOTSTRAP`. Each change of this variable would rebuild crates.
+    cargo.env("CARGO_TARGET_DIR", folder().join("target")).env("RUSTC_BOOTSTRAP", "1");
+    cargo
+}
+
+/// The packages of a workspace, as `cargo metadata` describes them.
+fn packages(source: &Path) -> Result<Vec<Value>> {
+    let mut read = cargo(source, &["metadata", "--no-deps", "--format-version=1"]);
+    let json: Value = serde_json::from_str(&command::output(&mut read)?)?;
+    Ok(list(&json["packages"]).to_vec())
+}
+
+/// The features that a package offers to other programs.
+fn features(package: &Value) -> impl Iterator<Item = &str> {
+    let features = package["features"].as_object().into_iter().flatten();
+    features.map(|(name, _)| &**name).filter(|name| *name != "mutants")
+}
+
+fn text(json: &Value) -> &str {
+    json.as_str().unwrap_or_default()
+}
