@@ -142,6 +142,11 @@ impl InFlight {
         self.leads.filter(|leads| leads.ballot() == ballot)
     }
 
+    /// Whether the leader of a ballot after `ballot` has announced itself.
+    pub(super) fn is_superseded(&self, ballot: Ballot) -> bool {
+        self.leads.is_some_and(|leads| ballot < leads.ballot())
+    }
+
     /// The last slot that the next batch of forwarded commands may take. Returns `None` if the
     /// batch must be sent without a binding, for one of these reasons:
     ///

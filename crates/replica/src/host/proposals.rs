@@ -42,7 +42,9 @@ impl Host {
             }
             return;
         }
-        match g.addresses.of(leader) {
+        // A new leader's announcement can arrive before the core reports this leader. The old
+        // leader would then get the batch without a binding, and its outcome would stay unknown.
+        match g.addresses.of(leader).filter(|_| !g.in_flight.is_superseded(g.ballot)) {
             Some(to) => self.forward(group, to, batch, until),
             None => self.park(group, batch, until),
         }

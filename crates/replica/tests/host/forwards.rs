@@ -73,6 +73,26 @@ fn hand_over(net: &mut Net, target: NodeId) {
     assert_eq!(net.roles().map(|(leader, _)| leader), Some(target));
 }
 
+#[test]
+fn a_command_waits_for_a_leader_that_has_only_announced_itself() {
+    for engine in Engine::ALL {
+        let mut net = Net::new(engine, 1);
+        let (_, followers) = net.elect();
+        let slow = followers[1];
+        net.rule(
+            move |_, to, packet| {
+                if to == slow && !is_note(packet) { Fate::Kept } else { Fate::Arrives }
+            },
+        );
+        hand_over(&mut net, followers[0]);
+        let id = net.propose(slow);
+        net.rule(|_, _, _| Fate::Arrives);
+        net.release();
+        net.run(ELECTION);
+        assert_eq!((net.failed.get(&id), net.times(id)), (None, vec![1, 1, 1]), "{engine:?}");
+    }
+}
+
 /// A leader of an earlier release does not repeat its announcement, so the outcome stays unknown.
 #[test]
 fn a_follower_that_missed_the_election_loses_no_command_in_a_transfer() {
