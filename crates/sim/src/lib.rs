@@ -31,6 +31,7 @@
 
 pub mod check;
 pub mod clock;
+mod cluster;
 pub mod command_line;
 pub mod commit;
 pub mod disk;

@@ -2,17 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::{
-    collections::BTreeMap,
-    num::NonZeroUsize,
-    ops::Range,
-    process::ExitCode,
-    sync::{
-        atomic::{AtomicU64, Ordering},
-        mpsc,
-    },
-    time::Instant,
-};
+use std::{num::NonZeroUsize, ops::Range, process::ExitCode, time::Instant};
 
 use conclave_sim::{
     clock::{SECOND, SimTime},
@@ -84,11 +74,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or_else(|| format!("{argument} needs a value"));
         match argument.as_str() {
-            "--seeds" => {
-                let value = value()?;
-                parsed.seeds =
-                    seeds(&value).ok_or_else(|| format!("--seeds needs A..B or A, not {value}"))?;
-            }
+            "--seeds" => parsed.seeds = command_line::seeds(&value()?)?,
             "--seconds" => {
                 let seconds: u64 = value()?.parse().map_err(|_| "--seconds needs a number")?;
                 parsed.plan.duration = seconds * SECOND;
@@ -158,14 +144,6 @@ fn list_mutants(engine: Engine) {
     let _ = engine;
 }
 
-fn seeds(text: &str) -> Option<Range<u64>> {
-    let (from, to) = match text.split_once("..") {
-        Some((from, to)) => (from.parse().ok()?, to.parse().ok()?),
-        None => (text.parse().ok()?, text.parse::<u64>().ok()?.checked_add(1)?),
-    };
-    Some(from..to)
-}
-
 fn main() -> ExitCode {
     match command_line::read(USAGE, parse) {
         Ok(arguments) if arguments.lists_mutants => {
@@ -192,46 +170,19 @@ struct Total {
 fn run_all(arguments: &Arguments) -> Total {
     let began = Instant::now();
     let times = if arguments.once { 1 } else { 2 };
-    let (next, end) = (AtomicU64::new(arguments.seeds.start), arguments.seeds.end);
-    let (done, reports) = mpsc::channel();
     let mut total = Total::default();
-    std::thread::scope(|scope| {
-        for _ in 0..arguments.threads.get() {
-            let (done, next) = (done.clone(), &next);
-            scope.spawn(move || {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let plan = Plan { seed, ..arguments.plan.clone() };
-                    let ran = (seed < end)
-                        .then(|| if arguments.once { run(&plan) } else { run_twice(&plan) });
-                    if ran.is_none_or(|report| done.send((plan, report)).is_err()) {
-                        return;
-                    }
-                }
-            });
+    let run_seed = |seed| {
+        let plan = Plan { seed, ..arguments.plan.clone() };
+        (if arguments.once { run(&plan) } else { run_twice(&plan) }, plan)
+    };
+    command_line::run_seeds(&arguments.seeds, arguments.threads, run_seed, |(report, plan)| {
+        total.take(&plan, &report, arguments.brief);
+        if arguments.brief && total.seeds % SEEDS_A_WORD == 0 {
+            total.say(began.elapsed().as_secs_f64(), times);
         }
-        drop(done);
-        let mut early: BTreeMap<u64, (Plan, Report)> = BTreeMap::new();
-        let mut due = arguments.seeds.start;
-        for (plan, report) in reports {
-            early.insert(plan.seed, (plan, report));
-            while let Some((plan, report)) = early.remove(&due) {
-                due += 1;
-                total.take(&plan, &report, arguments.brief);
-                if arguments.brief && total.seeds % SEEDS_A_WORD == 0 {
-                    total.say(began.elapsed().as_secs_f64(), times);
-                }
-                let handed_over =
-                    arguments.handovers.is_some_and(|n| total.counters.handovers >= n);
-                if (total.failed > 0 && stops_at_the_first(&plan))
-                    || total.simulated >= arguments.limit
-                    || handed_over
-                {
-                    next.store(end, Ordering::Relaxed);
-                    return;
-                }
-            }
-        }
+        (total.failed == 0 || !stops_at_the_first(&plan))
+            && total.simulated < arguments.limit
+            && arguments.handovers.is_none_or(|wanted| total.counters.handovers < wanted)
     });
     total.say(began.elapsed().as_secs_f64(), times);
     if let Some(wanted) = arguments.handovers {

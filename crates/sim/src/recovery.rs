@@ -136,7 +136,7 @@ pub fn recover(
             break;
         }
     }
-    let answers = asked.iter().filter_map(|op| match world.context.history.get(*op)?.ending {
+    let answers = asked.iter().filter_map(|op| match world.context.run.history.get(*op)?.ending {
         Ending::Answered { at, .. } => Some(at),
         _ => None,
     });
@@ -171,7 +171,7 @@ pub fn latencies_ms(
             world.run_until(world.context.now + MS)?;
         }
         if let Some(Ending::Answered { at, .. }) =
-            world.context.history.get(op).map(|op| &op.ending)
+            world.context.run.history.get(op).map(|op| &op.ending)
         {
             latencies.push((at - begun) as f64 / MS as f64);
         }

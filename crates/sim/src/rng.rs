@@ -14,15 +14,8 @@ impl Rng {
     /// Creates the stream that belongs to a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let mut mix = seed;
-        let mut next = || {
-            mix = mix.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = mix;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            z ^ (z >> 31)
-        };
-        Self { state: [next(), next(), next(), next()] }
+        let mut mix = conclave_consensus::Random::new(seed);
+        Self { state: std::array::from_fn(|_| mix.number()) }
     }
 
     /// Creates a separate stream for one part of the simulation. If that part draws more numbers,

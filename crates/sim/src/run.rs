@@ -172,10 +172,15 @@ pub fn run(plan: &Plan) -> Report {
         Report { trace: 0, counters: Counters::default(), simulated: 0, violation: None };
     #[cfg(feature = "mutants")]
     Mutant::choose_here(plan.mutant);
-    let outcome = catch_unwind(AssertUnwindSafe(|| phases(plan, &mut seen)));
+    seen.violation = violation_of(|| phases(plan, &mut seen));
     #[cfg(feature = "mutants")]
     Mutant::choose_here(None);
-    seen.violation = match outcome {
+    seen
+}
+
+/// Returns the violation that `run` finds. A panic is a violation too.
+pub(crate) fn violation_of(run: impl FnOnce() -> Result<(), Violation>) -> Option<Violation> {
+    match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some(violation),
         Err(panic) => {
@@ -183,8 +188,7 @@ pub fn run(plan: &Plan) -> Report {
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             Some(Violation::new("panic", text.unwrap_or_default()))
         }
-    };
-    seen
+    }
 }
 
 /// Runs a seed twice. If the two results differ, the report contains a violation.
@@ -329,7 +333,7 @@ fn catch_up(world: &mut World) -> Result<(), Violation> {
 
 /// Checks the whole history and the final content of every node.
 fn judge(world: &mut World) -> Result<(), Violation> {
-    let history = &world.context.history;
+    let history = &world.context.run.history;
     let chosen = || world.context.checks.machines.chosen();
     world.context.checks.changes.end()?;
     check_durability(history, chosen())?;

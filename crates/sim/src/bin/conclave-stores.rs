@@ -6,10 +6,6 @@ use std::{
     num::NonZeroUsize,
     ops::Range,
     process::ExitCode,
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
     time::{Duration, Instant},
 };
 
@@ -85,12 +81,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
             value.parse::<u64>().map_err(|_| format!("{argument} needs a number, not {value}"))
         };
         match argument.as_str() {
-            "--seeds" => {
-                let value = value()?;
-                let (from, to) = value.split_once("..").unwrap_or((&value, ""));
-                let from = number(from.to_owned())?;
-                parsed.seeds = from..if to.is_empty() { from + 1 } else { number(to.to_owned())? };
-            }
+            "--seeds" => parsed.seeds = command_line::seeds(&value()?)?,
             "--engine" => {
                 let value = value()?;
                 let engine = Engine::named(&value);
@@ -169,31 +160,18 @@ struct Total {
 
 /// Runs the seeds on several threads. Returns true if all checks passed.
 fn run_all(arguments: &Arguments) -> bool {
-    let next = AtomicU64::new(arguments.seeds.start);
-    let total = Mutex::new(Total::new());
-    std::thread::scope(|scope| {
-        for _ in 0..arguments.threads.get() {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= arguments.seeds.end {
-                        return;
-                    }
-                    let engine = arguments.engine.unwrap_or(Run::of(seed).engine);
-                    let plan = Run { seed, engine, ..arguments.run };
-                    let outcome = if arguments.once { run(&plan) } else { run_twice(&plan) };
-                    let mut total = total.lock().expect("no thread panics while it adds");
-                    total.take(&plan, &outcome, arguments.brief);
-                    let is_enough = total.simulated >= arguments.limit
-                        || total.counters.transactions >= arguments.committed;
-                    if is_enough || (total.failed > 0 && has_mutant(&plan)) {
-                        next.store(arguments.seeds.end, Ordering::Relaxed);
-                    }
-                }
-            });
-        }
+    let mut total = Total::new();
+    let run_seed = |seed| {
+        let engine = arguments.engine.unwrap_or(Run::of(seed).engine);
+        let plan = Run { seed, engine, ..arguments.run };
+        (if arguments.once { run(&plan) } else { run_twice(&plan) }, plan)
+    };
+    command_line::run_seeds(&arguments.seeds, arguments.threads, run_seed, |(outcome, plan)| {
+        total.take(&plan, &outcome, arguments.brief);
+        (total.failed == 0 || !has_mutant(&plan))
+            && total.simulated < arguments.limit
+            && total.counters.transactions < arguments.committed
     });
-    let total = total.into_inner().expect("no thread panics while it adds");
     total.print("total");
     total.failed == 0
 }

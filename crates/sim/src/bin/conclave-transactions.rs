@@ -2,16 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::{
-    num::NonZeroUsize,
-    ops::Range,
-    process::ExitCode,
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Instant,
-};
+use std::{num::NonZeroUsize, ops::Range, process::ExitCode, time::Instant};
 
 use conclave_sim::{
     command_line,
@@ -71,12 +62,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
                 .map_err(|_| format!("{argument} needs a number up to 255, not {value}"))
         };
         match argument.as_str() {
-            "--seeds" => {
-                let value = value()?;
-                let (from, to) = value.split_once("..").unwrap_or((&value, ""));
-                let from = number(from.to_owned())?;
-                parsed.seeds = from..if to.is_empty() { from + 1 } else { number(to.to_owned())? };
-            }
+            "--seeds" => parsed.seeds = command_line::seeds(&value()?)?,
             "--transactions" => parsed.run.transactions = number(value()?)?,
             "--threads" => {
                 parsed.threads =
@@ -121,37 +107,32 @@ fn main() -> ExitCode {
 
 fn simulate(arguments: &Arguments) -> bool {
     let began = Instant::now();
-    let next = AtomicU64::new(arguments.seeds.start);
-    let total = Mutex::new((0_u64, 0_u64, Outcome::default()));
-    std::thread::scope(|scope| {
-        for _ in 0..arguments.threads.get() {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= arguments.seeds.end {
-                        return;
-                    }
-                    let plan = Run { seed, ..arguments.run };
-                    let outcome = if arguments.once { run(&plan) } else { run_twice(&plan) };
-                    if let Some(violation) = &outcome.violation {
-                        println!(
-                            "seed {seed}: VIOLATION after {} ms\n  {violation}",
-                            outcome.time / 1_000_000
-                        );
-                    }
-                    let mut total = total.lock().expect("no thread panics while it adds");
-                    total.0 += 1;
-                    total.1 += u64::from(outcome.violation.is_some());
-                    total.2.begun += outcome.begun;
-                    total.2.committed += outcome.committed;
-                    total.2.crashes += outcome.crashes;
-                    total.2.disturbed += outcome.disturbed;
-                    total.2.time += outcome.time;
-                }
-            });
-        }
-    });
-    let (seeds, violated, all) = total.into_inner().expect("no thread panics while it adds");
+    let (mut seeds, mut violated, mut all) = (0, 0, Outcome::default());
+    let run_seed = |seed| {
+        let plan = Run { seed, ..arguments.run };
+        (if arguments.once { run(&plan) } else { run_twice(&plan) }, plan)
+    };
+    command_line::run_seeds(
+        &arguments.seeds,
+        arguments.threads,
+        run_seed,
+        |(outcome, Run { seed, .. })| {
+            if let Some(violation) = &outcome.violation {
+                println!(
+                    "seed {seed}: VIOLATION after {} ms\n  {violation}",
+                    outcome.time / 1_000_000
+                );
+            }
+            seeds += 1;
+            violated += u64::from(outcome.violation.is_some());
+            all.begun += outcome.begun;
+            all.committed += outcome.committed;
+            all.crashes += outcome.crashes;
+            all.disturbed += outcome.disturbed;
+            all.time += outcome.time;
+            true
+        },
+    );
     println!(
         "total: {seeds} seeds, {} transactions, {} of them committed, {} crashes, {} packets \
          lost, doubled or late, {:.1} simulated hours, {:.1} s, {violated} violated",

@@ -25,9 +25,9 @@ use super::{
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
+    cluster::Queue,
     rng::Rng,
     trace::Trace,
-    world::Queue,
 };
 
 /// The parameters of a run.

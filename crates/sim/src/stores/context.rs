@@ -1,25 +1,24 @@
 //! The events of the simulation, and the state that all nodes share.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use conclave_catalog::{Action, Store};
-use conclave_consensus::{GroupId, NodeId, ProposalId, Slot};
-use conclave_kv::stores::Seal;
+use conclave_catalog::Action;
+use conclave_consensus::{GroupId, ProposalId, Slot};
 use conclave_replica::ProposeError;
-use conclave_transport::{Lane, Packet};
+use conclave_transport::Lane;
+use tokio::sync::oneshot::Sender;
 
 use super::{
     Counters,
     across::{AcrossEvent, AcrossTask, ClientEvent},
-    facts::Facts,
-    faults::Fault,
     members::Members,
 };
 use crate::{
-    clock::SimTime, engine::Engine, net::Network, options::Options, rng::Rng, trace::Trace,
-    world::Queue,
+    clock::SimTime,
+    cluster::{self, Job},
+    rng::Rng,
 };
+
+pub(super) type Context = cluster::Context<ManyStores>;
 
 /// What a node does after a group has answered its request.
 #[derive(Debug)]
@@ -32,17 +31,8 @@ pub(super) enum Task {
     Report(GroupId),
     /// A change that the catalog's leader makes to the catalog.
     Keep,
-    /// A step of an operator's request.
-    Request(u64),
-    /// Another node has asked for a *seal*. This is a command that tells a store whether the store
-    /// is deleted.
-    Seal(Asker),
-    /// A request for an empty membership change in a store. The answer shows whether the previous
-    /// change is complete. While it is incomplete, the node repeats the request, at most until the
-    /// given time.
-    Probe(Arc<Store>, SimTime),
-    /// A change of a store's membership.
-    Changed(Arc<Store>),
+    /// An asynchronous task waits for the answer. The answer to a barrier is empty.
+    Wake(Sender<Result<Bytes, ProposeError>>),
     /// The first read barrier on the catalog after a boot. After this barrier, the node's copy of
     /// the catalog is up to date.
     Confirm,
@@ -90,23 +80,6 @@ pub(super) enum Wish {
 /// An event on a node.
 #[derive(Debug)]
 pub(super) enum NodeEvent {
-    /// The next deadline of the node's host arrives. The host runs all consensus groups of the
-    /// node.
-    Tick,
-    /// Packets arrive from another node.
-    Deliver { from: NodeId, to: NodeId, packets: Vec<Packet> },
-    /// The log thread's sync completes.
-    LogDone,
-    /// The log thread checks whether its full disk has space again.
-    LogAgain,
-    /// The apply thread processes its queue.
-    Apply,
-    /// The catch-up thread processes its queue.
-    CatchUp,
-    /// The node sends another piece of a snapshot if one is due.
-    ServePieces,
-    /// The running checkpoint of a group is completely written.
-    CheckpointDone { group: GroupId, start: u64 },
     /// The node starts its replica of the catalog.
     OpenCatalog,
     /// For each group that has changed, the node checks whether it must start or destroy a replica.
@@ -121,10 +94,6 @@ pub(super) enum NodeEvent {
     Act(GroupId, Action),
     /// The node does its duties for the stores that it leads.
     Lead,
-    /// The node finds out whether the last change of a store's membership is complete.
-    Probe(Arc<Store>, SimTime),
-    /// The node takes the next step towards the membership that the catalog lists for this store.
-    Step(Arc<Store>),
     /// The node does its next duty as the catalog's leader. If the value is true, the node starts
     /// again with the first duty.
     Keep(bool),
@@ -144,19 +113,6 @@ pub(super) enum NodeEvent {
     Write(&'static str),
     /// A request of an operator arrives.
     Ask(Wish),
-    /// The node tries to write a *seal*, after an operator has deleted or restored a store. A seal
-    /// is a command that tells a store whether it is deleted.
-    TrySeal(u64),
-    /// The catalog's leader asks whether this node is alive.
-    AreYouAlive(NodeId, Asker),
-    /// A node tells the catalog's leader that it is alive.
-    Alive(NodeId),
-    /// Another node asks this node to write a *seal* to the given group. A seal is a command that
-    /// tells a store whether it is deleted.
-    Question(GroupId, Seal, Asker),
-    /// Another node has written the *seal* for an operator's request. The seal tells the store
-    /// whether it is deleted. The flag says whether the store has unfinished transactions.
-    Sealed(u64, bool),
     /// An event of a client's request.
     Across(AcrossEvent),
 }
@@ -166,13 +122,6 @@ pub(super) enum Event {
     /// An event on a node. Each start of a node creates a new, numbered process. `life` is the
     /// number of the process that gets the event, or 0 for the current process.
     At { machine: u64, life: u64, event: NodeEvent },
-    /// A node restarts. The event has no effect if `life` is not the number of the node's last
-    /// process.
-    Restart { machine: u64, life: u64 },
-    /// A pause of a node ends.
-    Resume { machine: u64 },
-    /// The full disk of a machine has space again.
-    Room { machine: u64 },
     /// A power cut shows that the disk of a machine has falsely confirmed a write.
     Reveal { machine: u64 },
     /// A machine returns with an empty disk.
@@ -193,27 +142,18 @@ pub(super) enum Event {
     /// An operator creates, deletes or purges a temporary store. These events have their own
     /// random numbers.
     Temporary(Rng),
-    /// A fault happens.
-    Fault(Fault),
 }
 
-/// The state that all nodes share.
-#[derive(Debug)]
-pub(super) struct Context {
-    pub(super) now: SimTime,
-    pub(super) options: Options,
-    /// The engine of the catalog.
-    pub(super) engine: Engine,
-    pub(super) queue: Queue<Event>,
-    /// The random numbers for latencies.
-    pub(super) rng: Rng,
-    pub(super) net: Network,
-    pub(super) trace: Trace,
+impl From<Event> for cluster::Event<ManyStores> {
+    fn from(event: Event) -> Self {
+        Self::Scenario(event)
+    }
+}
+
+/// The state that the nodes and their users share. The engine of the [`Context`] runs the catalog.
+pub(super) struct ManyStores {
     pub(super) counters: Counters,
     pub(super) members: Members,
-    pub(super) facts: Facts,
-    /// Whether the simulator has stopped injecting faults.
-    pub(super) healed: bool,
     /// The value of the next write.
     pub(super) values: u64,
     /// Whether clients run transactions over several stores.
@@ -223,6 +163,8 @@ pub(super) struct Context {
     /// Operators choose a store's number of replicas from this list. The value 0 means the default
     /// number.
     pub(super) replica_counts: &'static [u32],
+    /// Whether some hosts gather commands into batches.
+    pub(super) gathers: bool,
 }
 
 impl Context {
@@ -232,19 +174,11 @@ impl Context {
         self.queue.push(at, Event::At { machine, life, event });
     }
 
-    /// Sends a message over the simulated network. `make` creates the event for each copy that
-    /// arrives.
-    pub(super) fn send(
-        &mut self,
-        from: u64,
-        (machine, life): (u64, u64),
-        lane: Lane,
-        is_single: bool,
-        make: impl Fn() -> NodeEvent,
-    ) {
-        let [first, second] = self.net.route(self.now, from, machine, lane);
-        for at in first.into_iter().chain(second.filter(|_| !is_single)) {
-            self.queue.push(at, Event::At { machine, life, event: make() });
+    /// Sends a job over the simulated network to a process of another machine. The job arrives at
+    /// most once.
+    pub(super) fn send(&mut self, from: u64, (to, life): (u64, u64), job: impl Job<ManyStores>) {
+        if let [Some(at), _] = self.net.route(self.now, from, to, Lane::Consensus) {
+            self.schedule(at, to, life, job);
         }
     }
 }

@@ -1,28 +1,22 @@
-//! Simulates the duties of leaders:
+//! Starts the tasks of `conclave_tasks` for the groups that a node leads.
 //!
-//! * The leader of a store changes the membership of its group.
-//! * The leader of a deleted store *seals* the store. A sealed store refuses the commands of
-//!   clients.
-//! * The catalog's leader keeps the lists of nodes and stores up to date.
-//!
-//! On a real node, the modules `leading` and `members` in `node::stores` have these duties.
+//! The catalog's leader also keeps the catalog's members and its list of nodes up to date. A real
+//! node reads the store `default` for this. The simulator has its own code, which reads a list.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::{
-    CATALOG, Command, Node as Entry, State, Step, Store, member_step, must_change, next_step,
-};
-use conclave_consensus::{GroupId, MembershipChange, NodeId, ProposalId, Status};
-use conclave_kv::{command, stores::Seal};
+use conclave_catalog::{CATALOG, Command, Node as Entry, Reader, Step, member_step};
+use conclave_consensus::{GroupId, Membership, NodeId, Status};
 use conclave_replica::HostInput;
-use conclave_transport::Lane;
+use conclave_tasks::{Deletions, Moves, has_duty, lead};
+use futures::future::{join, join_all};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    context::{Asker, Context, Event, NodeEvent, Proposed, Task},
-    keeper::Keeper,
-    members::machine_of,
-    node::{Node, Running},
+    context::{Context, Event, NodeEvent, Proposed, Task},
+    link::Link,
+    node::Node,
 };
 use crate::{
     check::Violation,
@@ -34,18 +28,28 @@ const DUTY_TICK: SimTime = 250 * MS;
 /// Interval at which the catalog's leader compares the catalog with the cluster.
 const KEEP_TICK: SimTime = 500 * MS;
 
-/// Returns a new *seal* if the `last` seal and the store's catalog entry disagree on whether the
-/// store is deleted. A seal is a command that tells a store whether it is deleted.
-fn needed_seal(store: &Store, last: Option<Seal>) -> Option<Seal> {
-    let deleted = store.state() == State::Deleted;
-    let is_sealed = last.is_some_and(|last| last.deleted);
-    let is_newer = last.is_none_or(|last| last.version < store.version);
-    (deleted != is_sealed && is_newer).then_some(Seal { version: store.version, deleted })
+/// Purges stores and moves replicas until the task is aborted.
+async fn keep_stores(link: Link, catalog: Reader) {
+    let (mut deletions, mut moves) =
+        (Deletions::default(), Moves::new(link.config.election_timeout));
+    let tick = Duration::from_nanos(KEEP_TICK);
+    let ask = async |id| {
+        let report = link.at(NodeId(id), async |link| link.get(|node, _| node.receiving()).await);
+        Some((id, timeout(tick, report).await.ok()??))
+    };
+    loop {
+        // Ignore errors, because the next pass of the loop repeats these steps.
+        let _ = deletions.purge_due(&link, &catalog).await;
+        let _ = moves.begin_due(&link, &catalog).await;
+        let reports = join_all(catalog.nodes().into_iter().map(|node| ask(node.id)));
+        let (reports, ()) = join(reports, sleep(tick)).await;
+        moves.update(reports.into_iter().flatten(), Instant::now());
+    }
 }
 
 impl Node {
     fn at(&self, context: &mut Context, after: SimTime, event: NodeEvent) {
-        let event = Event::At { machine: self.machine, life: self.lives, event };
+        let event = Event::At { machine: self.id, life: self.lives, event };
         context.queue.push(context.now + after, event);
     }
 
@@ -55,133 +59,80 @@ impl Node {
         self.unload_stores(context)?;
         self.at(context, DUTY_TICK, NodeEvent::Lead);
         let Some(catalog) = self.catalog() else { return Ok(()) };
-        let Some(life) = &self.life else { return Ok(()) };
-        let mut duties = Vec::new();
-        for (group, running) in &life.groups {
-            let (Some(reader), Some(store)) = (running.store(), catalog.store(*group)) else {
-                continue;
-            };
-            if running.serving && !life.busy.contains(group) {
-                let changes = must_change(&store, running.applier.membership())
-                    && self.knows_replicas(context, running);
-                duties.push((store.clone(), needed_seal(&store, reader.seal()), changes));
+        let Some(life) = &mut self.life else { return Ok(()) };
+        for (&group, running) in life.groups.iter().filter(|(_, running)| running.state.serving) {
+            let Some((reader, store)) = running.store().zip(catalog.store(group)) else { continue };
+            if has_duty(&store, reader, running.applier.membership())
+                && life.service.busy.insert(group)
+            {
+                let link = life.service.link.clone();
+                life.tasks.spawn(async move {
+                    lead(&link, &store).await;
+                    link.mailbox.post(move |node, context| {
+                        node.life.as_mut().map(|life| life.service.busy.remove(&group));
+                        node.soon(context, NodeEvent::Look(group));
+                        Ok(())
+                    });
+                });
             }
         }
-        for (store, seal, changes) in duties {
-            let group = GroupId(store.group);
-            if let Some(seal) = seal {
-                let (payload, until) = (command::seal(seal), context.now + SECOND);
-                let task = Task::Nothing;
-                self.propose(context, Proposed { group, payload, until, task })?;
-            }
-            if changes {
-                self.probe(context, store, 0)?;
-            }
-        }
-        Ok(())
+        if life.tasks.is_empty() { Ok(()) } else { self.run_tasks(context) }
     }
 
-    /// Whether this node has led the group long enough to know which replicas answer.
-    fn knows_replicas(&self, context: &Context, running: &Running) -> bool {
-        let now = self.clock.read(context.now);
-        running.leads.is_some_and(|(_, since)| now.since(since) >= context.options.timing.election)
+    /// The number of this node's replicas that are still receiving their initial data.
+    fn receiving(&self) -> Option<u32> {
+        let groups = self.life.as_ref()?.groups.iter();
+        let empty = groups.filter(|(_, running)| running.applier.membership().nodes.is_empty());
+        Some(empty.filter_map(|(group, _)| self.status(*group)?.leader).count() as u32)
     }
 
-    /// Requests an empty membership change as a probe. The engine always refuses it, but the
-    /// refusal shows whether this node leads the group, and whether the previous change is
-    /// complete. While that change is incomplete, the node repeats the probe until the time
-    /// `until`.
-    pub(super) fn probe(
-        &mut self,
-        context: &mut Context,
-        store: Arc<Store>,
-        until: SimTime,
-    ) -> Result<(), Violation> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::StepFromUnsettled.is_on() {
-            self.soon(context, NodeEvent::Step(store));
-            return Ok(());
-        }
-        let group = GroupId(store.group);
-        self.reconfigure(context, group, Vec::new(), Task::Probe(store, until))
-    }
-
-    fn reconfigure(
-        &mut self,
-        context: &mut Context,
+    /// See [`conclave_tasks::Replica::membership_if_led_for`].
+    pub(super) fn membership_if_led_for(
+        &self,
+        context: &Context,
         group: GroupId,
-        changes: Vec<MembershipChange>,
-        task: Task,
-    ) -> Result<(), Violation> {
-        let Some(id) = self.wait_for_change(group, task) else { return Ok(()) };
-        self.input(context, HostInput::Reconfigure { group, id, changes })
+        span: Duration,
+    ) -> Option<&Membership> {
+        let running = self.life.as_ref()?.groups.get(&group)?;
+        let led_for = self.clock.read(context.now).since(running.state.leads?.1);
+        (running.state.serving && led_for >= span).then(|| running.applier.membership())
     }
 
-    fn wait_for_change(&mut self, group: GroupId, task: Task) -> Option<ProposalId> {
-        let node = self.id();
-        let life = self.life.as_mut()?;
-        let id = life.next_proposal(node);
-        life.waits.insert(id, Proposed { group, payload: Bytes::new(), until: 0, task });
-        Some(id)
-    }
-
-    fn status(&self, group: GroupId) -> Option<Status> {
+    pub(super) fn status(&self, group: GroupId) -> Option<Status> {
         self.life.as_ref()?.host.status(group)
     }
 
-    /// Takes the next step towards the membership that the store's catalog entry lists.
-    pub(super) fn step(
-        &mut self,
-        context: &mut Context,
-        store: Arc<Store>,
-    ) -> Result<(), Violation> {
-        let group = GroupId(store.group);
-        let Some(status) = self.status(group) else { return Ok(()) };
-        let Some(step) = next_step(&store, &status) else { return Ok(()) };
-        context.trace.say(|| format!("n{}: group {group}: {step:?}", self.machine));
-        self.take(context, group, step, Task::Changed(store))
-    }
-
-    fn take(
+    /// Requests a change of a group's membership.
+    pub(super) fn take(
         &mut self,
         context: &mut Context,
         group: GroupId,
         step: Step,
         task: Task,
     ) -> Result<(), Violation> {
+        context.trace.say(|| format!("n{}: group {group}: {step:?}", self.id));
+        let Some(life) = &mut self.life else { return Ok(()) };
+        let id = life.next_proposal(self.member);
+        life.service.waits.insert(id, Proposed { group, payload: Bytes::new(), until: 0, task });
         match step {
             Step::AddLearner { replica, node } => {
-                let now = self.clock.read(context.now);
-                let id = self.wait_for_change(group, task);
-                if let (Some(life), Some(id)) = (&mut self.life, id) {
-                    life.host.add_learner(now, group, id, (replica, node));
-                }
+                life.host.add_learner(self.clock.read(context.now), group, id, (replica, node));
                 self.drain(context)
             }
-            Step::Change(changes) => self.reconfigure(context, group, changes, task),
-            Step::Report(command) => self.change_catalog(context, command, Task::Nothing),
+            Step::Change(changes) => {
+                self.input(context, HostInput::Reconfigure { group, id, changes })
+            }
+            Step::Report(_) => unreachable!("a report changes no membership"),
         }
-    }
-
-    /// Proposes a command to the catalog.
-    pub(super) fn change_catalog(
-        &mut self,
-        context: &mut Context,
-        command: Command,
-        task: Task,
-    ) -> Result<(), Violation> {
-        context.trace.say(|| format!("n{} proposes {command:?}", self.machine));
-        let (payload, until) = (command.encode(), context.now + 5 * SECOND);
-        self.propose(context, Proposed { group: CATALOG, payload, until, task })
     }
 
     /// Updates this node's view of the cluster's members. The node picks a random version of the
     /// member list, between its current version and the newest one. So the view may still be out of
     /// date afterwards.
     pub(super) fn learn(&mut self, context: &mut Context) {
-        let newest = context.members.newest();
-        self.known = self.rng.between(self.known as u64, newest as u64) as usize;
-        context.later(self.machine, self.lives, 3 * SECOND, NodeEvent::Learn);
+        let newest = context.run.members.newest();
+        self.identity.known = self.rng.between(self.identity.known as u64, newest as u64) as usize;
+        context.later(self.id, self.lives, 3 * SECOND, NodeEvent::Learn);
     }
 
     /// Does one duty of the catalog's leader. If the duty changes the catalog, the next duty
@@ -199,41 +150,29 @@ impl Node {
         }
         let Some(catalog) = self.catalog() else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };
-        let leads = life.groups.get(&CATALOG).is_some_and(|running| running.serving);
-        if !leads {
-            life.keeper = None;
+        if !life.groups[&CATALOG].state.serving {
             return Ok(());
         }
-        let keeper = life.keeper.get_or_insert_with(Keeper::new);
+        if life.service.keeper.is_none() {
+            life.service.keeper =
+                Some(life.tasks.spawn(keep_stores(life.service.link.clone(), catalog.clone())));
+            self.run_tasks(context)?;
+        }
         if is_new {
-            keeper.begin_round(&catalog, context.now);
-            self.ask_nodes(context, &catalog.nodes());
             self.keep_members(context)?;
         }
         if self.node_change(context, &catalog.nodes()).is_some() {
             // On a real node, a read barrier on the store `default` follows here. After this
             // barrier, the node knows the newest members.
-            self.known = context.members.newest();
+            self.identity.known = context.run.members.newest();
             if let Some(change) = self.node_change(context, &catalog.nodes()) {
-                return self.change_catalog(context, change, Task::Keep);
+                context.trace.say(|| format!("n{} proposes {change:?}", self.id));
+                let (payload, until, task) =
+                    (change.encode(), context.now + 5 * SECOND, Task::Keep);
+                return self.propose(context, Proposed { group: CATALOG, payload, until, task });
             }
         }
-        let patience = 5 * context.options.timing.election;
-        let keeper = self.life.as_mut().and_then(|life| life.keeper.as_mut());
-        match keeper.and_then(|keeper| keeper.next_duty(&catalog, context.now, patience)) {
-            Some(command) => self.change_catalog(context, command, Task::Keep),
-            None => Ok(()),
-        }
-    }
-
-    /// Asks all nodes whether they are alive.
-    fn ask_nodes(&mut self, context: &mut Context, nodes: &[Entry]) {
-        let asker = Asker { machine: self.machine, life: self.lives, request: 0 };
-        for node in nodes {
-            let to = NodeId(node.id);
-            let question = || NodeEvent::AreYouAlive(to, asker);
-            context.send(self.machine, (machine_of(to), 0), Lane::Consensus, true, question);
-        }
+        Ok(())
     }
 
     /// The catalog's group must have the same members as the cluster. This function takes the next
@@ -242,18 +181,17 @@ impl Node {
         let Some(status) = self.status(CATALOG).filter(|status| !status.config.is_joint()) else {
             return Ok(());
         };
-        let running = self.life.as_ref().and_then(|life| life.groups.get(&CATALOG));
-        if !running.is_some_and(|running| self.knows_replicas(context, running)) {
+        if self.membership_if_led_for(context, CATALOG, context.options.timing.election).is_none() {
             return Ok(());
         }
-        let next = |known| member_step(&context.members.membership(known), &[], &status);
-        if next(self.known).is_none() {
+        let next = |known| member_step(&context.run.members.membership(known), &[], &status);
+        if next(self.identity.known).is_none() {
             return Ok(());
         }
         // On a real node, a read barrier on the store `default` follows here. After this
         // barrier, the node knows the newest members.
-        self.known = context.members.newest();
-        match member_step(&context.members.membership(self.known), &[], &status) {
+        self.identity.known = context.run.members.newest();
+        match member_step(&context.run.members.membership(self.identity.known), &[], &status) {
             None => Ok(()),
             Some(step) => self.take(context, CATALOG, step, Task::Nothing),
         }
@@ -261,7 +199,7 @@ impl Node {
 
     /// The next change to the catalog's list of nodes.
     pub(super) fn node_change(&self, context: &Context, nodes: &[Entry]) -> Option<Command> {
-        let members = context.members.at(self.known);
+        let members = context.run.members.at(self.identity.known);
         if let Some(gone) = nodes.iter().find(|node| !members.contains_key(&node.id)) {
             return Some(Command::RemoveNode { id: gone.id });
         }

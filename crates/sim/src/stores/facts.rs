@@ -14,6 +14,7 @@ use crate::{
     },
     clock::{SECOND, SimTime},
     history::History,
+    trace::Trace,
 };
 
 /// The checkers of one group, and what the simulator knows about this group.
@@ -124,6 +125,7 @@ impl Facts {
         group: GroupId,
         entry: &Entry,
         now: SimTime,
+        trace: &Trace,
     ) -> Result<(), Violation> {
         let of = self.groups.entry(group).or_default();
         if !of.machines.apply(node, entry)? {
@@ -132,14 +134,20 @@ impl Facts {
         if let (Kind::Config, Ok(membership)) = (entry.kind, Membership::decode(&entry.payload)) {
             of.membership = membership;
         }
-        if group == CATALOG { self.catalog_changed(entry, now) } else { Ok(()) }
+        if group == CATALOG { self.catalog_changed(entry, now, trace) } else { Ok(()) }
     }
 
-    fn catalog_changed(&mut self, entry: &Entry, now: SimTime) -> Result<(), Violation> {
+    fn catalog_changed(
+        &mut self,
+        entry: &Entry,
+        now: SimTime,
+        trace: &Trace,
+    ) -> Result<(), Violation> {
         let command = match entry.kind {
             Kind::Command => Command::decode(&entry.payload).ok(),
             _ => None,
         };
+        trace.say(|| format!("the catalog applies {command:?}"));
         let purged = match &command {
             Some(Command::Purge { group, .. }) => self.catalog.store(GroupId(*group)),
             _ => None,
@@ -197,7 +205,7 @@ mod tests {
         assert!(facts.needed(group).unwrap().eq([&old]));
         let (ballot, id, payload) = (Ballot::default(), ProposalId::NONE, new.encode());
         let stop = Entry { slot: Slot(1), ballot, kind: Kind::Config, id, payload };
-        facts.applied(NodeId(1), group, &stop, 0).unwrap();
+        facts.applied(NodeId(1), group, &stop, 0, &Trace::default()).unwrap();
         assert!(facts.needed(group).unwrap().eq([&new, &old]));
         facts.settled(group, &new);
         assert!(facts.needed(group).unwrap().eq([&new]));

@@ -1,151 +1,44 @@
-//! Schedules faults at random times, and injects them.
+//! Injects the faults that depend on the stores: on their leaders, their members and their quorums.
 
 use conclave_catalog::{CATALOG, Store};
 use conclave_consensus::{GroupId, Membership, NodeId, ProposalId};
 use conclave_replica::HostInput;
 
-use super::{context::Event, world::World};
+use super::{context::Event, node::Identity, world::World};
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
+    cluster::{self, Fault},
     disk::Lie,
     rng::Rng,
 };
 
-/// A fault that happens repeatedly at random times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
-    /// A node loses power.
-    Crash,
-    /// A node loses power during one of its next disk operations.
-    DiskCrash,
-    /// All nodes lose power.
-    Blackout,
-    /// Network links between nodes are cut.
-    Partition,
-    /// A node pauses.
-    Pause,
-    /// A clock jumps forward.
-    Jump,
-    /// A node transfers the leadership of all groups that it leads.
-    Transfer,
-    /// A process is killed.
-    Kill,
-    /// A disk is lost.
-    DiskLoss,
-    /// One of the next syncs of a log fails.
-    SyncFailure,
-    /// The disk of a log is full for a while.
-    Full,
-    /// A stored bit of a log flips.
-    Rot,
-    /// The disk of a log confirms a write, but loses the data or puts it in a wrong place.
-    Lie,
-}
-
-const ALL: [Fault; 13] = [
-    Fault::Crash,
-    Fault::DiskCrash,
-    Fault::Blackout,
-    Fault::Partition,
-    Fault::Pause,
-    Fault::Jump,
-    Fault::Transfer,
-    Fault::Kill,
-    Fault::DiskLoss,
-    Fault::SyncFailure,
-    Fault::Full,
-    Fault::Rot,
-    Fault::Lie,
-];
-
 impl World {
-    fn every(&self, fault: Fault) -> SimTime {
-        let faults = &self.context.options.faults;
-        match fault {
-            Fault::Crash => faults.crash_every,
-            Fault::DiskCrash => faults.disk_crash_every,
-            Fault::Blackout => faults.blackout_every,
-            Fault::Partition => faults.partition_every,
-            Fault::Pause => faults.pause_every,
-            Fault::Jump => faults.jump_every,
-            Fault::Transfer => faults.transfer_every,
-            Fault::Kill => faults.kill_every,
-            Fault::DiskLoss => faults.disk_loss_every,
-            Fault::SyncFailure => faults.sync_failure_every,
-            Fault::Full => faults.full_every,
-            Fault::Rot => faults.rot_every,
-            Fault::Lie => faults.lie_every,
-        }
-    }
-
-    /// Schedules the first fault of each kind that is enabled in this run.
-    pub(super) fn begin_faults(&mut self) {
-        ALL.into_iter().for_each(|fault| self.schedule(fault));
-    }
-
-    fn schedule(&mut self, fault: Fault) {
-        let every = self.every(fault);
-        if every > 0 {
-            let at = self.context.now + self.faults.interval(every);
-            self.context.queue.push(at, Event::Fault(fault));
-        }
-    }
-
-    /// Injects a fault, and schedules the next fault of the same kind.
-    pub(super) fn break_something(&mut self, fault: Fault) -> Result<(), Violation> {
-        if self.context.healed {
-            return Ok(());
-        }
-        self.schedule(fault);
+    pub(super) fn inject(&mut self, fault: Fault, one: u64) -> Result<(), Violation> {
         let (now, machines) = (self.context.now, self.nodes.len() as u64);
-        let one = self.faults.between(1, machines);
         let faults = self.context.options.faults.clone();
-        self.context.trace.note(now, one, "fault", fault as u64, 0);
         let draw = |rng: &mut Rng, max: SimTime| now + rng.between(20 * MS, max.max(20 * MS));
         let node = &mut self.nodes[one as usize - 1];
         let context = &mut self.context;
         match fault {
-            Fault::Crash => node.crash(context),
             Fault::DiskCrash => node.disk.cut_in(self.faults.between(1, 12)),
-            Fault::Blackout => {
-                self.nodes.iter_mut().for_each(|node| node.crash(context));
-            }
             Fault::Partition => {
                 let until = draw(&mut self.faults, faults.partition_max);
                 let how = context.net.draw_cut();
                 context.net.cut(how, machines, until);
             }
-            Fault::Pause => {
-                context.counters.pauses += 1;
-                let until = draw(&mut self.faults, faults.pause_max);
-                if until > node.paused_until {
-                    node.paused_until = until;
-                    context.queue.push(until, Event::Resume { machine: one });
-                }
-            }
-            Fault::Jump => {
-                context.counters.pauses += 1;
-                let by = self.faults.between(1, faults.jump_max.max(1));
-                node.clock.jump(by);
-                if let Some(clients) = &mut self.clients {
-                    clients.clock_jumped(now, by);
-                }
-                return node.tick(context);
-            }
             Fault::Transfer => {
-                context.counters.transfers += 1;
+                context.run.counters.transfers += 1;
                 let to = self.faults.index(self.nodes.len());
-                return self.transfer(one, self.nodes[to].id());
+                return self.transfer(one, self.nodes[to].member);
             }
-            Fault::Kill => node.kill(context),
             Fault::SyncFailure => node.disk.fail_sync_in(self.faults.between(1, 4)),
             Fault::Full => {
                 // With the limit 0, the disk also refuses to overwrite data.
                 let limit = if self.faults.bits() & 1 == 0 { 0 } else { node.disk.used_bytes() };
                 node.disk.limit(limit);
                 let until = draw(&mut self.faults, faults.full_max);
-                context.queue.push(until, Event::Room { machine: one });
+                context.queue.push(until, cluster::Event::Room { node: one });
             }
             Fault::Lie => {
                 let shift = self.faults.below(16);
@@ -156,6 +49,7 @@ impl World {
             Fault::DiskLoss | Fault::Rot if !self.can_lose_disk() => {}
             Fault::DiskLoss => self.lose_disk(one),
             Fault::Rot => self.rot(one),
+            _ => unreachable!("{fault:?} is no fault of this scenario"),
         }
         Ok(())
     }
@@ -171,7 +65,7 @@ impl World {
         node.disk.cancel_faults();
         node.kill(&mut self.context);
         if node.finds_damage(&self.context) {
-            self.context.counters.damaged += 1;
+            self.context.run.counters.damaged += 1;
             self.lose_disk(machine);
         }
     }
@@ -186,7 +80,7 @@ impl World {
         }
         node.cut_power(&mut self.context);
         if node.disk.is_damaged() && node.finds_damage(&self.context) {
-            self.context.counters.lies += 1;
+            self.context.run.counters.lies += 1;
             self.lose_disk(machine);
         }
     }
@@ -197,9 +91,9 @@ impl World {
         if node.paused_until > self.context.now {
             return Ok(());
         }
-        let own = node.id();
+        let own = node.member;
         let Some(life) = &mut node.life else { return Ok(()) };
-        let led = life.groups.iter().filter(|(_, running)| running.serving);
+        let led = life.groups.iter().filter(|(_, running)| running.state.serving);
         let led: Vec<GroupId> = led.map(|(group, _)| *group).collect();
         let ids: Vec<ProposalId> = led.iter().map(|_| life.next_proposal(own)).collect();
         led.into_iter().zip(ids).try_for_each(|(group, id)| {
@@ -224,35 +118,26 @@ impl World {
     /// old voters.
     pub(super) fn can_lose_disk(&self) -> bool {
         let has_disk =
-            |id: &NodeId| self.nodes.iter().any(|node| !node.is_lost && node.id() == *id);
+            |id: &NodeId| self.nodes.iter().any(|node| !node.broken && node.member == *id);
         let affords = |membership: &Membership| {
             membership.voters.len() > 2
                 && (membership.outgoing.is_empty() || membership.outgoing.len() > 2)
                 && membership.nodes.values().all(has_disk)
         };
-        let can_lose = |store: &Store| match self.context.facts.needed(GroupId(store.group)) {
+        let can_lose = |store: &Store| match self.context.checks.needed(GroupId(store.group)) {
             Some(mut needed) => needed.all(affords),
             None => affords(&store.first_membership()),
         };
         let keeps_data = |store: &Store| store.place_count > 2 && can_lose(store);
-        let (members, nodes) = (&self.context.members, self.context.facts.catalog.nodes());
+        let (members, nodes) = (&self.context.run.members, self.context.checks.catalog.nodes());
         nodes.iter().filter(|node| node.is_usable()).count() >= 3
             && members.at(members.newest()).values().all(|member| member.votes)
-            && self.context.facts.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
-            && self.context.facts.catalog.stores().iter().all(|store| keeps_data(store))
+            && self.context.checks.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
+            && self.context.checks.catalog.stores().iter().all(|store| keeps_data(store))
     }
 
     fn lose_disk(&mut self, machine: u64) {
-        let node = &mut self.nodes[machine as usize - 1];
-        self.context.counters.lost += 1;
-        self.context.trace.note(self.context.now, machine, "disk loss", node.member.node, 0);
-        node.end_life();
-        // Increase the process number to cancel any scheduled restart. The machine stays down until
-        // it is replaced.
-        node.lives += 1;
-        node.disk.replace();
-        node.engine = conclave_storage::MemoryEngine::new();
-        node.is_lost = true;
+        self.nodes[machine as usize - 1].lose_disk(&mut self.context);
         let at = self.context.now + self.faults.between(100 * MS, 6 * SECOND);
         self.context.queue.push(at, Event::Replace { machine });
     }
@@ -260,16 +145,18 @@ impl World {
     /// Lets a machine return with an empty disk, as a new member.
     pub(super) fn replace(&mut self, machine: u64) -> Result<(), Violation> {
         let node = &mut self.nodes[machine as usize - 1];
-        node.is_lost = false;
+        node.broken = false;
         #[cfg(feature = "mutants")]
         if conclave_consensus::Mutant::DirectoryNumberKept.is_on() {
             return node.boot(&mut self.context);
         }
-        let members = &mut self.context.members;
-        node.member = members.replace(node.member.node);
-        (node.is_founder, node.known) = (false, members.newest());
+        let members = &mut self.context.run.members;
+        let new = members.replace(node.member.0);
+        (node.member, node.directory) = (NodeId(new.node), new.incarnation);
+        node.identity =
+            Identity { replica: new.replica, is_founder: false, known: members.newest() };
         let at = self.context.now + self.faults.between(100 * MS, 2 * SECOND);
-        self.context.queue.push(at, Event::Promote { node: node.member.node });
+        self.context.queue.push(at, Event::Promote { node: node.member.0 });
         node.boot(&mut self.context)
     }
 }

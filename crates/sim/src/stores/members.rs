@@ -6,14 +6,7 @@ use std::collections::BTreeMap;
 
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 
-/// Maximum number of machines. A machine that has lost its disk returns as a new member. Its new id
-/// is `old_id + MACHINES_MAX`.
-const MACHINES_MAX: u64 = 16;
-
-/// The machine on which a member runs.
-pub(super) fn machine_of(node: NodeId) -> u64 {
-    node.0 % MACHINES_MAX
-}
+use crate::cluster::MACHINES_MAX;
 
 /// A member and its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,8 @@
 //! node starts and destroys. Operators create, delete and restore stores, and *drain* nodes. A
 //! drain moves all replicas away from a node. Nodes crash, lose their disks and return with empty
 //! ones. A node can be down for so long that its catalog is very old. If bit 4 of the seed is set,
-//! nodes also unload stores from memory.
+//! nodes also unload stores from memory. If the bits 5 to 7 are set, some hosts gather commands
+//! into batches. The library offers this setting, but a real node does not use it.
 //!
 //! # Invariants
 //!
@@ -29,12 +30,12 @@
 //!
 //! # Caveats
 //!
-//! The tasks that coordinate and recover transactions are the same as in a real node.
+//! The tasks that move replicas, delete stores, let reads wait, and coordinate and recover
+//! transactions are the same as in a real node.
 //!
-//! In a real node, asynchronous tasks also carry out the decisions of the steward and the duties of
-//! leaders. The simulator uses events instead. The documentation of each module names the
-//! production code that the module replaces. In a real cluster, the store `default` determines the
-//! members of the cluster. In the simulator, the members are a plain list.
+//! In a real node, asynchronous tasks also carry out the decisions of the steward, and keep the
+//! catalog's list of nodes. The simulator uses events instead. In a real cluster, the store
+//! `default` determines the members of the cluster. In the simulator, the members are a plain list.
 //!
 //! [Bad disks](Run::bad_disks) affect only the log. Only [`world`](crate::world) simulates faults
 //! of the state engine, apart from the loss of its newest data in a crash.
@@ -45,19 +46,17 @@ mod duties;
 mod effects;
 mod facts;
 mod faults;
-mod keeper;
+mod link;
 mod members;
 mod node;
 mod operators;
 mod order;
 mod replicas;
+mod scenario;
 #[cfg(test)]
 mod tests;
-mod threads;
 mod unloading;
 mod world;
-
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -242,17 +241,9 @@ pub fn run(run: &Run) -> Outcome {
     let mut seen = Outcome::default();
     #[cfg(feature = "mutants")]
     Mutant::choose_here(run.mutant);
-    let outcome = catch_unwind(AssertUnwindSafe(|| live(run, &mut seen)));
+    seen.violation = crate::run::violation_of(|| live(run, &mut seen));
     #[cfg(feature = "mutants")]
     Mutant::choose_here(None);
-    seen.violation = match outcome {
-        Ok(ended) => ended.err(),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Some(Violation::new("panic", text.unwrap_or_default()))
-        }
-    };
     seen
 }
 

@@ -1,94 +1,52 @@
-//! Simulates one node with many groups. [`Node`] is the part that survives a crash. [`Life`] is the
-//! running process, which a crash ends.
+//! The state and the events of a node with many stores.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use conclave_across::InTransactions;
-use conclave_catalog::{CATALOG, CatalogObserver, Steward};
-use conclave_consensus::{Ballot, Epoch, GroupId, NodeId, ProposalId, ReadId, ReplicaId, Time};
+use conclave_catalog::{CATALOG, CatalogObserver, Place, Steward};
+use conclave_consensus::{Ballot, GroupId, ProposalId, ReadId, Time};
 use conclave_kv::StoreObserver;
-use conclave_replica::{
-    Applier, ApplyWork, BootError, Host, HostConfig, HostEffect, HostInput, LogBatch, ProposeError,
-    Room, SnapshotTransfers, begin_epoch,
-};
-use conclave_storage::{Job, LogError, MemoryEngine, Preparation, Wal, WalOptions};
-use conclave_transport::Lane;
+use conclave_replica::{HostConfig, ProposeError};
+use conclave_storage::{LogError, Wal};
+use conclave_tasks::Reads;
+use tokio::task::AbortHandle;
 
 use super::{
     across::{Across, Keeping, LeaseNews},
-    context::{Context, Event, NodeEvent, Proposed, Ready, Task},
-    keeper::Keeper,
-    members::Member,
-    operators::Request,
+    context::{Context, ManyStores, NodeEvent, Proposed, Ready, Task},
+    link::Link,
 };
 use crate::{
     check::Violation,
-    clock::{MS, NodeClock, SECOND, SimTime},
-    disk::SimDisk,
-    rng::Rng,
+    clock::{MS, SimTime},
+    cluster,
 };
 
-const CLUSTER: u64 = 0xc0c1_a5e5;
-/// Maximum time for which a leader collects commands to propose them as one batch. Only about half
-/// of the simulated nodes use this batching.
+pub(super) type Node = cluster::Node<ManyStores>;
+pub(super) type Life = cluster::Life<ManyStores>;
+pub(super) type Running = cluster::Running<Hosted>;
+
+/// Mean time until a waiting task continues.
+const WAKE_UP: SimTime = 50_000;
+/// Maximum time for which a host that gathers commands waits for more of them.
 const GATHER_FOR: Duration = Duration::from_millis(5);
 
-/// A node: its disks, its clock, and its process if it runs.
-#[derive(Debug)]
-pub(super) struct Node {
-    /// The number of the machine, which is also its address in the simulated network.
-    pub(super) machine: u64,
-    /// The member whose data directory is on the disk.
-    pub(super) member: Member,
+/// What a node keeps after a crash, in addition to its disks.
+pub(super) struct Identity {
+    /// The id of the member's replica of the store `default`.
+    pub(super) replica: u64,
     /// Whether the node holds one of the catalog's initial replicas.
     pub(super) is_founder: bool,
     /// The version of the member list that the node knows.
     pub(super) known: usize,
-    pub(super) clock: NodeClock,
-    pub(super) disk: SimDisk,
-    pub(super) engine: MemoryEngine,
-    pub(super) paused_until: SimTime,
-    /// The events that arrived while the node was paused.
-    deferred: Vec<(u64, NodeEvent)>,
-    /// The number of boots.
-    pub(super) lives: u64,
-    pub(super) life: Option<Life>,
-    pub(super) rng: Rng,
-    /// Whether the machine has lost its disk and has not yet returned with a new one.
-    pub(super) is_lost: bool,
 }
 
-/// A running process. A crash drops this value completely.
-#[derive(Debug)]
-pub(super) struct Life {
-    pub(super) number: u64,
-    epoch: Epoch,
-    proposals: u64,
-    pub(super) barriers: u64,
-    /// The number of replicas that have started in this process.
-    pub(super) starts: u64,
-    pub(super) host: Host,
-    pub(super) log: Wal,
-    pub(super) logs: LogBatch,
-    /// The log operations that become durable when the current sync finishes.
-    pub(super) syncing: Option<LogBatch>,
-    /// The free space of the log's disk.
-    pub(super) room: Room,
-    /// Whether the event [`NodeEvent::LogAgain`] is scheduled.
-    pub(super) looks_again: bool,
-    pub(super) groups: BTreeMap<GroupId, Running>,
-    pub(super) apply_busy: bool,
-    pub(super) catchups: VecDeque<HostEffect>,
-    pub(super) catchup_busy: bool,
-    pub(super) transfers: SnapshotTransfers,
-    /// The time at which the node next checks whether it must send a piece of a snapshot.
-    pub(super) serve_at: SimTime,
-    /// The time of the scheduled tick.
-    pub(super) tick_at: SimTime,
+/// What a process keeps to serve its stores.
+pub(super) struct Service {
     pub(super) waits: BTreeMap<ProposalId, Proposed>,
     pub(super) reads: BTreeMap<ReadId, (GroupId, Task)>,
     pub(super) ready: Vec<Ready>,
@@ -96,20 +54,14 @@ pub(super) struct Life {
     pub(super) changes: Arc<Changes>,
     /// The groups for which the node is carrying out an action of the `steward`.
     pub(super) busy: BTreeSet<GroupId>,
-    /// The facts that this node has learned as the catalog's leader.
-    pub(super) keeper: Option<Keeper>,
-    pub(super) requests: BTreeMap<u64, Request>,
     pub(super) across: Across,
+    pub(super) link: Link,
+    /// The task that moves and purges stores while this node leads the catalog.
+    pub(super) keeper: Option<AbortHandle>,
 }
 
-/// A replica that has started in this process.
-#[derive(Debug)]
-pub(super) struct Running {
-    pub(super) start: u64,
-    pub(super) replica: ReplicaId,
-    pub(super) applier: Applier,
-    pub(super) applies: VecDeque<ApplyWork>,
-    pub(super) checkpoint: Option<Box<dyn Job>>,
+/// What a process keeps for each replica.
+pub(super) struct Hosted {
     pub(super) reader: Reader,
     /// Whether this replica leads and can serve requests.
     pub(super) serving: bool,
@@ -122,11 +74,12 @@ pub(super) struct Running {
     /// Whether this replica is released: the other replicas no longer need it. See
     /// `replica::shell::apply`.
     pub(super) is_released: bool,
-    /// Whether the replica has stopped because it was removed from its group.
-    pub(super) has_ended: bool,
     pub(super) lease_news: Arc<LeaseNews>,
     /// Ends the expired leases while this replica leads.
     pub(super) keeping: Option<Keeping>,
+    pub(super) reads: Arc<Reads>,
+    /// The replica refuses the writes of clients before this time, because it is leaving.
+    pub(super) suspended_until: SimTime,
 }
 
 /// Reads the state of a group.
@@ -202,69 +155,6 @@ impl StoreObserver for Observer {
 }
 
 impl Node {
-    pub(super) fn new(member: Member, rng: &mut Rng) -> Self {
-        Self {
-            machine: member.node,
-            member,
-            is_founder: true,
-            known: 0,
-            clock: NodeClock::new(0, 0, 0),
-            disk: SimDisk::new(rng.fork()),
-            engine: MemoryEngine::new(),
-            paused_until: 0,
-            deferred: Vec::new(),
-            lives: 0,
-            life: None,
-            rng: rng.fork(),
-            is_lost: false,
-        }
-    }
-
-    pub(super) fn id(&self) -> NodeId {
-        NodeId(self.member.node)
-    }
-
-    /// Starts the process from the content of the disks.
-    pub(super) fn boot(&mut self, context: &mut Context) -> Result<(), Violation> {
-        self.lives += 1;
-        let drift = context.options.faults.drift_ppm;
-        let drift = self.rng.below(2 * drift + 1) as i64 - drift as i64;
-        self.clock = NodeClock::new(context.now, self.rng.below(1000 * SECOND), drift);
-        context.trace.note(context.now, self.machine, "boot", self.lives, self.member.node);
-        match self.start(context) {
-            Ok(life) => self.life = Some(life),
-            Err(BootError::Log(LogError::Full)) if self.disk.is_limited() => {
-                self.halt(context);
-                return Ok(());
-            }
-            Err(BootError::Log(error)) => return self.log_failed(context, &error),
-            Err(error) => return Err(self.violation("recovery", &error.to_string())),
-        }
-        for (mean, event) in [
-            (20 * MS, NodeEvent::OpenCatalog),
-            (250 * MS, NodeEvent::Lead),
-            (500 * MS, NodeEvent::Keep(true)),
-            (100 * MS, NodeEvent::Learn),
-        ] {
-            context.later(self.machine, self.lives, mean, event);
-        }
-        if context.has_transactions {
-            self.keep_leases(context)?;
-            self.start_tasks(context)?;
-        }
-        self.drain(context)
-    }
-
-    fn open_log(&self, context: &Context) -> Result<Wal, LogError> {
-        let options = WalOptions {
-            log_id: self.member.incarnation,
-            segment_bytes: context.options.node.segment_bytes,
-            preparation: Preparation::Inline,
-            ..WalOptions::default()
-        };
-        Wal::open(self.disk.mount(), options)
-    }
-
     /// Whether the log of this stopped node refuses to open because it is damaged.
     pub(super) fn finds_damage(&self, context: &Context) -> bool {
         let opened = self.open_log(context).map(drop);
@@ -273,51 +163,56 @@ impl Node {
         matches!(opened, Err(LogError::Damaged { .. } | LogError::Foreign { .. }))
     }
 
-    fn start(&mut self, context: &Context) -> Result<Life, BootError> {
-        let (options, log) = (&context.options, self.open_log(context)?);
-        let epoch = begin_epoch(&log, CLUSTER, self.id())?;
-        let mut config = HostConfig::of(self.id(), epoch);
-        if let Some(sleep) = options.sleep {
-            (config.alive_every, config.alive_for) = (Some(sleep.alive_every), sleep.alive_for);
-        }
-        if (self.machine + self.lives).is_multiple_of(2) {
-            // A real node batches commands only while many groups are busy. The simulator has few
-            // groups, so it sets the minimum number of busy groups to 0.
+    pub(super) fn start_stores(
+        &mut self,
+        context: &mut Context,
+        log: Wal,
+        mut config: HostConfig,
+    ) -> Life {
+        if context.run.gathers && (self.id + self.lives).is_multiple_of(2) {
+            // By default, a host gathers commands only while many groups are busy.
             (config.gather_for, config.gather_groups_min) = (GATHER_FOR, 0);
         }
-        Ok(Life {
-            number: self.lives,
-            epoch,
-            proposals: 0,
-            barriers: 0,
-            starts: 0,
-            host: Host::new(config),
-            log,
-            logs: LogBatch::default(),
-            syncing: None,
-            room: Room::Enough,
-            looks_again: false,
-            groups: BTreeMap::new(),
-            apply_busy: false,
-            catchups: VecDeque::new(),
-            catchup_busy: false,
-            transfers: SnapshotTransfers::new(options.node.serve_bytes_per_second)
-                .with_piece_bytes(options.node.piece_bytes),
-            serve_at: SimTime::MAX,
-            tick_at: SimTime::MAX,
+        for (mean, event) in [
+            (20 * MS, NodeEvent::OpenCatalog),
+            (250 * MS, NodeEvent::Lead),
+            (500 * MS, NodeEvent::Keep(true)),
+            (100 * MS, NodeEvent::Learn),
+        ] {
+            context.later(self.id, self.lives, mean, event);
+        }
+        if context.run.has_transactions {
+            context.schedule(context.now, self.id, self.lives, Self::keep_leases);
+            context.schedule(context.now, self.id, self.lives, Self::start_recovery);
+        }
+        let across = Across::default();
+        self.new_life(context, log, config, |tasks| Service {
             waits: BTreeMap::new(),
             reads: BTreeMap::new(),
             ready: Vec::new(),
-            steward: Steward::new(conclave_catalog::Place {
-                node: self.member.node,
-                incarnation: self.member.incarnation,
-            }),
+            steward: Steward::new(Place { node: self.member.0, incarnation: self.directory }),
             changes: Arc::default(),
             busy: BTreeSet::new(),
+            link: Link::new(self.member, context, &tasks.mailbox, &across.pending),
+            across,
             keeper: None,
-            requests: BTreeMap::new(),
-            across: Across::default(),
         })
+    }
+
+    /// Schedules an event after a short random delay.
+    pub(super) fn soon(&self, context: &mut Context, event: NodeEvent) {
+        context.later(self.id, self.lives, WAKE_UP, event);
+    }
+
+    /// Schedules a check of the changed groups, if there are any. Does nothing unless this node's
+    /// catalog replica is running.
+    pub(super) fn look_at_changes(&mut self, context: &mut Context) {
+        let has_changes = self.life.as_ref().is_some_and(|life| {
+            life.groups.contains_key(&CATALOG) && !life.service.changes.is_empty()
+        });
+        if has_changes {
+            self.soon(context, NodeEvent::Tend);
+        }
     }
 
     /// Handles an event, or defers it until the end of a pause.
@@ -327,37 +222,11 @@ impl Node {
         life: u64,
         event: NodeEvent,
     ) -> Result<(), Violation> {
-        let Some(alive) = self.life.as_ref().map(|life| life.number) else { return Ok(()) };
-        if life != 0 && alive != life {
-            return Ok(());
-        }
-        if self.paused_until > context.now {
-            self.deferred.push((alive, event));
-            return Ok(());
-        }
+        self.run(context, life, |node, context| node.dispatch(context, event))
+    }
+
+    fn dispatch(&mut self, context: &mut Context, event: NodeEvent) -> Result<(), Violation> {
         match event {
-            NodeEvent::Tick => self.tick(context),
-            NodeEvent::Deliver { from, to, packets } if to == self.id() => {
-                context.trace.note(
-                    context.now,
-                    self.machine,
-                    "deliver",
-                    from.0,
-                    packets.len() as u64,
-                );
-                self.input(context, HostInput::Packets { from, packets })
-            }
-            // Ignore these packets. They are addressed to the previous member on this machine,
-            // which lost its disk.
-            NodeEvent::Deliver { .. } => Ok(()),
-            NodeEvent::LogDone => self.log_done(context),
-            NodeEvent::LogAgain => self.log_again(context),
-            NodeEvent::Apply => self.apply(context),
-            NodeEvent::CatchUp => self.catch_up(context),
-            NodeEvent::ServePieces => self.serve_pieces(context),
-            NodeEvent::CheckpointDone { group, start } => {
-                self.checkpoint_done(context, group, start)
-            }
             NodeEvent::OpenCatalog => self.open_catalog(context),
             NodeEvent::Tend => self.tend(context),
             NodeEvent::Released(group) => self.end_if_removed(context, group),
@@ -367,8 +236,6 @@ impl Node {
             }
             NodeEvent::Act(group, action) => self.act(context, group, action),
             NodeEvent::Lead => self.lead_stores(context),
-            NodeEvent::Probe(store, until) => self.probe(context, store, until),
-            NodeEvent::Step(store) => self.step(context, store),
             NodeEvent::Keep(is_new) => self.keep_catalog(context, is_new),
             NodeEvent::Learn => {
                 self.learn(context);
@@ -376,7 +243,7 @@ impl Node {
             }
             NodeEvent::Done(proposed, outcome) => self.done(context, proposed, outcome),
             NodeEvent::GiveUp(id) => {
-                let proposed = self.life.as_mut().and_then(|life| life.waits.remove(&id));
+                let proposed = self.life.as_mut().and_then(|life| life.service.waits.remove(&id));
                 let unknown = Err(ProposeError::Unknown);
                 proposed.map_or(Ok(()), |proposed| self.done(context, proposed, unknown))
             }
@@ -385,111 +252,13 @@ impl Node {
             NodeEvent::Confirmed(task) => self.confirmed(context, task),
             NodeEvent::Write(name) => self.write(context, name),
             NodeEvent::Ask(wish) => self.ask(context, wish),
-            NodeEvent::TrySeal(request) => self.try_seal(context, request),
-            NodeEvent::AreYouAlive(node, asker) if node == self.id() => {
-                let (to, answer) = ((asker.machine, asker.life), || NodeEvent::Alive(node));
-                context.send(self.machine, to, Lane::Consensus, true, answer);
-                Ok(())
-            }
-            NodeEvent::AreYouAlive(..) => Ok(()),
-            NodeEvent::Alive(node) => {
-                if let Some(keeper) = self.life.as_mut().and_then(|life| life.keeper.as_mut()) {
-                    keeper.answered(node.0, context.now);
-                }
-                Ok(())
-            }
-            NodeEvent::Question(group, seal, asker) => self.answer(context, group, seal, asker),
-            NodeEvent::Sealed(request, is_busy) => self.sealed(context, request, is_busy),
             NodeEvent::Across(event) => self.happen_across(context, event),
         }
     }
 
-    /// Handles the events that arrived during a pause, unless the node is in another pause.
-    pub(super) fn resume(&mut self, context: &mut Context) -> Result<(), Violation> {
-        if self.paused_until > context.now {
-            return Ok(());
-        }
-        for (life, event) in std::mem::take(&mut self.deferred) {
-            self.happen(context, life, event)?;
-        }
-        Ok(())
-    }
-
-    /// Handles an error of the log. If the power failed during the operation, the node crashes.
-    /// After a failed sync, the node stops.
-    pub(super) fn log_failed(
-        &mut self,
-        context: &mut Context,
-        error: &LogError,
-    ) -> Result<(), Violation> {
-        match error {
-            _ if self.disk.is_dead() => self.crash(context),
-            LogError::Io { .. } if self.disk.has_failed_sync() => {
-                context.counters.failed_syncs += 1;
-                self.halt(context);
-            }
-            _ => return Err(self.violation("recovery", &error.to_string())),
-        }
-        Ok(())
-    }
-
-    /// Cuts the power. The process ends, and the disk loses some of its unsynced writes.
-    /// The simulator first repairs falsely confirmed writes, because the groups might not survive
-    /// the loss of this disk now.
-    pub(super) fn crash(&mut self, context: &mut Context) {
-        self.disk.forget_lies();
-        self.cut_power(context);
-    }
-
-    /// Like [`crash`](Self::crash), but falsely confirmed writes damage the log.
-    pub(super) fn cut_power(&mut self, context: &mut Context) {
-        if self.life.is_none() && !self.disk.is_dead() {
-            return;
-        }
-        context.counters.crashes += u64::from(self.life.is_some());
-        self.end_life();
-        self.disk.power_cut();
-        context.trace.note(context.now, self.machine, "power cut", 0, 0);
-        self.restart_later(context);
-    }
-
-    /// Ends the process. All its writes survive, even unsynced ones.
-    pub(super) fn kill(&mut self, context: &mut Context) {
-        if self.life.is_some() {
-            context.counters.crashes += 1;
-            self.halt(context);
-        }
-    }
-
-    fn halt(&mut self, context: &mut Context) {
-        self.end_life();
-        self.disk.exit();
-        context.trace.note(context.now, self.machine, "kill", 0, 0);
-        self.restart_later(context);
-    }
-
-    pub(super) fn end_life(&mut self) {
-        self.life = None;
-        self.engine.crash();
-        self.deferred.clear();
-    }
-
-    /// Schedules the restart of the node. Sometimes the node stays down for so long that stores are
-    /// created and removed in the meantime.
-    fn restart_later(&mut self, context: &mut Context) {
-        let is_long = !context.healed && self.rng.chance(100_000);
-        let down_max = if is_long { 15 * SECOND } else { context.options.faults.down_max.max(1) };
-        let at = context.now + 5 * MS + self.rng.below(down_max);
-        context.queue.push(at, Event::Restart { machine: self.machine, life: self.lives });
-    }
-
-    pub(super) fn violation(&self, invariant: &'static str, what: &str) -> Violation {
-        Violation::new(invariant, format!("node {:x}: {what}", self.member.node))
-    }
-
     /// This node's copy of the catalog. `None` if the node's replica of the catalog is not running.
     pub(super) fn catalog(&self) -> Option<conclave_catalog::Reader> {
-        match &self.life.as_ref()?.groups.get(&CATALOG)?.reader {
+        match &self.life.as_ref()?.groups.get(&CATALOG)?.state.reader {
             Reader::Catalog(reader) => Some(reader.clone()),
             Reader::Store(_) => None,
         }
@@ -498,22 +267,15 @@ impl Node {
     /// Marks `groups` for a check: this node may have to start or destroy their replicas.
     pub(super) fn change(&self, groups: &[GroupId]) {
         if let Some(life) = &self.life {
-            life.changes.add(groups);
+            life.service.changes.add(groups);
         }
-    }
-}
-
-impl Life {
-    pub(super) fn next_proposal(&mut self, node: NodeId) -> ProposalId {
-        self.proposals += 1;
-        ProposalId::new(node, self.epoch, self.proposals)
     }
 }
 
 impl Running {
     /// Returns the reader of the store's state. `None` if this is a replica of the catalog.
     pub(super) fn store(&self) -> Option<&conclave_kv::Reader> {
-        match &self.reader {
+        match &self.state.reader {
             Reader::Catalog(_) => None,
             Reader::Store(reader) => Some(reader),
         }

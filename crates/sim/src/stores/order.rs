@@ -44,18 +44,18 @@ impl World {
     ///    before the store started. For example, a store has one replica, and the disk is lost
     ///    while the store is being created. The operator deletes the store.
     pub(super) fn help(&mut self) -> Result<(), Violation> {
-        let nodes = self.context.facts.catalog.nodes();
+        let nodes = self.context.checks.catalog.nodes();
         let draining = nodes.first().filter(|_| nodes.iter().all(|node| node.draining));
         let mut wishes = Vec::from_iter(draining.map(|first| Wish::Drain(first.id, false)));
         let has_disk = |replica: &&Replica| {
-            let at = |node: &Node| (node.member.node, node.member.incarnation);
+            let at = |node: &Node| (node.member.0, node.directory);
             self.nodes.iter().any(|node| at(node) == (replica.node, replica.incarnation))
         };
-        let mut stores = self.context.facts.catalog.stores();
+        let mut stores = self.context.checks.catalog.stores();
         stores.retain(|store| {
             let (first, group) = (store.first_replicas(), GroupId(store.group));
             store.state() == State::Active
-                && self.context.facts.membership(group).is_none()
+                && self.context.checks.membership(group).is_none()
                 && first.iter().filter(has_disk).count() <= first.len() / 2
         });
         wishes.extend(stores.iter().map(|store| Wish::Delete(GroupId(store.group))));
@@ -72,19 +72,19 @@ impl World {
         self.run_until(self.context.now + 2 * operators::PATIENCE)
     }
 
-    fn node(&self, id: u64) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.id() == NodeId(id) && node.life.is_some())
+    fn member(&self, id: u64) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.member == NodeId(id) && node.life.is_some())
     }
 
     /// Returns a problem that the cluster has not repaired yet, such as a missing replica. `None`
     /// if there is no problem.
     fn disorder(&self) -> Option<String> {
-        let catalog = &self.context.facts.catalog;
-        let members = self.context.members.at(self.context.members.newest());
+        let catalog = &self.context.checks.catalog;
+        let members = self.context.run.members.at(self.context.run.members.newest());
         if let Some(node) = self.nodes.iter().find(|node| node.life.is_none()) {
-            return Some(format!("machine {} is down", node.machine));
+            return Some(format!("machine {} is down", node.id));
         }
-        let Some(membership) = self.context.facts.membership(CATALOG) else {
+        let Some(membership) = self.context.checks.membership(CATALOG) else {
             return Some("there is no catalog".to_owned());
         };
         let votes = |node: &u64| {
@@ -99,14 +99,13 @@ impl World {
         }
         for node in &self.nodes {
             if node.catalog().is_none_or(|known| known.version() != catalog.version()) {
-                return Some(format!("node {:x} has an old catalog", node.member.node));
+                return Some(format!("node {:x} has an old catalog", node.member.0));
             }
         }
         let listed = |place: &Place| catalog.nodes().iter().any(|node| node.place() == *place);
-        let place =
-            |node: &Node| Place { node: node.member.node, incarnation: node.member.incarnation };
+        let place = |node: &Node| Place { node: node.member.0, incarnation: node.directory };
         if let Some(node) = self.nodes.iter().find(|node| !listed(&place(node))) {
-            return Some(format!("the catalog does not list node {:x}", node.member.node));
+            return Some(format!("the catalog does not list node {:x}", node.member.0));
         }
         // All nodes are running now. So if a node is still marked as lost, the catalog's leader
         // will soon get an answer from it. After that, replicas move back to this node.
@@ -122,7 +121,7 @@ impl World {
     }
 
     fn disorder_of(&self, store: &Store) -> Option<String> {
-        let (group, catalog) = (GroupId(store.group), &self.context.facts.catalog);
+        let (group, catalog) = (GroupId(store.group), &self.context.checks.catalog);
         let usable = catalog.nodes().iter().filter(|node| node.is_usable()).count();
         // Ignore a removed replica if its data directory is no longer in the catalog. That disk was
         // lost, so no node will ever report the replica as destroyed.
@@ -136,7 +135,7 @@ impl World {
         {
             return Some(format!("the catalog has the entry {store:?}"));
         }
-        let Some(membership) = self.context.facts.membership(group) else {
+        let Some(membership) = self.context.checks.membership(group) else {
             return Some(format!("no replica of group {group} has started"));
         };
         if must_change(store, membership) {
@@ -158,7 +157,7 @@ impl World {
     fn replicas(&self, store: &Store) -> impl Iterator<Item = (u64, &Running)> {
         let group = GroupId(store.group);
         store.replicas.iter().filter_map(move |replica| {
-            let running = self.node(replica.node)?.life.as_ref()?.groups.get(&group)?;
+            let running = self.member(replica.node)?.life.as_ref()?.groups.get(&group)?;
             (running.replica.0 == replica.id && !running.has_ended)
                 .then_some((replica.node, running))
         })
@@ -167,23 +166,23 @@ impl World {
     /// Finds data that a node should have removed, because the store no longer exists or no longer
     /// has a replica on this node.
     fn remains(&self) -> Option<String> {
-        let catalog = &self.context.facts.catalog;
+        let catalog = &self.context.checks.catalog;
         self.nodes.iter().find_map(|node| {
-            let place = Place { node: node.member.node, incarnation: node.member.incarnation };
+            let place = Place { node: node.member.0, incarnation: node.directory };
             let is_listed = |group: &GroupId| {
                 catalog.store(*group).is_some_and(|store| store.replica_at(place).is_some())
             };
             let in_log = node.life.as_ref()?.log.groups().into_iter();
             let mut left = in_log.chain(node.engine.groups()).filter(|group| *group >= FIRST);
             let group = left.find(|group| !is_listed(group))?;
-            Some(format!("node {:x} still has data of group {group}", node.member.node))
+            Some(format!("node {:x} still has data of group {group}", node.member.0))
         })
     }
 
     /// Checks that every replica serves a write, and that all replicas of a store have the same
     /// data.
     pub(super) fn serve(&mut self) -> Result<(), Violation> {
-        let stores = self.context.facts.catalog.stores();
+        let stores = self.context.checks.catalog.stores();
         for store in &stores {
             let group = GroupId(store.group);
             for replica in &store.replicas {
@@ -202,18 +201,18 @@ impl World {
                 .collect();
             agree(&hashes)?;
         }
-        self.context.facts.check_writes()
+        self.context.checks.check_writes()
     }
 
     fn must_write(&mut self, group: GroupId, node: u64) -> Result<(), Violation> {
         let until = self.context.now + SERVE_PATIENCE;
-        let answered = self.context.counters.answered;
-        while self.context.counters.answered == answered {
+        let answered = self.context.run.counters.answered;
+        while self.context.run.counters.answered == answered {
             if self.context.now >= until {
                 let what = format!("node {node:x} does not serve group {group}");
                 return Err(Violation::new("liveness", what));
             }
-            let at = self.nodes.iter().position(|of| of.id() == NodeId(node));
+            let at = self.nodes.iter().position(|of| of.member == NodeId(node));
             if let Some(at) = at {
                 self.nodes[at].write_to(&mut self.context, group)?;
             }

@@ -1,5 +1,5 @@
 //! Starts and destroys the replicas of a node, as the *steward* in `conclave_catalog` decides. This
-//! module mirrors `tending`, `replicas` and `catalog` in `node::stores`. It also mirrors how
+//! module mirrors the code of `conclave_multistore` that does this. It also mirrors how
 //! `replica::shell` stops a group on a node.
 
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use std::sync::Arc;
 use conclave_catalog::{
     Action, CATALOG, CatalogObserver, FIRST, Here, Replica, Store, catalog_replica,
 };
-use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId, Slot, SnapshotMeta, Time};
+use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId, Slot, Time};
 use conclave_kv::{LeaseObserver, Options as KvOptions, feature::Feature};
-use conclave_replica::{Applier, CheckpointPolicy, HostEffect, ProposeError, boot_group};
+use conclave_replica::{HostEffect, ProposeError};
 use conclave_storage::{
     LogError, LogStore as _, StateEngine as _, StateMachine, destruction, is_destroyed,
 };
@@ -17,12 +17,12 @@ use conclave_storage::{
 use super::{
     across::LeaseNews,
     context::{Context, NodeEvent, Proposed, Task},
-    node::{Node, Observer, Reader, Running},
-    threads::FULL_PAUSE,
+    node::{Hosted, Node, Observer, Reader},
 };
 use crate::{
     check::Violation,
     clock::{MS, SECOND},
+    cluster::{FULL_PAUSE, Opened, StartError},
     engine::Engine,
 };
 
@@ -51,10 +51,10 @@ impl Node {
     /// Starts this node's replica of the catalog. The cluster's founders hold the catalog's initial
     /// replicas.
     pub(super) fn open_catalog(&mut self, context: &mut Context) -> Result<(), Violation> {
-        let own = catalog_replica(ReplicaId(self.member.replica));
+        let own = catalog_replica(ReplicaId(self.identity.replica));
         let mut initial = Membership::default();
-        if self.is_founder {
-            let founders = context.members.at(0).values();
+        if self.identity.is_founder {
+            let founders = context.run.members.at(0).values();
             initial = Membership::of_voters(founders.map(|member| {
                 let replica = catalog_replica(ReplicaId(member.replica));
                 (replica, NodeId(member.node))
@@ -65,44 +65,46 @@ impl Node {
         self.start_replica(context, start)?;
         self.barrier(context, CATALOG, Task::Confirm)?;
         if let Some(life) = &self.life {
-            life.changes.add_all();
+            life.service.changes.add_all();
         }
         self.look_at_changes(context);
         Ok(())
     }
 
     fn start_replica(&mut self, context: &mut Context, start: Start) -> Result<(), Violation> {
+        let group = start.group;
+        self.open_replica(context, start).map_err(|error| self.start_failed(error))?;
+        self.drain(context)?;
+        self.end_if_removed(context, group)
+    }
+
+    fn open_replica(&mut self, context: &mut Context, start: Start) -> Result<(), StartError> {
         let Start { group, replica, initial, engine, leads_first } = start;
         let (now, seed) = (self.clock.read(context.now), self.rng.bits());
-        let (id, directory) = (self.id(), self.member.incarnation);
-        let broken = |what: String| Violation::new("recovery", format!("node {id:?}: {what}"));
+        let (id, directory) = (self.member, self.directory);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let found = life.log.state(group);
-        let generation = found.reset.as_ref().map_or(0, |reset| reset.generation);
-        let store =
-            self.engine.store(group, generation).map_err(|error| broken(error.to_string()))?;
-        let checkpoint = store.checkpoint().map(|last| SnapshotMeta { generation, ..last.meta });
-        let is_empty = found.meta.is_empty() && found.last == Slot(0) && checkpoint.is_none();
-        context.trace.note(context.now, self.machine, "start", group.0, u64::from(is_empty));
-        context.facts.lives.started(group, replica, directory, is_empty)?;
-        context.facts.founded(group, &initial);
-        let mut boot = boot_group(&life.log, group, replica, checkpoint, &initial, now, seed)
-            .map_err(|error| broken(error.to_string()))?;
+        let (found, ids) = (life.log.state(group), (group, replica));
+        let Opened { store, meta, mut boot } =
+            Opened::new(&life.log, &self.engine, ids, &initial, now, seed)?;
+        let is_empty =
+            found.meta.is_empty() && found.last == Slot(0) && store.checkpoint().is_none();
+        context.trace.note(context.now, self.id, "start", group.0, u64::from(is_empty));
+        context.checks.lives.started(group, replica, directory, is_empty)?;
+        context.checks.founded(group, &initial);
         if leads_first {
             let earlier = 2 * context.options.timing.election.as_nanos() as u64;
             boot.now = Time(boot.now.0.saturating_sub(earlier));
         }
-        let state = SnapshotMeta { generation, ..boot.state.clone() };
-        context.facts.group(group).machines.restored(id, state.slot, state.ballot)?;
-        let core = engine.boot(boot, &context.options).map_err(&broken)?;
+        context.checks.group(group).machines.restored(id, meta.slot, meta.ballot)?;
+        let core = engine.boot(boot, &context.options).map_err(StartError::Other)?;
         let lease_news = Arc::new(LeaseNews::default());
         let (machine, reader): (Box<dyn StateMachine>, Reader) = if group == CATALOG {
-            let observer: Arc<dyn CatalogObserver> = life.changes.clone();
-            let (machine, reader) = conclave_catalog::Machine::open(store, Some(observer))
-                .map_err(|error| broken(error.to_string()))?;
+            let observer: Arc<dyn CatalogObserver> = life.service.changes.clone();
+            let (machine, reader) = conclave_catalog::Machine::open(store, Some(observer))?;
             (Box::new(machine), Reader::Catalog(reader))
         } else {
-            let (changes, pending) = (Arc::clone(&life.changes), Arc::clone(&life.across.pending));
+            let (changes, pending) =
+                (Arc::clone(&life.service.changes), Arc::clone(&life.service.across.pending));
             // The state on the disk can contain unfinished transactions.
             pending.add(group);
             let observer = Arc::new(Observer { group, changes, pending });
@@ -112,40 +114,33 @@ impl Node {
                 ..KvOptions::default()
             };
             let feature =
-                if context.has_transactions { Feature::Transactions } else { Feature::Stores };
+                if context.run.has_transactions { Feature::Transactions } else { Feature::Stores };
             let level = feature.level();
-            let (mut machine, reader) = conclave_kv::Machine::open_at_level(store, options, level)
-                .map_err(|error| broken(error.to_string()))?;
-            if context.unloads_stores {
+            let (mut machine, reader) = conclave_kv::Machine::open_at_level(store, options, level)?;
+            if context.run.unloads_stores {
                 machine.unload();
             }
             (Box::new(machine), Reader::Store(reader))
         };
-        life.host.add_group(group, core, generation);
-        let policy = CheckpointPolicy {
-            pending_bytes: context.options.node.checkpoint_bytes,
-            entries: context.options.node.checkpoint_entries,
-            first_percent: (30 * self.machine).min(100) as u8,
-        };
-        life.starts += 1;
-        let running = Running {
-            start: life.starts,
-            replica,
-            is_released: false,
-            applier: Applier::new(machine, state, policy),
-            applies: Default::default(),
-            checkpoint: None,
+        let state = Hosted {
             reader,
             serving: false,
             leads: None,
             seal: 0,
-            has_ended: false,
+            is_released: false,
             lease_news,
             keeping: None,
+            reads: Arc::default(),
+            suspended_until: 0,
         };
-        life.groups.insert(group, running);
-        self.drain(context)?;
-        self.end_if_removed(context, group)
+        life.add_replica(
+            ids,
+            core,
+            meta.generation,
+            context.applier(self.id, machine, &meta),
+            state,
+        );
+        Ok(())
     }
 
     /// Stops a replica if it has been removed from its group, and the group no longer needs it. The
@@ -158,12 +153,13 @@ impl Node {
         let Some(life) = &mut self.life else { return Ok(()) };
         let Some(running) = life.groups.get_mut(&group) else { return Ok(()) };
         let membership = running.applier.membership();
-        let is_released = running.is_released || membership.number == 0;
+        let is_released = running.state.is_released || membership.number == 0;
         if running.has_ended || !membership.has_removed(running.replica) || !is_released {
             return Ok(());
         }
-        (running.has_ended, running.serving) = (true, false);
-        life.changes.add(&[group]);
+        (running.has_ended, running.state.serving) = (true, false);
+        life.service.changes.add(&[group]);
+        self.look_at_changes(context);
         self.end_group(context, group)
     }
 
@@ -171,13 +167,15 @@ impl Node {
     fn end_group(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         life.host.remove_group(group);
+        life.untold.remove(&group);
         life.logs.remove_group(group);
         life.syncing.iter_mut().for_each(|syncing| syncing.remove_group(group));
         life.transfers.remove_group(group);
         life.catchups.retain(|effect| group_of(effect) != Some(group));
-        life.ready.retain(|read| read.group != group);
-        life.reads.retain(|_, (of, _)| *of != group);
+        life.service.ready.retain(|read| read.group != group);
+        life.service.reads.retain(|_, (of, _)| *of != group);
         let failed: Vec<Proposed> = life
+            .service
             .waits
             .extract_if(.., |_, wait| wait.group == group)
             .map(|(_, wait)| wait)
@@ -194,7 +192,7 @@ impl Node {
     pub(super) fn tend(&mut self, context: &mut Context) -> Result<(), Violation> {
         let Some(catalog) = self.catalog() else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };
-        let pending = life.changes.take();
+        let pending = life.service.changes.take();
         let mut groups = pending.groups;
         if pending.is_all {
             groups.extend(life.log.groups());
@@ -203,13 +201,13 @@ impl Node {
         }
         // Skip each group for which an action is in progress. The node checks such a group again
         // when the action is complete.
-        groups.retain(|group| *group >= FIRST && !life.busy.contains(group));
+        groups.retain(|group| *group >= FIRST && !life.service.busy.contains(group));
         for group in groups {
             let here = self.here(group);
             let Some(life) = &mut self.life else { return Ok(()) };
-            if let Some(action) = life.steward.next(group, &catalog.listing(group), here) {
-                life.busy.insert(group);
-                context.later(self.machine, self.lives, 2 * MS, NodeEvent::Act(group, action));
+            if let Some(action) = life.service.steward.next(group, &catalog.listing(group), here) {
+                life.service.busy.insert(group);
+                context.later(self.id, self.lives, 2 * MS, NodeEvent::Act(group, action));
             }
         }
         Ok(())
@@ -257,11 +255,11 @@ impl Node {
             }
         };
         if !is_done {
-            context.later(self.machine, self.lives, FULL_PAUSE, NodeEvent::Act(group, action));
+            context.later(self.id, self.lives, FULL_PAUSE, NodeEvent::Act(group, action));
             return Ok(());
         }
         if let Some(life) = &mut self.life {
-            life.busy.remove(&group);
+            life.service.busy.remove(&group);
             self.soon(context, NodeEvent::Look(group));
         }
         Ok(())
@@ -291,9 +289,9 @@ impl Node {
 
     /// Stops a replica, and destroys its log and its state. Returns false if the disk is full.
     fn destroy(&mut self, context: &mut Context, group: GroupId) -> Result<bool, Violation> {
-        let is_purged = context.facts.catalog.store(group).is_none();
-        context.facts.lives.destroyed(group, self.member.incarnation, is_purged)?;
-        context.trace.note(context.now, self.machine, "destroy", group.0, 0);
+        let is_purged = context.checks.catalog.store(group).is_none();
+        context.checks.lives.destroyed(group, self.directory, is_purged)?;
+        context.trace.note(context.now, self.id, "destroy", group.0, 0);
         if self.life.as_ref().is_some_and(|life| life.groups.contains_key(&group)) {
             self.end_group(context, group)?;
         }
@@ -314,7 +312,7 @@ impl Node {
     /// Removes what is left of a destroyed replica: its state, if any, and its record in the node's
     /// log. Returns false if the disk is full.
     fn forget(&mut self, context: &mut Context, group: GroupId) -> Result<bool, Violation> {
-        context.trace.note(context.now, self.machine, "forget", group.0, 0);
+        context.trace.note(context.now, self.id, "forget", group.0, 0);
         self.remove_state(group)?;
         let Some(life) = &mut self.life else { return Ok(true) };
         match life.log.sync().map(|()| life.log.forget(group)) {
@@ -326,6 +324,6 @@ impl Node {
     }
 
     fn remove_state(&self, group: GroupId) -> Result<(), Violation> {
-        self.engine.remove(group).map_err(|error| self.violation("state", &error.to_string()))
+        self.engine.remove(group).map_err(|error| self.violation("state", error))
     }
 }

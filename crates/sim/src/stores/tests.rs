@@ -15,13 +15,13 @@ impl World {
         world.run_until(5 * SECOND).unwrap();
         world.heal().unwrap();
         world.await_operators().unwrap();
-        assert!(!world.context.facts.catalog.stores().is_empty());
+        assert!(!world.context.checks.catalog.stores().is_empty());
         world
     }
 
     /// The ids of the nodes that accept replicas.
     fn usable(&self) -> Vec<u64> {
-        let nodes = self.context.facts.catalog.nodes();
+        let nodes = self.context.checks.catalog.nodes();
         nodes.iter().filter(|node| node.is_usable()).map(|node| node.id).collect()
     }
 
@@ -58,6 +58,6 @@ fn no_disk_is_lost_shortly_before_the_stores_shrink() {
     world.await_order().unwrap();
     assert!(world.can_lose_disk());
     world.drain_one();
-    assert!(world.context.facts.catalog.stores().iter().all(|store| store.place_count == 3));
+    assert!(world.context.checks.catalog.stores().iter().all(|store| store.place_count == 3));
     assert!(!world.can_lose_disk());
 }

@@ -17,7 +17,7 @@ const UNLOAD_PPM: u64 = 500_000;
 impl Node {
     /// Unloads some of this node's stores, if the run unloads stores.
     pub(super) fn unload_stores(&mut self, context: &mut Context) -> Result<(), Violation> {
-        let Some(life) = self.life.as_ref().filter(|_| context.unloads_stores) else {
+        let Some(life) = self.life.as_ref().filter(|_| context.run.unloads_stores) else {
             return Ok(());
         };
         let stores = life.groups.iter().filter(|(_, running)| running.store().is_some());
@@ -43,8 +43,8 @@ impl Node {
         running.applier.unload();
         running.applier.unload();
         if !reader.is_loaded() {
-            context.counters.unloads += 1;
-            context.trace.note(context.now, self.machine, "unloaded", group.0, 0);
+            context.run.counters.unloads += 1;
+            context.trace.note(context.now, self.id, "unloaded", group.0, 0);
         }
         Ok(())
     }

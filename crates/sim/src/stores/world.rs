@@ -1,5 +1,4 @@
-//! Runs the cluster in one thread, with clients and operators. A queue of events in simulated time
-//! drives everything.
+//! Runs the clients and operators of a cluster with many stores.
 
 use conclave_catalog::State;
 use conclave_consensus::GroupId;
@@ -7,20 +6,19 @@ use conclave_consensus::GroupId;
 use super::{
     Counters, Run,
     across::{AcrossEvent, ClientEvent, Clients, Outcome, Watches, is_temporary},
-    context::{Context, Event, NodeEvent, Wish},
+    context::{Context, Event, ManyStores, NodeEvent, Wish},
     facts::Facts,
     members::Members,
-    node::Node,
+    node::{Identity, Node},
     operators::PATIENCE,
 };
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
+    cluster,
     net::Network,
-    options::{FaultOptions, NetworkOptions, Options, SleepOptions},
+    options::{Options, SleepOptions},
     rng::Rng,
-    trace::Trace,
-    world::Queue,
 };
 
 /// The names of the stores. A name is used again after its store was deleted.
@@ -32,18 +30,11 @@ const REPLICA_COUNTS: [&[u32]; 4] = [&[3, 5, 7], &[0, 1, 3, 5], &[0], &[0]];
 const WRITE_EVERY: SimTime = 15 * MS;
 /// Mean time between two requests of operators.
 const OPERATE_EVERY: SimTime = 500 * MS;
-/// Maximum number of events per second of simulated time. With several teams of clients, the limit
-/// is multiplied by the number of teams. A run that exceeds the limit fails, because its components
-/// are probably exchanging messages in an endless loop.
-const EVENTS_A_SECOND_MAX: u64 = 100_000;
 
-/// The cluster and its environment.
-#[derive(Debug)]
-pub(super) struct World {
-    pub(super) context: Context,
-    pub(super) nodes: Vec<Node>,
-    /// The random numbers that decide when and where faults happen.
-    pub(super) faults: Rng,
+pub(super) type World = cluster::World<ManyStores>;
+
+/// The clients and operators.
+pub(super) struct Users {
     /// The random numbers of clients and operators.
     load: Rng,
     /// The clients that run transactions. `None` until all stores exist.
@@ -52,14 +43,12 @@ pub(super) struct World {
     /// transactions.
     pub(super) watches: Option<Watches>,
     /// The number of teams into which `clients` are divided.
-    teams: u32,
+    pub(super) teams: u32,
     /// Whether this is a calm run, in which operators create stores and do nothing else. A calm run
     /// must pass even with a mutant (a deliberate bug).
     is_calm: bool,
     /// Whether temporary stores take part in the transactions.
     has_temporary_stores: bool,
-    /// The current second of simulated time, and the number of events in this second so far.
-    second: (SimTime, u64),
 }
 
 /// Selects the options of a run.
@@ -77,6 +66,8 @@ fn draw_options(rng: &mut Rng, run: &Run) -> Options {
     (faults.sync_failure_every, faults.full_every, faults.rot_every) = (every(), every(), every());
     // Most falsely confirmed writes are overwritten or removed before they can cause damage.
     faults.lie_every = every() / 4;
+    // Only the catalog changes the memberships. The runs with one store test the codec.
+    (faults.change_every, options.network.wire) = (0, false);
     options.node.stall = options.node.stall.min(SECOND);
     options
 }
@@ -101,42 +92,33 @@ impl World {
         let largest = replica_counts.iter().max().copied().unwrap_or_default();
         options.nodes = options.nodes.max(u64::from(largest) + 1);
         let members = Members::found(options.nodes);
-        let nodes = members.at(0).values().map(|member| Node::new(*member, &mut rng)).collect();
-        let context = Context {
-            now: 0,
-            net: Network::new(rng.fork(), options.network.clone()),
-            options,
-            engine: run.engine,
-            queue: Queue::default(),
-            rng: rng.fork(),
-            trace: Trace::new(run.print),
+        let nodes = members.at(0).values().map(|member| {
+            let identity = Identity { replica: member.replica, is_founder: true, known: 0 };
+            Node::new(member.node, member.incarnation, identity, &mut rng)
+        });
+        let nodes = nodes.collect();
+        let shared = ManyStores {
             counters: Counters::default(),
             members,
-            facts: Facts::new()?,
-            healed: false,
             values: 0,
             has_transactions: run.teams > 0,
             unloads_stores: run.seed & 16 != 0,
             replica_counts,
+            gathers: run.seed & 0xe0 == 0xe0,
         };
-        let (faults, load) = (rng.fork(), rng.fork());
-        let (clients, is_calm) = (None, run.calm);
-        let mut world = Self {
-            context,
-            nodes,
-            faults,
-            load,
-            clients,
+        let net = Network::new(rng.fork(), options.network.clone());
+        let context =
+            Context::new(shared, Facts::new()?, options, run.engine, net, &mut rng, run.print);
+        let users = Users {
+            load: rng.fork(),
+            clients: None,
             watches: None,
             teams: run.teams,
-            is_calm,
+            is_calm: run.calm,
             // The lower bits of the seed select the engine and the replica counts.
-            has_temporary_stores: run.seed & 8 != 0 && !is_calm,
-            second: (0, 0),
+            has_temporary_stores: run.seed & 8 != 0 && !run.calm,
         };
-        for node in &mut world.nodes {
-            node.boot(&mut world.context)?;
-        }
+        let mut world = Self::boot(context, nodes, users, rng.fork())?;
         world.context.queue.push(0, Event::Write);
         world.context.queue.push(SECOND, Event::Operate);
         Ok(world)
@@ -156,53 +138,26 @@ impl World {
         self.serve()
     }
 
-    /// Processes all events until the given time.
-    pub(super) fn run_until(&mut self, until: SimTime) -> Result<(), Violation> {
-        while let Some((at, event)) = self.context.queue.pop(until) {
-            if self.second.0 != at / SECOND {
-                self.second = (at / SECOND, 0);
-            }
-            self.second.1 += 1;
-            let events_max = EVENTS_A_SECOND_MAX * u64::from(self.teams.max(1));
-            if self.second.1 > events_max {
-                let what = format!("more than {events_max} events in one second");
-                return Err(Violation::new("storm", what));
-            }
-            self.context.now = at;
-            self.happen(event)?;
-        }
-        self.context.now = until;
-        Ok(())
-    }
-
-    fn happen(&mut self, event: Event) -> Result<(), Violation> {
+    pub(super) fn happen(&mut self, event: Event) -> Result<(), Violation> {
         let context = &mut self.context;
         match event {
             Event::At { machine, life, event } => {
                 return self.nodes[machine as usize - 1].happen(context, life, event);
             }
-            Event::Restart { machine, life } => {
-                let node = &mut self.nodes[machine as usize - 1];
-                if node.life.is_none() && node.lives == life && !node.is_lost {
-                    return node.boot(context);
-                }
-            }
-            Event::Resume { machine } => return self.nodes[machine as usize - 1].resume(context),
-            Event::Room { machine } => self.nodes[machine as usize - 1].disk.limit(u64::MAX),
             Event::Reveal { machine } => self.reveal(machine),
             Event::Replace { machine } => return self.replace(machine),
-            Event::Promote { node } => context.members.promote(node),
+            Event::Promote { node } => context.run.members.promote(node),
             Event::Write => {
-                if !context.healed && !context.has_transactions {
-                    let at = context.now + self.load.interval(WRITE_EVERY);
+                if !context.healed && !context.run.has_transactions {
+                    let at = context.now + self.users.load.interval(WRITE_EVERY);
                     context.queue.push(at, Event::Write);
-                    let name = *self.load.pick(&NAMES);
+                    let name = *self.users.load.pick(&NAMES);
                     return self.request(NodeEvent::Write(name));
                 }
             }
             Event::Operate => {
                 if !context.healed {
-                    let at = context.now + self.load.interval(OPERATE_EVERY);
+                    let at = context.now + self.users.load.interval(OPERATE_EVERY);
                     context.queue.push(at, Event::Operate);
                     self.open_for_clients();
                     let wish = self.wish();
@@ -223,14 +178,13 @@ impl World {
                 );
             }
             Event::Client(event) => {
-                if let Some(clients) = &mut self.clients {
+                if let Some(clients) = &mut self.users.clients {
                     return clients.happen(context, event);
                 }
             }
             Event::Watch(watch) => return self.watch(watch),
             Event::Quota(rng) => return self.look_at_quota(rng),
             Event::Temporary(rng) => return self.cycle_store(rng),
-            Event::Fault(fault) => return self.break_something(fault),
         }
         Ok(())
     }
@@ -240,41 +194,42 @@ impl World {
     /// and purge temporary stores.
     fn open_for_clients(&mut self) {
         let context = &mut self.context;
-        if !context.has_transactions || self.clients.is_some() {
+        if !context.run.has_transactions || self.users.clients.is_some() {
             return;
         }
-        let stores = NAMES.iter().map(|name| context.facts.catalog.named(name));
+        let stores = NAMES.iter().map(|name| context.checks.catalog.named(name));
         let stores: Option<Vec<GroupId>> =
             stores.map(|store| store.map(|store| GroupId(store.group))).collect();
         if let Some(stores) = stores {
-            let mut clients = Clients::new(self.load.fork(), context, &stores, self.teams);
+            let mut clients =
+                Clients::new(self.users.load.fork(), context, &stores, self.users.teams);
             clients.begin(context);
-            self.clients = Some(clients);
+            self.users.clients = Some(clients);
             // The watches get a separate stream of random numbers. So they do not change the other
             // events of the run.
-            let rng = Rng::new(!self.load.clone().bits());
+            let rng = Rng::new(!self.users.load.clone().bits());
             let mut quota = rng.clone().fork();
-            self.watches = Some(Watches::new(rng, context, &stores));
+            self.users.watches = Some(Watches::new(rng, context, &stores));
             if quota.below(2) == 1 {
                 context.queue.push(context.now, Event::Quota(quota));
             }
-            if self.has_temporary_stores {
-                context.queue.push(context.now, Event::Temporary(self.load.fork()));
+            if self.users.has_temporary_stores {
+                context.queue.push(context.now, Event::Temporary(self.users.load.fork()));
             }
         }
     }
 
     /// Sends a request to a random node.
     pub(super) fn request(&mut self, event: NodeEvent) -> Result<(), Violation> {
-        let at = self.load.index(self.nodes.len());
+        let at = self.users.load.index(self.nodes.len());
         self.nodes[at].happen(&mut self.context, 0, event)
     }
 
     /// Selects the next request of an operator. Deletions and restorations are more frequent than
     /// in a real cluster, so that some of them happen while replicas move.
     fn wish(&mut self) -> Wish {
-        let catalog = &self.context.facts.catalog;
-        let name = *self.load.pick(&NAMES);
+        let catalog = &self.context.checks.catalog;
+        let name = *self.users.load.pick(&NAMES);
         let mut deleted = catalog.stores();
         deleted.retain(|store| store.state() == State::Deleted && !is_temporary(store));
         let oldest = deleted.iter().min_by_key(|store| store.purge_at);
@@ -282,15 +237,15 @@ impl World {
         let existing = catalog.named(name).map(|store| GroupId(store.group));
         let nodes = catalog.nodes();
         let drained = nodes.iter().find(|node| node.draining);
-        let kind = self.load.below(10);
-        if self.context.has_transactions && !self.is_calm && kind > 1 {
+        let kind = self.users.load.below(10);
+        if self.context.run.has_transactions && !self.users.is_calm && kind > 1 {
             // Transactions need all stores. So deletions are rare, and operators soon restore each
             // deleted store. The first deletion waits until all requests to create a store have
             // ended.
-            let can_delete = self.clients.is_some() && self.context.now > 2 * PATIENCE;
+            let can_delete = self.users.clients.is_some() && self.context.now > 2 * PATIENCE;
             return match (oldest, existing) {
                 (Some(deleted), _) => Wish::Restore(deleted),
-                (None, Some(existing)) if can_delete && self.load.chance(30_000) => {
+                (None, Some(existing)) if can_delete && self.users.load.chance(30_000) => {
                     Wish::Delete(existing)
                 }
                 // Restore a store that is not deleted. This must have no effect.
@@ -299,48 +254,36 @@ impl World {
             };
         }
         match kind {
-            _ if self.is_calm => Wish::Create(name),
+            _ if self.users.is_calm => Wish::Create(name),
             0..=1 if !nodes.is_empty() => match drained {
                 Some(node) => Wish::Drain(node.id, false),
-                None => Wish::Drain(self.load.pick(&nodes).id, true),
+                None => Wish::Drain(self.users.load.pick(&nodes).id, true),
             },
             2..=3 => oldest.map_or(Wish::Create(name), Wish::Restore),
             4..=6 => existing.map_or(Wish::Create(name), Wish::Delete),
-            7 if self.context.replica_counts.len() > 1 => {
+            7 if self.context.run.replica_counts.len() > 1 => {
                 existing.map_or(Wish::Create(name), Wish::Resize)
             }
             _ => Wish::Create(name),
         }
     }
 
-    /// Ends all faults, stops the requests of clients and operators, and boots all nodes.
-    pub(super) fn heal(&mut self) -> Result<(), Violation> {
-        let context = &mut self.context;
-        context.healed = true;
-        context.net.heal(NetworkOptions::healthy());
-        context.options.faults = FaultOptions::none();
-        context.options.node.stall_ppm = 0;
-        for node in &mut self.nodes {
-            node.disk.cancel_faults();
-            node.disk.limit(u64::MAX);
-            node.paused_until = 0;
-            node.resume(context)?;
-            if node.life.is_none() && !node.is_lost {
-                node.boot(context)?;
-            }
-        }
-        Ok(())
-    }
-
     /// The counters of the run.
     pub(super) fn counters(&self) -> Counters {
-        let facts = &self.context.facts;
+        let Context { checks: facts, counters: nodes, .. } = &self.context;
         Counters {
             partitions: self.context.net.counters().partitions,
+            crashes: nodes.crashes + nodes.kills,
+            lost: nodes.lost,
+            failed_syncs: self.context.failed_syncs,
+            full: nodes.full,
+            pauses: nodes.pauses + nodes.jumps,
+            checkpoints: nodes.checkpoints,
+            snapshots: nodes.snapshots,
             stores: facts.stores,
             moves: facts.moves,
             purges: facts.purges,
-            ..self.context.counters
+            ..self.context.run.counters
         }
     }
 }

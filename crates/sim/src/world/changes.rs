@@ -20,8 +20,8 @@ use conclave_replica::HostInput;
 
 use super::{
     Context, World,
+    events::Event,
     node::{GROUP, Node},
-    queue::Event,
 };
 use crate::{
     check::{JointLeft, MirrorEntry, Violation},
@@ -78,7 +78,7 @@ impl Context {
     ) -> Result<(), Violation> {
         self.checks.membership.chosen(entry.slot, membership)?;
         let before = self.checks.changes.chosen(entry.id, membership)?;
-        self.membership.newest = membership.clone();
+        self.run.membership.newest = membership.clone();
         for (replica, node) in &membership.nodes {
             if !before.nodes.contains_key(replica) {
                 self.queue.push(self.now, Event::Adopt { node: node.0, replica: *replica });
@@ -86,7 +86,7 @@ impl Context {
         }
         for (replica, node) in before.nodes {
             if !membership.nodes.contains_key(&replica) {
-                self.membership.leaving.insert(replica, node);
+                self.run.membership.leaving.insert(replica, node);
             }
         }
         if !self.engine.replaces_config_on_commit() {
@@ -100,16 +100,16 @@ impl Context {
     /// # Errors
     /// If no quorum of the last chosen configuration durably holds the entry.
     pub(super) fn check_chosen(&self, slot: Slot, entry: MirrorEntry) -> Result<(), Violation> {
-        let governs = (self.checks.membership.last_chosen(), &self.membership.newest);
+        let governs = (self.checks.membership.last_chosen(), &self.run.membership.newest);
         self.checks.durable.chosen(slot, entry, governs)
     }
 
     /// Schedules a wipe for each replica that a committed configuration has removed.
     pub(super) fn committed_membership(&mut self, membership: &Membership) {
-        let leaving = std::mem::take(&mut self.membership.leaving);
+        let leaving = std::mem::take(&mut self.run.membership.leaving);
         let (gone, stay): (Vec<_>, _) =
             leaving.into_iter().partition(|(replica, _)| membership.has_removed(*replica));
-        self.membership.leaving = stay.into_iter().collect();
+        self.run.membership.leaving = stay.into_iter().collect();
         for (replica, node) in gone {
             let at = self.now + self.rng.below(self.options.faults.retire_max.max(1));
             self.queue.push(at, Event::Retire { node: node.0, replica });
@@ -138,7 +138,7 @@ impl Node {
     /// configuration, but the configuration might not be committed yet.
     pub(super) fn start_replicas_of(&self, context: &mut Context, membership: &Membership) {
         for (replica, node) in &membership.nodes {
-            let known = context.membership.adopted.contains(replica);
+            let known = context.run.membership.adopted.contains(replica);
             // With this mutant (a deliberate bug), the leader starts an added replica even if its
             // id was used before.
             #[cfg(feature = "mutants")]
@@ -154,7 +154,8 @@ impl Node {
     /// the operation ends a joint configuration, a fault sometimes follows: the nodes that are no
     /// longer voters are cut off from the network and lose power.
     pub(super) fn note_members(&self, context: &mut Context, op: &LogOp) -> Result<(), Violation> {
-        let leads = self.life.as_ref().filter(|life| life.leads).map(|life| life.ballot);
+        let leads =
+            self.life.as_ref().filter(|life| life.service.leads).map(|life| life.service.ballot);
         context.checks.durable.asked(op);
         let rules = &mut context.checks.membership;
         let joint = rules.in_force(self.id).filter(|membership| membership.is_joint()).cloned();
@@ -181,24 +182,27 @@ impl Node {
         context: &mut Context,
         replica: ReplicaId,
     ) -> Result<(), Violation> {
-        let is_member = context.membership.newest.nodes.get(&replica) == Some(&NodeId(self.id));
+        let is_member = context.run.membership.newest.nodes.get(&replica) == Some(&NodeId(self.id));
         #[cfg(feature = "mutants")]
         let is_member = is_member || ReplicaIdReused.is_on();
-        if self.replica == Some(replica) || (replica <= self.hosted && !is_member) {
+        if self.identity.replica == Some(replica) || (replica <= self.identity.hosted && !is_member)
+        {
             return Ok(());
         }
-        if self.replica.is_some() {
+        if self.identity.replica.is_some() {
             self.wipe(context);
         }
-        context.membership.adopted.insert(replica);
-        (self.replica, self.hosted) = (Some(replica), replica);
+        context.run.membership.adopted.insert(replica);
+        (self.identity.replica, self.identity.hosted) = (Some(replica), replica);
         context.trace.note(context.now, self.id, "adopt", replica.0, 0);
         self.boot(context)
     }
 
     /// Wipes this node if the removed replica is still on it.
     pub(super) fn retire(&mut self, context: &mut Context, replica: ReplicaId) {
-        if self.replica != Some(replica) || context.membership.newest.nodes.contains_key(&replica) {
+        if self.identity.replica != Some(replica)
+            || context.run.membership.newest.nodes.contains_key(&replica)
+        {
             return;
         }
         context.counters.retired += 1;
@@ -224,14 +228,16 @@ impl Node {
         if ReplicaIdReused.is_on() {
             context.checks.durable.forget(self.replica());
         }
-        (self.replica, self.founder, self.broken, self.hangs) = (None, false, false, false);
+        (self.identity.replica, self.identity.founder, self.broken, self.hangs) =
+            (None, false, false, false);
         self.former_lives = self.lives;
     }
 
     /// The replica on this node and the configuration that this replica uses. `None` if this node
     /// is paused or does not lead.
     fn leads_with(&self, now: SimTime) -> Option<(ReplicaId, Membership)> {
-        let life = self.life.as_ref().filter(|life| life.leads && self.paused_until <= now)?;
+        let life =
+            self.life.as_ref().filter(|life| life.service.leads && self.paused_until <= now)?;
         let status = life.host.status(GROUP)?;
         Some((status.replica, status.config))
     }
@@ -242,8 +248,8 @@ impl Node {
         changes: Vec<MembershipChange>,
     ) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
-        let id = life.next_proposal(self.id);
-        life.changes.insert(id);
+        let id = life.next_proposal(self.member);
+        life.service.changes.insert(id);
         context.checks.changes.asked(id, &changes);
         context.counters.changes += 1;
         context.trace.note(context.now, self.id, "reconfigure", id.sequence, changes.len() as u64);
@@ -255,8 +261,8 @@ impl Node {
 impl World {
     /// Whether a node's replica has a vote in the last chosen configuration.
     pub(super) fn votes(&self, node: u64) -> bool {
-        let replica = self.nodes[node as usize - 1].replica;
-        replica.is_some_and(|replica| self.context.membership.newest.voters.contains(&replica))
+        let replica = self.nodes[node as usize - 1].identity.replica;
+        replica.is_some_and(|replica| self.context.run.membership.newest.voters.contains(&replica))
     }
 
     pub(super) fn ask_every_leader(&mut self) -> Result<(), Violation> {
@@ -339,7 +345,7 @@ impl World {
         else {
             return true;
         };
-        node.replica == Some(replica) && node.broken
+        node.identity.replica == Some(replica) && node.broken
     }
 
     /// Returns true if the changes are valid and a majority of the resulting voters has reliable
@@ -397,12 +403,12 @@ impl World {
         while !self.are_members_healthy()? {
             let serves = self.leader().filter(|node| self.serves(*node)).map(NodeId);
             let (now, patience) = (self.context.now, self.elections(JOINT_ELECTIONS));
-            joint.at(now, serves, self.context.membership.newest(), patience)?;
+            joint.at(now, serves, self.context.run.membership.newest(), patience)?;
             if self.context.now >= until {
                 let what = format!(
                     "members are not well {} s after the heal: {:?}",
                     REPAIR_MAX / SECOND,
-                    self.context.membership.newest
+                    self.context.run.membership.newest
                 );
                 return Err(Violation::new("liveness", what));
             }
@@ -414,7 +420,7 @@ impl World {
     /// Whether all members are healthy and no change is in progress. If a member must be replaced,
     /// this function requests the change.
     fn are_members_healthy(&mut self) -> Result<bool, Violation> {
-        let membership = self.context.membership.newest.clone();
+        let membership = self.context.run.membership.newest.clone();
         let leader = self.leader();
         let agrees = leader
             .and_then(|node| self.node(node).leads_with(SimTime::MAX))
@@ -423,7 +429,7 @@ impl World {
             .nodes
             .iter()
             .filter_map(|node| node.life.as_ref())
-            .any(|life| !life.changes.is_empty());
+            .any(|life| !life.service.changes.is_empty());
         if membership.is_joint() || !agrees || open {
             return Ok(false);
         }
@@ -468,6 +474,6 @@ impl World {
     fn lives(&self, membership: &Membership, replica: ReplicaId) -> bool {
         let node =
             membership.nodes.get(&replica).and_then(|node| self.nodes.get(node.0 as usize - 1));
-        node.is_some_and(|node| node.replica == Some(replica) && node.is_up())
+        node.is_some_and(|node| node.identity.replica == Some(replica) && node.is_up())
     }
 }

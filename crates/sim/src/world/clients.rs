@@ -7,7 +7,7 @@ use conclave_consensus::ProposalId;
 
 use super::{
     Checks, Context, Counters,
-    queue::{Event, NodeEvent, Op},
+    events::{Event, NodeEvent, Op},
 };
 use crate::{
     check::{BoundedRead, Violation},
@@ -146,7 +146,7 @@ impl Clients {
             Request::ReadWith { level: Level::Bounded { age }, .. } => age,
             _ => STALE_AGE,
         };
-        let op = context.history.call(client, node, now, request, ProposalId::NONE);
+        let op = context.run.history.call(client, node, now, request, ProposalId::NONE);
         let Checks { freshness, sessions, .. } = &context.checks;
         let floors = Floors {
             linearizable: freshness.floor(),
@@ -238,7 +238,7 @@ impl Clients {
         op: Op,
         ending: Ending,
     ) -> Result<(), Violation> {
-        let Some(operation) = context.history.get(op) else { return Ok(()) };
+        let Some(operation) = context.run.history.get(op) else { return Ok(()) };
         let Some(floors) = self.open.remove(&op) else { return Ok(()) };
         let (client, node) = (operation.client, operation.node);
         match &ending {
@@ -263,7 +263,7 @@ impl Clients {
             Ending::Unknown => context.counters.unknown += 1,
         }
         if ending != Ending::Unknown {
-            context.history.end(op, ending);
+            context.run.history.end(op, ending);
         }
         self.next(context, client);
         Ok(())
@@ -275,7 +275,7 @@ impl Clients {
             return;
         }
         context.counters.unknown += 1;
-        if let Some(client) = context.history.get(op).map(|operation| operation.client) {
+        if let Some(client) = context.run.history.get(op).map(|operation| operation.client) {
             self.next(context, client);
         }
     }

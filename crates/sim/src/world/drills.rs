@@ -5,7 +5,7 @@
 //! can stop a majority, and then writes cannot succeed. In a drill a majority is always healthy, so
 //! writes must succeed (Ongaro's thesis, sections 3.10, 6.2, 9.6).
 
-use super::{Op, World, queue::Event};
+use super::{Op, World};
 use crate::{
     check::Violation,
     clock::{SECOND, SimTime},
@@ -74,7 +74,7 @@ impl World {
         let voters: Vec<u64> =
             self.healthy().into_iter().filter(|node| self.votes(*node)).collect();
         let others: Vec<u64> = voters.iter().copied().filter(|node| *node != leader).collect();
-        let membership = self.context.membership.newest();
+        let membership = self.context.run.membership.newest();
         let (majority, members) = (membership.voters.len() / 2 + 1, membership.nodes.len());
         match drill {
             Drill::Transfer => self.drill_transfer(&others)?,
@@ -260,9 +260,9 @@ impl World {
         let unanswered = self.demand(&self.healthy(), patience)?;
         let lacked = |node: u64| self.nodes[node as usize - 1].lacked(asked, chosen);
         let able = self.healthy().into_iter().filter(|node| self.votes(*node) && !lacked(*node));
-        let has_quorum = able.count() > self.context.membership.newest().voters.len() / 2;
+        let has_quorum = able.count() > self.context.run.membership.newest().voters.len() / 2;
         let lacks = |op: &Op| {
-            let operation = self.context.history.get(*op);
+            let operation = self.context.run.history.get(*op);
             !has_quorum || operation.is_some_and(|operation| lacked(operation.node))
         };
         let (lacking, silent): (Vec<Op>, Vec<Op>) = unanswered.into_iter().partition(lacks);
@@ -306,17 +306,17 @@ impl World {
     }
 
     fn asked_at(&self, ops: &[Op]) -> Vec<u64> {
-        ops.iter().filter_map(|op| Some(self.context.history.get(*op)?.node)).collect()
+        ops.iter().filter_map(|op| Some(self.context.run.history.get(*op)?.node)).collect()
     }
 
     fn silence(&self, unanswered: &[Op], when: &str) -> Violation {
         let unanswered: Vec<_> =
-            unanswered.iter().map(|op| self.context.history.get(*op)).collect();
+            unanswered.iter().map(|op| self.context.run.history.get(*op)).collect();
         Violation::new("liveness", format!("{when}: no answer in time to {unanswered:?}"))
     }
 
     pub(crate) fn is_answered(&self, op: Op) -> bool {
-        let answer = self.context.history.get(op).and_then(Operation::answer);
+        let answer = self.context.run.history.get(op).and_then(Operation::answer);
         answer.is_some_and(|answer| answer.done)
     }
 }
@@ -328,17 +328,15 @@ impl super::Node {
 
     /// Whether the node knows the ballot and no write to its log is in progress.
     fn has_stored(&self, ballot: Option<conclave_consensus::Ballot>) -> bool {
-        let known = self.life.as_ref().is_some_and(|life| Some(life.ballot) == ballot);
+        let known = self.life.as_ref().is_some_and(|life| Some(life.service.ballot) == ballot);
         known && !self.is_syncing()
     }
 
     /// Lets the disk complete its syncs again.
     fn stop_hanging(&mut self, context: &mut super::Context) {
         self.hangs = false;
-        if let Some(life) = self.life.as_ref().filter(|life| life.syncing.is_some()) {
-            let event =
-                Event::At { node: self.id, life: life.number, event: super::NodeEvent::LogDone };
-            context.queue.push(context.now + 1, event);
+        if self.is_syncing() {
+            context.schedule(context.now + 1, self.id, self.lives, Self::log_done);
         }
     }
 }

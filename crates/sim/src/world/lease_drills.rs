@@ -74,13 +74,13 @@ impl World {
         let until = self.context.now + self.elections(2);
         let mut written = None;
         while self.context.now < until && self.node(leader).leads().is_some() {
-            let open = written.and_then(|op| self.context.history.get(op));
+            let open = written.and_then(|op| self.context.run.history.get(op));
             if open.is_none_or(|operation| operation.ending != Ending::Unknown)
                 && let Some(next) = self.leader().filter(|next| *next != leader)
             {
                 written = self.probe(&[next], patience).pop();
             }
-            self.clients.look(&mut self.context, leader, patience);
+            self.users.clients.look(&mut self.context, leader, patience);
             self.run_until(self.context.now + patience / LOOKS)?;
         }
         Ok(())
@@ -107,7 +107,7 @@ mod tests {
         world.run_until(2 * SECOND).unwrap();
         world.must_write(&[1, 2, 3], SECOND, 4, "before the drill").unwrap();
         world.drill_leases(100_000).unwrap();
-        let operations = world.context.history.operations().iter();
+        let operations = world.context.run.history.operations().iter();
         let mut looks = operations.filter(|operation| {
             operation.client == PROBE
                 && matches!(operation.action, Request::Action(Action::Read { .. }))

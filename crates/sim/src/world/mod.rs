@@ -1,28 +1,24 @@
-//! Runs a cluster in one thread: nodes, links, clients and faults. A queue of events in simulated
-//! time drives all of them.
+//! Simulates a cluster with one store: its clients, watches, sessions and membership changes.
 
 mod boot;
-mod catch_up;
 mod changes;
 mod clients;
 mod counters;
 mod drills;
 mod effects;
-mod endings;
+mod events;
 mod faults;
 mod kv;
 mod lease;
 mod lease_drills;
 mod node;
-mod queue;
 mod quota;
 mod reading;
+mod scenario;
 mod serving;
 mod sessions;
-mod threads;
 mod watchers;
 mod watching;
-mod wire;
 
 use std::sync::atomic::Ordering;
 
@@ -32,13 +28,12 @@ pub use self::counters::Counters;
 use self::{
     changes::KnownMembers,
     clients::Clients,
-    node::Node,
-    queue::{Event, NodeEvent, Op},
+    events::{Event, Op},
+    node::{Identity, Node},
     sessions::{SessionEvent, Sessions},
     watchers::Watchers,
-    wire::Wire,
 };
-pub(crate) use self::{drills::Drill, queue::Queue, watchers::KEYS_END};
+pub(crate) use self::{drills::Drill, watchers::KEYS_END};
 use crate::{
     check::{
         AlarmAgreement, Changes, DurableLog, ElectionSafety, LeaderCompleteness, Leases,
@@ -46,12 +41,12 @@ use crate::{
         StateMachineSafety, Violation,
     },
     clock::{SECOND, SimTime},
+    cluster,
     engine::Engine,
     history::{Ending, History, Request},
     net::Network,
-    options::{FaultOptions, NetworkOptions, Options},
+    options::Options,
     rng::Rng,
-    trace::Trace,
 };
 
 /// The checkers that run during the simulation.
@@ -71,43 +66,20 @@ pub(crate) struct Checks {
     pub(crate) alarms: AlarmAgreement,
 }
 
-/// The state that all parts of the simulated cluster share.
-#[derive(Debug)]
-pub(crate) struct Context {
-    pub(crate) now: SimTime,
-    pub(crate) options: Options,
-    pub(crate) engine: Engine,
-    pub(crate) queue: Queue,
-    /// The random numbers for the latencies of nodes.
-    pub(crate) rng: Rng,
+pub(crate) type World = cluster::World<OneStore>;
+type Context = cluster::Context<OneStore>;
+
+/// The state that the nodes and their users share.
+pub(crate) struct OneStore {
     /// The random numbers for the latencies of watches and sessions.
     side_rng: Rng,
     /// The last time at which a leader started or stopped managing the leases.
     took_over: SimTime,
-    /// The last time at which a node applied entries that were delayed by a slow checkpoint.
-    caught_up: SimTime,
-    pub(crate) net: Network,
-    wire: Wire,
-    pub(crate) trace: Trace,
-    pub(crate) checks: Checks,
     pub(crate) history: History<Request>,
-    pub(crate) counters: Counters,
     pub(crate) membership: KnownMembers,
-    /// Whether the simulator has stopped injecting faults.
-    pub(crate) healed: bool,
 }
 
 impl Context {
-    /// Returns a random latency. `mean` is the average latency.
-    pub(crate) fn latency(&mut self, mean: SimTime) -> SimTime {
-        1 + self.rng.below(2 * mean)
-    }
-
-    /// Schedules a tick of a node, in which the node checks its deadlines.
-    pub(crate) fn wake(&mut self, node: u64, at: SimTime) {
-        self.queue.push(at, Event::At { node, life: 0, event: NodeEvent::Tick });
-    }
-
     /// Sometimes schedules a power cut of one node or of all nodes. The cut happens at about the
     /// time when an important write becomes durable. For example, the write stores a new ballot or
     /// truncates the log. Call this when the node starts the write.
@@ -143,26 +115,12 @@ impl Context {
     }
 }
 
-/// The simulated cluster and its environment.
-#[derive(Debug)]
-pub(crate) struct World {
-    pub(crate) context: Context,
-    nodes: Vec<Node>,
+/// The users of the store.
+pub(crate) struct Users {
     clients: Clients,
     watchers: Watchers,
     sessions: Sessions,
-    /// The random numbers that decide when and where faults happen.
-    faults: Rng,
-    /// The current second of simulated time, and the number of events in this second so far.
-    second: (SimTime, u64),
 }
-
-/// Maximum number of events per second of simulated time. An ordinary second has about a thousand
-/// events.
-const EVENTS_A_SECOND_MAX: u64 = 50_000;
-/// Each session raises the limit `EVENTS_A_SECOND_MAX` by this number of events. A session sends
-/// its next request as soon as it has an answer.
-const EVENTS_A_SESSION_MAX: u64 = 1_000;
 
 impl World {
     /// A cluster whose nodes have just booted for the first time.
@@ -179,7 +137,10 @@ impl World {
         let clients = Clients::new(rng.fork());
         let faults = rng.fork();
         let ids: Vec<u64> = (1..=options.nodes).collect();
-        let nodes = ids.iter().map(|id| Node::new(*id, *id <= options.members, &mut rng)).collect();
+        let nodes = ids
+            .iter()
+            .map(|id| Node::new(*id, *id, Identity::new(*id, *id <= options.members), &mut rng))
+            .collect();
         let founding = initial(&options).config;
         let checks = Checks {
             logs: LogMatching::of(engine.matches_logs()),
@@ -189,65 +150,23 @@ impl World {
             ..Checks::default()
         };
         let membership = KnownMembers::new(founding);
-        let context = Context {
-            now: 0,
-            options,
-            engine,
-            queue: Queue::default(),
-            rng: rng.fork(),
+        let run = OneStore {
             side_rng: apart.fork(),
             took_over: 0,
-            caught_up: 0,
-            net,
-            wire: Wire::new(rng.fork()),
-            trace: Trace::new(print),
-            checks,
             history: History::default(),
-            counters: Counters::default(),
             membership,
-            healed: false,
         };
+        let context = Context::new(run, checks, options, engine, net, &mut rng, print);
         let (watchers, sessions) = (Watchers::new(apart.fork()), Sessions::new(apart));
-        let mut world =
-            Self { context, nodes, clients, watchers, sessions, faults, second: (0, 0) };
-        for node in world.nodes.iter_mut().filter(|node| node.replica.is_some()) {
-            node.boot(&mut world.context)?;
-        }
-        Ok(world)
+        Self::boot(context, nodes, Users { clients, watchers, sessions }, faults)
     }
 
     /// Starts the load and the faults.
     pub(crate) fn begin(&mut self) {
-        self.clients.begin(&mut self.context);
-        self.watchers.begin(&mut self.context);
-        self.sessions.begin(&mut self.context);
+        self.users.clients.begin(&mut self.context);
+        self.users.watchers.begin(&mut self.context);
+        self.users.sessions.begin(&mut self.context);
         self.begin_faults();
-    }
-
-    /// Processes all events until the given time.
-    pub(crate) fn run_until(&mut self, until: SimTime) -> Result<(), Violation> {
-        let sessions =
-            self.context.options.sessions.as_ref().map_or(0, |sessions| sessions.sessions);
-        let events_max = EVENTS_A_SECOND_MAX + u64::from(sessions) * EVENTS_A_SESSION_MAX;
-        while let Some((at, event)) = self.context.queue.pop(until) {
-            if self.second.0 != at / SECOND {
-                self.second = (at / SECOND, 0);
-            }
-            self.second.1 += 1;
-            if self.second.1 > events_max {
-                let what =
-                    format!("more than {events_max} events in one second: messages breed messages");
-                return Err(Violation::new("storm", what));
-            }
-            self.context.now = at;
-            self.happen(event)?;
-        }
-        self.context.now = until;
-        Ok(())
-    }
-
-    fn node(&mut self, id: u64) -> &mut Node {
-        &mut self.nodes[id as usize - 1]
     }
 
     fn happen(&mut self, event: Event) -> Result<(), Violation> {
@@ -257,31 +176,25 @@ impl World {
                 let node = &mut self.nodes[node as usize - 1];
                 return node.happen(context, life, event);
             }
-            Event::Restart { node, life } => {
-                let node = &mut self.nodes[node as usize - 1];
-                if node.is_down(life) {
-                    return node.boot(context);
-                }
-            }
             Event::Ambush { node, life, all } => self.ambush(node, life, all),
-            Event::Room { node } => self.nodes[node as usize - 1].make_room(),
-            Event::Resume { node } => return self.nodes[node as usize - 1].resume(context),
-            Event::Think { client } => self.clients.think(context, client),
+            Event::Think { client } => self.users.clients.think(context, client),
             Event::Reply { op, ending } => {
                 context.trace.note(context.now, 0, "reply", op as u64, ending_code(&ending));
                 return match Sessions::session_of(context, op) {
-                    Some(session) => {
-                        self.sessions.happen(context, session, SessionEvent::Reply { op, ending })
-                    }
-                    None => self.clients.reply(context, op, ending),
+                    Some(session) => self.users.sessions.happen(
+                        context,
+                        session,
+                        SessionEvent::Reply { op, ending },
+                    ),
+                    None => self.users.clients.reply(context, op, ending),
                 };
             }
-            Event::GiveUp { op } => self.clients.give_up(context, op),
+            Event::GiveUp { op } => self.users.clients.give_up(context, op),
             Event::Watcher { watcher, event } => {
-                return self.watchers.happen(context, watcher, event);
+                return self.users.watchers.happen(context, watcher, event);
             }
             Event::Session { session, event } => {
-                return self.sessions.happen(context, session, event);
+                return self.users.sessions.happen(context, session, event);
             }
             Event::Adopt { node, replica } => {
                 return self.nodes[node as usize - 1].adopt(context, replica);
@@ -291,33 +204,6 @@ impl World {
             }
             Event::Change { node } => return self.ask(node),
             Event::Sever { leaving } => self.sever(&leaving),
-            Event::Fault(fault) => return self.break_something(fault),
-        }
-        Ok(())
-    }
-
-    /// Cuts the power of a node.
-    pub(crate) fn crash(&mut self, id: u64) {
-        let node = &mut self.nodes[id as usize - 1];
-        node.crash(&mut self.context);
-    }
-
-    /// Ends all faults: repairs links and disks, resumes paused nodes, and boots stopped nodes.
-    pub(crate) fn heal(&mut self) -> Result<(), Violation> {
-        let context = &mut self.context;
-        context.healed = true;
-        context.net.heal(NetworkOptions::healthy());
-        context.options.faults = FaultOptions::none();
-        context.options.node.stall_ppm = 0;
-        for node in &mut self.nodes {
-            node.disk.cancel_faults();
-            node.engine.crash_in(u64::MAX);
-            node.make_room();
-            node.paused_until = 0;
-            node.resume(context)?;
-            if !node.is_up() && node.is_sound() {
-                node.boot(context)?;
-            }
         }
         Ok(())
     }
@@ -328,22 +214,25 @@ impl World {
     }
 
     fn members(&self) -> impl Iterator<Item = &Node> {
-        let membership = self.context.membership.newest();
+        let membership = self.context.run.membership.newest();
         self.nodes.iter().filter(|node| {
             node.is_sound()
-                && node.replica.and_then(|replica| membership.nodes.get(&replica))
+                && node.identity.replica.and_then(|replica| membership.nodes.get(&replica))
                     == Some(&NodeId(node.id))
         })
     }
 
     /// Stops the clients that read and write keys: they send no new requests.
     pub(crate) fn stop_load(&mut self) {
-        self.clients.stop();
+        self.users.clients.stop();
     }
 
     /// Sends one write through each of these nodes.
     pub(crate) fn probe(&mut self, nodes: &[u64], patience: SimTime) -> Vec<Op> {
-        nodes.iter().map(|node| self.clients.probe(&mut self.context, *node, patience)).collect()
+        nodes
+            .iter()
+            .map(|node| self.users.clients.probe(&mut self.context, *node, patience))
+            .collect()
     }
 
     /// The state of each [healthy](Self::healthy) node, or `None` while one of these nodes is down.
@@ -374,7 +263,7 @@ impl World {
             packets_doubled: net.duplicated,
             elections: self.context.checks.elections.elections() as u64,
             entries: self.context.checks.machines.last().0,
-            naps: self.nodes.iter().map(|node| node.naps.load(Ordering::Relaxed)).sum(),
+            naps: self.nodes.iter().map(|node| node.identity.naps.load(Ordering::Relaxed)).sum(),
             ..self.context.counters
         }
     }

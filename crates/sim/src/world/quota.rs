@@ -8,9 +8,9 @@ use conclave_replica::HostInput;
 use super::{
     Context, World,
     clients::Clients,
+    events::{Event, NodeEvent, Op},
     kv,
-    node::{GROUP, Life, Node},
-    queue::{Event, NodeEvent, Op},
+    node::{GROUP, Life, Node, Service},
     serving::KEEPER,
 };
 use crate::{
@@ -47,12 +47,13 @@ impl Node {
     pub(super) fn begin_quota(&mut self, context: &mut Context) {
         let Some(quota_bytes) = context.options.quota_bytes else { return };
         let Some(life) = &mut self.life else { return };
-        let ballot = life.ballot;
-        if !life.serves {
-            life.quota = None;
-        } else if life.quota.as_ref().is_none_or(|quota| quota.ballot != ballot) {
+        let ballot = life.service.ballot;
+        if !life.service.serves {
+            life.service.quota = None;
+        } else if life.service.quota.as_ref().is_none_or(|quota| quota.ballot != ballot) {
             let keeper = QuotaKeeper::new(quota_bytes, false, None);
-            life.quota = Some(Enforcement { ballot, keeper, proposed: None, rests_until: 0 });
+            life.service.quota =
+                Some(Enforcement { ballot, keeper, proposed: None, rests_until: 0 });
             self.check_quota_later(context, ballot);
         }
     }
@@ -71,7 +72,8 @@ impl Node {
         context: &mut Context,
         ballot: Ballot,
     ) -> Result<(), Violation> {
-        let Some(Life { quota: Some(quota), reader, .. }) = &mut self.life else { return Ok(()) };
+        let Some(life) = &mut self.life else { return Ok(()) };
+        let Service { quota: Some(quota), reader, .. } = &mut life.service else { return Ok(()) };
         if quota.ballot != ballot {
             return Ok(());
         }
@@ -109,10 +111,10 @@ impl Node {
         let (Some(payload), Some(life)) = (kv::encode(&request), &mut self.life) else {
             return Ok(());
         };
-        let id = life.next_proposal(self.id);
-        let op = context.history.call(KEEPER, self.id, context.now, request, id);
-        life.waits.insert(id, op);
-        if let Some(quota) = &mut life.quota {
+        let id = life.next_proposal(self.member);
+        let op = context.run.history.call(KEEPER, self.id, context.now, request, id);
+        life.service.waits.insert(id, op);
+        if let Some(quota) = &mut life.service.quota {
             quota.proposed = Some(op);
         }
         context.trace.note(context.now, self.id, "quota", op as u64, 0);
@@ -128,14 +130,14 @@ impl Node {
         op: Op,
         ending: &Ending,
     ) -> bool {
-        let quota = self.life.as_mut().and_then(|life| life.quota.as_mut());
+        let quota = self.life.as_mut().and_then(|life| life.service.quota.as_mut());
         let Some(quota) = quota.filter(|quota| quota.proposed == Some(op)) else { return false };
         quota.proposed = None;
         if !matches!(ending, Ending::Answered { .. }) {
             quota.rests_until = context.now + PAUSE;
         }
         if *ending != Ending::Unknown {
-            context.history.end(op, ending.clone().heard_at(context.now));
+            context.run.history.end(op, ending.clone().heard_at(context.now));
         }
         true
     }
@@ -145,11 +147,11 @@ impl Life {
     /// Checks that all replicas have the same alarms at this replica's position in the log.
     pub(super) fn check_alarms(&self, context: &mut Context, node: u64) -> Result<(), Violation> {
         let limits = Limits {
-            feature_level: self.reader.feature_level(),
-            alarms: self.reader.alarms(),
-            quota_in_force: self.reader.quota_in_force(),
+            feature_level: self.service.reader.feature_level(),
+            alarms: self.service.reader.alarms(),
+            quota_in_force: self.service.reader.quota_in_force(),
         };
-        context.checks.alarms.at(node, self.applier.applied(), limits)
+        context.checks.alarms.at(node, self.groups[&GROUP].applier.applied(), limits)
     }
 }
 
@@ -168,7 +170,7 @@ impl World {
         while looks < LOOKS {
             let seen = self.leader().and_then(|leader| {
                 let life = self.nodes[leader as usize - 1].life.as_ref()?;
-                Some((leader, life.reader.alarms(), life.reader.stats()))
+                Some((leader, life.service.reader.alarms(), life.service.reader.stats()))
             });
             if self.context.now >= until {
                 let what = format!("an empty store still has an alarm or no room: {seen:?}");
@@ -196,7 +198,7 @@ impl World {
         }
         self.context.options.quota_bytes = None;
         for life in self.nodes.iter_mut().filter_map(|node| node.life.as_mut()) {
-            life.quota = None;
+            life.service.quota = None;
         }
         Ok(())
     }
@@ -204,7 +206,7 @@ impl World {
     /// Sends a request to a node, and waits for the answer. Returns whether the request was
     /// executed.
     fn order(&mut self, node: u64, request: impl Into<Request>) -> Result<bool, Violation> {
-        let op = self.clients.order(&mut self.context, node, request, SECOND);
+        let op = self.users.clients.order(&mut self.context, node, request, SECOND);
         let until = self.context.now + SECOND;
         while self.context.now < until && !self.is_answered(op) {
             self.run_until(self.context.now + TICK / 10)?;

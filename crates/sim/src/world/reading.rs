@@ -1,78 +1,144 @@
-//! Simulates how a node serves reads. Each read asks for a consistency level. For a linearizable
-//! read, the node requests a *read barrier*: the leader answers with a slot, and the node must
-//! apply the log up to that slot.
+//! Serves reads with the tasks of a real node: see [`Reads`]. If a task requests a *read barrier*,
+//! the leader answers with a slot, and the node must apply the log up to that slot.
 
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_api::errors::EtcdError;
 use conclave_consensus::{ReadId, Slot, Time};
-use conclave_replica::HostInput;
+use conclave_kv::{Reader, Reply};
+use conclave_replica::{Freshness, HostInput};
+use conclave_tasks::{Consistency, ReadError, ReadSource, Reads, Reason};
+use conclave_twopc::BoxFuture;
+use tokio::sync::oneshot::Sender;
 
 use super::{
-    Context,
+    Context, OneStore,
+    events::Op,
     node::{GROUP, Node},
-    queue::Op,
 };
 use crate::{
     check::Violation,
+    cluster::Mailbox,
     history::{Ending, Level, Request},
 };
 
-/// What a read waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Awaited {
-    /// The slot of a confirmed read barrier, and the time on the node's clock when the node
-    /// requested the barrier.
-    Barrier(Slot, Time),
-    /// A revision that the client has already seen.
-    Revision(i64),
+/// The unfinished reads of a process.
+#[derive(Debug, Default)]
+pub(super) struct Reading {
+    pub(super) reads: Arc<Reads>,
+    pub(super) open: Vec<Op>,
+    /// The barriers without an answer, each with the time at which the node requested it.
+    barriers: BTreeMap<ReadId, (Time, Sender<()>)>,
+    /// The confirmed barriers whose slots are not applied yet.
+    confirmed: Vec<(Slot, Time, Sender<()>)>,
+    /// Tracks an upper bound for the age of the node's state.
+    freshness: Freshness,
+}
+
+struct Source(Reader, Arc<Mailbox<OneStore>>);
+
+impl ReadSource for Source {
+    fn reader(&self) -> &Reader {
+        &self.0
+    }
+
+    fn barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), EtcdError>> {
+        let passed = self.1.ask(move |node, context, task| node.barrier(context, age, task));
+        Box::pin(async { passed.await.ok_or(EtcdError::NoLeader) })
+    }
+
+    fn apply(&self, _: Bytes) -> BoxFuture<'_, Result<Reply, Reason>> {
+        unreachable!("only transactions across stores lock keys")
+    }
 }
 
 impl Node {
-    /// If the node's state is recent enough for the read, answers the read at once. Otherwise the
-    /// read waits until the state is recent enough.
     pub(super) fn begin_read(&mut self, context: &mut Context, op: Op) -> Result<(), Violation> {
-        let now = self.clock.read(context.now);
-        let Some(operation) = context.history.get(op) else { return Ok(()) };
+        let Some(operation) = context.run.history.get(op) else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };
         let level = match operation.action {
-            Request::ReadWith { level, .. } => level,
-            _ => Level::Linearizable,
+            Request::ReadWith { level: Level::Stale, .. } => Consistency::Stale,
+            Request::ReadWith { level: Level::Bounded { age }, .. } => Consistency::Bounded(age),
+            Request::ReadWith { level: Level::Session { revision }, .. } => {
+                Consistency::Session(revision)
+            }
+            _ => Consistency::Linearizable,
         };
-        match level {
-            Level::Stale => return self.end_read(context, op),
-            Level::Bounded { age } if life.freshness.is_within(age, now) => {
-                return self.end_read(context, op);
-            }
-            Level::Session { revision } => {
-                life.ready.push((Awaited::Revision(revision), op));
-                return self.serve_reads(context);
-            }
-            Level::Linearizable | Level::Bounded { .. } => {}
+        let source = Source(life.service.reader.clone(), Arc::clone(&life.tasks.mailbox));
+        let reads = Arc::clone(&life.service.reading.reads);
+        life.service.reading.open.push(op);
+        life.tasks.spawn(async move {
+            let error = reads.until_recent(&source, level).await.err();
+            source.1.post(move |node, context| node.end_read(context, op, error));
+        });
+        self.run_tasks(context)
+    }
+
+    fn barrier(
+        &mut self,
+        context: &mut Context,
+        age: Duration,
+        task: Sender<()>,
+    ) -> Result<(), Violation> {
+        let now = self.clock.read(context.now);
+        let Some(life) = &mut self.life else { return Ok(()) };
+        if !age.is_zero() && life.service.reading.freshness.is_within(age, now) {
+            return self.wake(context, task, ());
         }
-        life.barriers += 1;
-        let id = ReadId(life.barriers);
-        life.barrier_of.insert(id, (now, op));
+        let id = life.next_barrier();
+        life.service.reading.barriers.insert(id, (now, task));
         self.input(context, HostInput::ReadBarrier { group: GROUP, id })
     }
 
-    /// Answers each read whose wait has ended.
-    pub(super) fn serve_reads(&mut self, context: &mut Context) -> Result<(), Violation> {
+    /// Handles the slot at which a barrier was confirmed, or `None` if it was refused.
+    pub(super) fn barrier_ended(
+        &mut self,
+        context: &mut Context,
+        id: ReadId,
+        at: Option<Slot>,
+    ) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
-        let (applied, revision) = (life.applier.applied(), life.reader.revision());
-        let freshness = &mut life.freshness;
-        let is_due = |(awaited, _): &mut (Awaited, Op)| match awaited {
-            Awaited::Barrier(at, _) => *at <= applied,
-            Awaited::Revision(wanted) => *wanted <= revision,
-        };
-        let due: Vec<(Awaited, Op)> = life.ready.extract_if(.., is_due).collect();
-        for (awaited, _) in &due {
-            if let Awaited::Barrier(_, began) = awaited {
-                freshness.passed(*began);
-            }
+        if life.service.serving.as_mut().is_some_and(|serving| serving.barrier(id, at)) {
+            self.serve_soon(context);
+            return Ok(());
         }
-        due.into_iter().try_for_each(|(_, op)| self.end_read(context, op))
+        let barrier = life.service.reading.barriers.remove(&id);
+        let Some((at, (began, task))) = at.zip(barrier) else { return self.run_tasks(context) };
+        life.service.reading.confirmed.push((at, began, task));
+        self.serve_reads(context)
     }
 
-    fn end_read(&mut self, context: &mut Context, op: Op) -> Result<(), Violation> {
-        let Some(operation) = context.history.get(op) else { return Ok(()) };
+    /// Continues the reads whose wait may have ended.
+    pub(super) fn serve_reads(&mut self, context: &mut Context) -> Result<(), Violation> {
+        let Some(life) = &mut self.life else { return Ok(()) };
+        let (applied, reading) = (life.groups[&GROUP].applier.applied(), &mut life.service.reading);
+        let mut is_due = reading.reads.is_waiting();
+        for (_, began, task) in reading.confirmed.extract_if(.., |(at, ..)| *at <= applied) {
+            reading.freshness.passed(began);
+            is_due |= task.send(()).is_ok();
+        }
+        if is_due { self.run_tasks(context) } else { Ok(()) }
+    }
+
+    fn end_read(
+        &mut self,
+        context: &mut Context,
+        op: Op,
+        error: Option<ReadError>,
+    ) -> Result<(), Violation> {
+        let Some(life) = &mut self.life else { return Ok(()) };
+        life.service.reading.open.retain(|open| *open != op);
+        match error {
+            None => {}
+            Some(ReadError::Etcd(_)) => {
+                context.reply(op, Ending::Refused { at: 0 });
+                return Ok(());
+            }
+            // A session names only revisions that its client has seen.
+            Some(error) => return Err(self.violation("read freshness", error)),
+        }
+        let Some(operation) = context.run.history.get(op) else { return Ok(()) };
         let (from, to, revision) = match operation.action {
             Request::ReadAt { from, to, revision } => (from, to, revision),
             ref request => match request.newest_keys() {

@@ -25,8 +25,8 @@ use prost::Message;
 
 use super::{
     Context,
+    events::{Event, NodeEvent, Op},
     node::{GROUP, Node},
-    queue::{Event, NodeEvent, Op},
     sessions::{SessionEvent, lock_folder},
 };
 use crate::{
@@ -238,13 +238,13 @@ impl Node {
     /// Schedules an event in which the member checks what it must do for the leases and locks of
     /// clients.
     pub(super) fn serve_soon(&mut self, context: &mut Context) {
-        let soon = context.now + context.side_rng.between(1, MS / 5);
+        let soon = context.now + context.run.side_rng.between(1, MS / 5);
         self.serve_at(context, soon);
     }
 
     fn serve_at(&mut self, context: &mut Context, at: SimTime) {
         let Some(life) = &mut self.life else { return };
-        let Some(serving) = &mut life.serving else { return };
+        let Some(serving) = &mut life.service.serving else { return };
         if at < serving.go_at {
             serving.go_at = at;
             let event = NodeEvent::Serving(ServingEvent::Go);
@@ -257,8 +257,9 @@ impl Node {
         if self.conclude_quota(context, op, &ending) {
             return;
         }
-        let Some(operation) = context.history.get(op) else { return };
-        let Some(serving) = self.life.as_mut().and_then(|life| life.serving.as_mut()) else {
+        let Some(operation) = context.run.history.get(op) else { return };
+        let Some(serving) = self.life.as_mut().and_then(|life| life.service.serving.as_mut())
+        else {
             return context.reply(op, ending);
         };
         if operation.client == KEEPER {
@@ -268,7 +269,7 @@ impl Node {
                 Ending::Unknown => Proposed::Unknown,
             };
             if ending != Ending::Unknown {
-                context.history.end(op, ending.heard_at(context.now));
+                context.run.history.end(op, ending.heard_at(context.now));
             }
             serving.proposed.extend(serving.duty_of.remove(&op).map(|duty| (duty, outcome)));
             return self.serve_soon(context);
@@ -298,7 +299,7 @@ impl Node {
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(serving) = &mut life.serving else { return Ok(()) };
+        let Some(serving) = &mut life.service.serving else { return Ok(()) };
         match event {
             ServingEvent::Go => serving.go_at = SimTime::MAX,
             ServingEvent::Overdue { duty } => {
@@ -310,7 +311,7 @@ impl Node {
                 serving.observer.news().woken.insert(op);
             }
             ServingEvent::Renew { session, lease, sent } => {
-                if life.serves {
+                if life.service.serves {
                     return self
                         .confirm(context, Question::Renewal { session, lease, sent, asked: now });
                 }
@@ -318,19 +319,19 @@ impl Node {
                 return Ok(());
             }
         }
-        let leads = life.serves.then_some(life.ballot);
+        let leads = life.service.serves.then_some(life.service.ballot);
         if !serving.keeps_in(leads) {
             let patience = Duration::from_nanos(serving.patience);
             serving.keeper =
                 leads.map(|ballot| (ballot, Keeper::new(serving.election_timeout, patience)));
             serving.duty = None;
-            context.took_over = context.now;
+            context.run.took_over = context.now;
         }
         let changes = std::mem::take(&mut serving.observer.news().leases);
         if let Some((_, keeper)) = &mut serving.keeper {
             keeper.changed(now, &changes);
         }
-        let applied = life.applier.applied();
+        let applied = life.groups[&GROUP].applier.applied();
         let confirmed: Vec<Question> = serving
             .confirmed
             .extract_if(.., |(at, ..)| *at <= applied)
@@ -353,7 +354,7 @@ impl Node {
     fn confirm(&mut self, context: &mut Context, question: Question) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(serving) = &mut life.serving else { return Ok(()) };
+        let Some(serving) = &mut life.service.serving else { return Ok(()) };
         life.barriers += 1;
         let id = ReadId(life.barriers);
         serving.questions.insert(id, (now, question));
@@ -368,7 +369,7 @@ impl Node {
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(serving) = &mut life.serving else { return Ok(()) };
+        let Some(serving) = &mut life.service.serving else { return Ok(()) };
         match question {
             Question::Leads { duty } => {
                 if serving.duty == Some(duty)
@@ -401,10 +402,11 @@ impl Node {
     /// `floor`.
     fn end_wait(&mut self, context: &mut Context, op: Op, floor: i64) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(waiting) = life.serving.as_mut().and_then(|serving| serving.leave(op)) else {
+        let Some(waiting) = life.service.serving.as_mut().and_then(|serving| serving.leave(op))
+        else {
             return Ok(());
         };
-        let owned = waiting.waiter.confirmed(&life.reader).map_err(failed)?;
+        let owned = waiting.waiter.confirmed(&life.service.reader).map_err(failed)?;
         if let Some(revision) = owned {
             context.checks.freshness.answered(self.id, floor, revision)?;
         }
@@ -417,13 +419,13 @@ impl Node {
     fn look_at_queues(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(serving) = &mut life.serving else { return Ok(()) };
+        let Some(serving) = &mut life.service.serving else { return Ok(()) };
         let is_fresh = serving.freshness.is_within(TURN_AGE_MAX, now);
         let mut first = Vec::new();
         let woken = std::mem::take(&mut serving.observer.news().woken);
         for op in woken {
             let Some(waiting) = serving.waiters.get_mut(&op) else { continue };
-            let owned = match waiting.waiter.look(&life.reader).map_err(failed)? {
+            let owned = match waiting.waiter.look(&life.service.reader).map_err(failed)? {
                 Turn::Owns(revision) => Some(revision),
                 Turn::Lost => None,
                 Turn::Waits(before) => {
@@ -467,7 +469,7 @@ impl Node {
     fn keep_leases(&mut self, context: &mut Context) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
-        let Some(serving) = &mut life.serving else { return Ok(()) };
+        let Some(serving) = &mut life.service.serving else { return Ok(()) };
         let Some((ballot, keeper)) = &mut serving.keeper else { return Ok(()) };
         for (duty, outcome) in std::mem::take(&mut serving.proposed) {
             if serving.duty == Some(duty) {
@@ -479,13 +481,13 @@ impl Node {
         if serving.duty.is_some() {
             return Ok(());
         }
-        let mut wanted = keeper.next(now, &life.reader);
+        let mut wanted = keeper.next(now, &life.service.reader);
         if wanted == Duty::TakeOver {
-            let leases = life.reader.leases();
+            let leases = life.service.reader.leases();
             let every = serving.checkpoint_every;
             let lessor = Lessor::checkpointing_every(every, now, serving.election_timeout, &leases);
             keeper.take_over(now, lessor);
-            wanted = keeper.next(now, &life.reader);
+            wanted = keeper.next(now, &life.service.reader);
         }
         if let Duty::Rest(until) = wanted {
             if let Some(until) = until {
@@ -502,11 +504,11 @@ impl Node {
         let Duty::Propose(payload) = wanted else {
             return self.confirm(context, Question::Leads { duty });
         };
-        let id = life.next_proposal(self.id);
+        let id = life.next_proposal(self.member);
         let request = action_of(&payload).into();
-        let op = context.history.call(KEEPER, self.id, context.now, request, id);
-        life.waits.insert(id, op);
-        if let Some(serving) = &mut life.serving {
+        let op = context.run.history.call(KEEPER, self.id, context.now, request, id);
+        life.service.waits.insert(id, op);
+        if let Some(serving) = &mut life.service.serving {
             serving.duty_of.insert(op, duty);
         }
         let proposal = Proposal { id, payload };
@@ -515,7 +517,7 @@ impl Node {
 
     /// The ids of the leases in this member's state.
     pub(super) fn leases(&self) -> Vec<i64> {
-        let infos = self.life.as_ref().map(|life| life.reader.leases()).unwrap_or_default();
+        let infos = self.life.as_ref().map(|life| life.service.reader.leases()).unwrap_or_default();
         infos.iter().map(|info| info.granted.id).collect()
     }
 }

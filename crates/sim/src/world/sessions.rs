@@ -23,7 +23,7 @@ use conclave_kv::{ClientId, Renewal, RequestId};
 
 use super::{
     Context, World,
-    queue::{Event, NodeEvent, Op},
+    events::{Event, NodeEvent, Op},
     serving::{KEEPER, ServingEvent, token_of},
 };
 use crate::{
@@ -144,7 +144,7 @@ impl Session {
 
 impl Context {
     pub(super) fn tell_session(&mut self, session: u32, event: SessionEvent) {
-        let at = self.now + self.side_rng.between(20_000, MS / 5);
+        let at = self.now + self.run.side_rng.between(20_000, MS / 5);
         self.queue.push(at, Event::Session { session, event });
     }
 
@@ -239,7 +239,7 @@ impl Sessions {
                     context.checks.freshness.told(context.now, answer.revision);
                     of.op = None;
                     context.counters.answered += 1;
-                    context.history.end(op, ending);
+                    context.run.history.end(op, ending);
                     self.learn(context, session, op);
                     if matches!(self.all[session as usize].state, State::Waits { .. }) {
                         self.pause_sometimes(context, session, &options);
@@ -391,7 +391,7 @@ impl Sessions {
             }
         };
         let (client, request) = (SESSIONS + session, action.into());
-        let op = context.history.call(client, 0, context.now, request, ProposalId::NONE);
+        let op = context.run.history.call(client, 0, context.now, request, ProposalId::NONE);
         let of = &mut self.all[session as usize];
         (of.op, of.attempt) = (Some(op), 0);
         of.step += 1;
@@ -421,7 +421,7 @@ impl Sessions {
     }
 
     fn learn(&mut self, context: &mut Context, session: u32, op: Op) {
-        let Some(operation) = context.history.get(op) else { return };
+        let Some(operation) = context.run.history.get(op) else { return };
         let called = operation.called;
         let Request::Action(action) = operation.action.clone() else { return };
         let Some(answer) = operation.answer().cloned() else { return };
@@ -456,7 +456,7 @@ impl Sessions {
 
     /// The session that sent an operation, or `None` if the sender is a client without a session.
     pub(crate) fn session_of(context: &Context, op: Op) -> Option<u32> {
-        let client = context.history.get(op)?.client;
+        let client = context.run.history.get(op)?.client;
         (SESSIONS..KEEPER).contains(&client).then(|| client - SESSIONS)
     }
 
@@ -472,7 +472,7 @@ impl World {
     /// leadership is transferred to another node, except in a run without faults.
     pub(crate) fn end_leases(&mut self) -> Result<(), Violation> {
         let Some(options) = self.context.options.sessions.clone() else { return Ok(()) };
-        self.sessions.stop();
+        self.users.sessions.stop();
         let stopped = self.context.now;
         let leader = self.leader();
         let target =
@@ -489,7 +489,7 @@ impl World {
             // when the lease is renewed, when the leader changes, and when a lagging leader learns
             // about the lease. The limit is the time to live, plus one election timeout, plus time
             // to propose the end of the lease.
-            let begun = stopped.max(self.context.took_over).max(self.context.caught_up);
+            let begun = stopped.max(self.context.run.took_over).max(self.context.caught_up);
             let until = begun + ttl + self.elections(1) + SECOND / 2;
             if self.context.now >= until {
                 break;
@@ -510,7 +510,7 @@ impl World {
 
     /// Checks leases and locks.
     pub(crate) fn check_sessions(&mut self, model: &Model) -> Result<(), Violation> {
-        let Sessions { fenced, control, owned, .. } = &self.sessions;
+        let Sessions { fenced, control, owned, .. } = &self.users.sessions;
         check_ownership(owned.clone(), model)?;
         check_fencing(model, fenced)?;
         self.context.counters.stale_effects += stale_effects(model, control).len() as u64;
@@ -520,7 +520,7 @@ impl World {
     /// For each expired lease, the time at which a leader proposed to end it. If several commands
     /// end the same lease, only the command that was chosen first counts.
     fn lease_ends(&self) -> Vec<LeaseEnd> {
-        let history = &self.context.history;
+        let history = &self.context.run.history;
         let expired = history.operations().iter().filter_map(|operation| match &operation.action {
             Request::Action(Action::Expire { leases }) => Some((operation.id, (leases, operation))),
             _ => None,

@@ -15,8 +15,9 @@ use conclave_kv::watch::{ALL_WATCHES, Body, Frame};
 use prost::Message;
 
 use super::{
-    Context, World, kv,
-    queue::{Event, NodeEvent},
+    Context, World,
+    events::{Event, NodeEvent},
+    kv,
     watching::WatchEvent,
 };
 use crate::{
@@ -88,7 +89,7 @@ impl Context {
         connection: u64,
         frame: Option<(Frame, i64)>,
     ) {
-        let at = self.now + self.side_rng.between(20_000, 2 * MS);
+        let at = self.now + self.run.side_rng.between(20_000, 2 * MS);
         let event = WatcherEvent::Heard { connection, frame };
         self.queue.push(at, Event::Watcher { watcher, event });
     }
@@ -411,9 +412,9 @@ impl World {
         if members.is_empty() {
             return Ok(());
         }
-        self.watchers.catch_up(&mut self.context, &members, last);
+        self.users.watchers.catch_up(&mut self.context, &members, last);
         let until = self.context.now + 60 * SECOND;
-        while let Some(lacks) = self.watchers.lacks(last) {
+        while let Some(lacks) = self.users.watchers.lacks(last) {
             if self.context.now >= until {
                 let what = format!(
                     "a watch of {:?} is told nothing of {}..={last}",
@@ -429,7 +430,7 @@ impl World {
 
     /// Checks the responses of all watches.
     pub(crate) fn check_watches(&self, model: &Model) -> Result<(), Violation> {
-        let Watchers { all, past, .. } = &self.watchers;
+        let Watchers { all, past, .. } = &self.users.watchers;
         let live =
             all.iter().flat_map(|watcher| watcher.watches.values()).map(|live| &live.watched);
         live.chain(past).try_for_each(|watched| check_watch(watched, model))

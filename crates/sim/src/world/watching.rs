@@ -17,8 +17,8 @@ use conclave_kv::{
 
 use super::{
     Context,
+    events::{Event, NodeEvent},
     node::Node,
-    queue::{Event, NodeEvent},
 };
 use crate::check::Violation;
 
@@ -134,7 +134,7 @@ impl Node {
         event: WatchEvent,
     ) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
-        let watching = &mut life.watching;
+        let watching = &mut life.service.watching;
         match event {
             WatchEvent::Ask { watcher, connection, opens, requests } => {
                 if opens {
@@ -142,7 +142,7 @@ impl Node {
                     let opened = Connection { watcher, stream, is_woken: true, is_full: false };
                     watching.connections.insert(connection, opened);
                 }
-                watching.ask(connection, requests, &life.reader);
+                watching.ask(connection, requests, &life.service.reader);
                 if watching.part.is_none() {
                     watching.part = Some(0);
                     self.watch_later(
@@ -165,7 +165,7 @@ impl Node {
             WatchEvent::Step => {
                 watching.is_busy = false;
                 let page_bytes = context.options.watch.hub.page_bytes;
-                let (hub, reader) = (&mut watching.hub, &life.reader);
+                let (hub, reader) = (&mut watching.hub, &life.service.reader);
                 watching.errand = match watching.errand.take() {
                     None => {
                         let work = hub.work(reader.revision());
@@ -205,14 +205,14 @@ impl Node {
     /// Sends the available frames, and schedules the reading thread if there is something to read.
     pub(super) fn serve_watches(&mut self, context: &mut Context) {
         let Some(life) = &mut self.life else { return };
-        let watching = &mut life.watching;
-        let compacted = life.reader.compact_revision();
+        let watching = &mut life.service.watching;
+        let compacted = life.service.reader.compact_revision();
         for (watcher, connection, frame) in watching.frames() {
             context.trace.note(context.now, self.id, "frame", connection, frame.revision as u64);
             context.tell_watcher(watcher, connection, Some((frame, compacted)));
         }
-        let has_work =
-            watching.errand.is_some() || watching.hub.work(life.reader.revision()).is_some();
+        let has_work = watching.errand.is_some()
+            || watching.hub.work(life.service.reader.revision()).is_some();
         if has_work && !std::mem::replace(&mut watching.is_busy, true) {
             self.watch_later(context, context.options.watch.step, WatchEvent::Step);
         }
@@ -220,7 +220,7 @@ impl Node {
 
     fn watch_later(&self, context: &mut Context, mean: u64, event: WatchEvent) {
         let Some(life) = &self.life else { return };
-        let at = context.now + 1 + context.side_rng.below(2 * mean);
+        let at = context.now + 1 + context.run.side_rng.below(2 * mean);
         let event = NodeEvent::Watch(event);
         context.queue.push(at, Event::At { node: self.id, life: life.number, event });
     }

@@ -1,32 +1,26 @@
 //! Sends requests to the stores. Such a request is a *call*. Any node can call any store. A node
 //! with a replica of that store carries out the call.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_api::etcdserverpb::{
-    RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request as OpRequest,
-    response_op::Response as OpResponse,
-};
+use conclave_api::etcdserverpb::{RangeRequest, ResponseOp, TxnResponse, response_op::Response};
 use conclave_catalog::State;
 use conclave_consensus::{Ballot, GroupId, NodeId, Time};
-use conclave_kv::{
-    Reply, View,
-    command::{self, Revision},
-};
 use conclave_replica::ProposeError;
-use conclave_transport::Lane;
+use conclave_tasks::Consistency;
 use conclave_twopc::TxnId;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::AcrossEvent;
+use super::{AcrossEvent, link::encode_running};
 use crate::{
     check::Violation,
     clock::{MS, SECOND, SimTime},
+    cluster::machine_of,
     stores::{
         context::{Asker, Context, Event, NodeEvent, Proposed, Task},
-        members::machine_of,
+        link::Replica,
         node::Node,
     },
 };
@@ -35,9 +29,9 @@ use crate::{
 /// certainly had no effect.
 const REPEAT_MAX: SimTime = 500 * MS;
 
-/// Maximum number of times that a read tries again because its keys are locked. After that, the
-/// read waits for the locks in a queue, like a command.
-const REFUSALS_MAX: u32 = 4;
+/// A read waits for locks for one of these times, in milliseconds. Then it waits in their queue,
+/// like a command. With the long time of a real node, this would almost never happen.
+const LOCK_PATIENCE_MS: [u64; 3] = [5, 50, 2_500];
 
 /// A request for a store.
 #[derive(Clone, Debug)]
@@ -90,11 +84,6 @@ pub(in crate::stores) enum AcrossTask {
     Reply(Asker),
     /// Tells the node that made the call that the replica has caught up.
     CaughtUp(Asker),
-    /// Reads keys.
-    Read(Box<Read>),
-    /// Continues a read whose keys were locked. The node has sent a command that waited for the
-    /// locks. Now the node reads the keys at the revision of that command.
-    Counted(Box<Read>),
     /// Renews a lease. The `Time` says when the request arrived.
     Renew(GroupId, i64, Time, Asker),
     /// Tells a [`Keeper`](conclave_kv::Keeper) that its read barrier is confirmed. A keeper ends
@@ -103,16 +92,6 @@ pub(in crate::stores) enum AcrossTask {
     /// Tells a [`Keeper`](conclave_kv::Keeper) the outcome of its proposal. A keeper ends expired
     /// leases. The `Ballot` is this node's ballot as leader of the store.
     Duty(GroupId, Ballot),
-}
-
-/// A read that waits for its barrier, or for the end of a transaction.
-#[derive(Debug)]
-pub(in crate::stores) struct Read {
-    pub(super) group: GroupId,
-    range: RangeRequest,
-    asker: Asker,
-    /// Number of attempts in which the keys of this read were locked.
-    refusals: u32,
 }
 
 impl Node {
@@ -127,7 +106,7 @@ impl Node {
         let entry = self.catalog().and_then(|catalog| catalog.store(group));
         let to = match entry.filter(|store| !self.runs(group) && !store.replicas.is_empty()) {
             Some(store) => NodeId(self.rng.pick(&store.replicas).node),
-            None => self.id(),
+            None => self.member,
         };
         self.call_at(context, to, group, call, purpose)
     }
@@ -141,7 +120,7 @@ impl Node {
         call: Call,
         purpose: Purpose,
     ) -> Result<(), Violation> {
-        let is_here = to == self.id();
+        let is_here = to == self.member;
         let election = context.options.timing.election.as_nanos() as SimTime;
         let request_timeout = 5 * SECOND + 2 * election;
         let wait = match purpose {
@@ -152,18 +131,18 @@ impl Node {
             _ => self.rng.between(300 * MS, 4 * SECOND),
         };
         let Some(life) = &mut self.life else { return Ok(()) };
-        life.across.called += 1;
-        let (machine, request) = (self.machine, life.across.called);
-        life.across.calls.insert(request, purpose);
+        life.service.across.called += 1;
+        let (machine, request) = (self.id, life.service.across.called);
+        life.service.across.calls.insert(request, purpose);
         let asker = Asker { machine, life: life.number, request };
         let event = NodeEvent::Across(AcrossEvent::Answered(request, Err(CallError::Broken)));
         context.queue.push(context.now + wait, Event::At { machine, life: asker.life, event });
         if is_here {
             return self.serve_call(context, group, &call, asker);
         }
-        let call = Arc::new(call);
-        let event = || NodeEvent::Across(AcrossEvent::Call(group, Arc::clone(&call), asker));
-        context.send(machine, (machine_of(to), 0), Lane::Consensus, true, event);
+        context.send(machine, (machine_of(to), 0), move |node, context| {
+            node.serve_call(context, group, &call, asker)
+        });
         Ok(())
     }
 
@@ -187,10 +166,12 @@ impl Node {
         let is_active = || {
             let entry = self.catalog().and_then(|catalog| catalog.store(group));
             entry.is_some_and(|store| store.state() == State::Active)
+                && running.is_some_and(|running| running.state.suspended_until <= context.now)
         };
         match call {
             Call::Running(txns) => {
-                let answer = life.across.tasks.as_ref().map(|tasks| tasks.running(txns));
+                let across = life.service.across.coordinator.as_ref();
+                let answer = across.map(|of| encode_running(txns, &of.running(txns.clone())));
                 self.answer_call(context, asker, answer.ok_or(CallError::Absent))
             }
             _ if running.is_none() => self.answer_call(context, asker, Err(CallError::Absent)),
@@ -210,11 +191,8 @@ impl Node {
                 let task = Task::Across(AcrossTask::Reply(asker));
                 self.propose(context, Proposed { group, payload, until, task })
             }
-            Call::Read(range) => {
-                let read = Box::new(Read { group, range: range.clone(), asker, refusals: 0 });
-                self.barrier(context, group, Task::Across(AcrossTask::Read(read)))
-            }
-            Call::Renew(_) if running.is_some_and(|running| !running.serving) => {
+            Call::Read(range) => self.read(context, group, range.clone(), asker),
+            Call::Renew(_) if running.is_some_and(|running| !running.state.serving) => {
                 self.answer_call(context, asker, Err(CallError::Refused))
             }
             Call::Renew(lease) => {
@@ -234,12 +212,12 @@ impl Node {
         asker: Asker,
         answer: Result<Bytes, CallError>,
     ) -> Result<(), Violation> {
-        let event = || NodeEvent::Across(AcrossEvent::Answered(asker.request, answer.clone()));
-        if asker.machine == self.machine {
-            context.later(self.machine, asker.life, MS / 20, event());
+        let event = NodeEvent::Across(AcrossEvent::Answered(asker.request, answer));
+        if asker.machine == self.id {
+            context.later(self.id, asker.life, MS / 20, event);
         } else {
             let to = (asker.machine, asker.life);
-            context.send(self.machine, to, Lane::Consensus, true, event);
+            context.send(self.id, to, |node, context| node.happen(context, 0, event));
         }
         Ok(())
     }
@@ -251,7 +229,6 @@ impl Node {
         task: AcrossTask,
     ) -> Result<(), Violation> {
         match task {
-            AcrossTask::Read(read) => self.read_unlocked(context, *read),
             AcrossTask::CaughtUp(asker) => self.answer_call(context, asker, Ok(Bytes::new())),
             AcrossTask::Renew(group, lease, asked, asker) => {
                 self.renew(context, group, lease, asked, asker)
@@ -260,7 +237,7 @@ impl Node {
                 self.still_leads(context, group, ballot);
                 Ok(())
             }
-            AcrossTask::Reply(_) | AcrossTask::Counted(_) | AcrossTask::Duty(..) => Ok(()),
+            AcrossTask::Reply(_) | AcrossTask::Duty(..) => Ok(()),
         }
     }
 
@@ -283,91 +260,43 @@ impl Node {
                 self.proposed_duty(context, group, ballot, &outcome);
                 Ok(())
             }
-            AcrossTask::Counted(read) => self.read_counted(context, &read, outcome),
             _ => Ok(()),
         }
     }
 
-    /// Reads the newest revision. If a transaction may still write one of the keys, the read must
-    /// wait until the transaction has ended. Mirrors `choose_view` of `node::service::reading`.
-    fn read_unlocked(&mut self, context: &mut Context, mut read: Read) -> Result<(), Violation> {
-        let Some(life) = &mut self.life else { return Ok(()) };
-        let reader = life.groups.get(&read.group).and_then(|running| running.store());
-        let Some(reader) = reader.filter(|reader| !reader.is_sealed()) else {
-            return self.answer_call(context, read.asker, Err(CallError::Refused));
-        };
-        let keys = (read.range.key.clone(), read.range.range_end.clone());
-        if let Some(view) = reader.unlocked_view(&[keys]) {
-            return self.read_at(context, &read, view);
-        }
-        context.counters.blocked_reads += 1;
-        read.refusals += 1;
-        if read.refusals <= REFUSALS_MAX {
-            life.across.blocked.push(read);
-            return Ok(());
-        }
-        // New transactions could lock the keys again and again, so that the read never succeeds. To
-        // prevent this, send a command that needs the same locks. The command waits for the locks
-        // in a queue. The read then uses the revision at which the command ran.
-        let group = read.group;
-        let range = RangeRequest { count_only: true, ..read.range.clone() };
-        let op = RequestOp { request: Some(OpRequest::RequestRange(range)) };
-        let txn = TxnRequest { success: vec![op], ..TxnRequest::default() };
-        let payload = command::txn(Revision::Next, &txn);
-        let task = Task::Across(AcrossTask::Counted(Box::new(read)));
-        self.propose(context, Proposed { group, payload, until: 0, task })
-    }
-
-    /// Reads the keys at the revision of the command that [`read_unlocked`](Self::read_unlocked)
-    /// sent.
-    fn read_counted(
-        &mut self,
-        context: &mut Context,
-        read: &Read,
-        outcome: Result<Bytes, ProposeError>,
-    ) -> Result<(), Violation> {
-        let running = self.life.as_ref().and_then(|life| life.groups.get(&read.group));
-        let reader = running.and_then(|running| running.store());
-        let header = match outcome.map(Reply::decode) {
-            Ok(Ok(Reply::Txn(response))) => response.header,
-            _ => None,
-        };
-        match (reader, header) {
-            (Some(reader), Some(header)) => {
-                let view = reader.view_at(header.revision);
-                self.read_at(context, read, view)
-            }
-            _ => self.answer_call(context, read.asker, Err(CallError::Refused)),
-        }
-    }
-
-    fn read_at(&mut self, context: &mut Context, read: &Read, view: View) -> Result<(), Violation> {
-        let running = self.life.as_ref().and_then(|life| life.groups.get(&read.group));
-        let Some(reader) = running.and_then(|running| running.store()) else { return Ok(()) };
-        let answer = match reader.range_at(&read.range, view) {
-            Ok(range) => {
-                let op = ResponseOp { response: Some(OpResponse::ResponseRange(range)) };
-                let response =
-                    TxnResponse { succeeded: true, responses: vec![op], ..TxnResponse::default() };
-                Ok(response.encode_to_vec().into())
-            }
-            Err(error) => return Err(self.violation("read", &error.to_string())),
-        };
-        self.answer_call(context, read.asker, answer)
-    }
-
-    /// Repeats the reads whose keys were locked. Called after the store has applied entries.
-    pub(in crate::stores) fn read_again(
+    /// Serves a linearizable read. If a transaction may still write one of the keys, the read waits
+    /// until the transaction has ended.
+    fn read(
         &mut self,
         context: &mut Context,
         group: GroupId,
+        range: RangeRequest,
+        asker: Asker,
     ) -> Result<(), Violation> {
-        let Some(life) = &mut self.life else { return Ok(()) };
-        if life.across.blocked.is_empty() {
-            return Ok(());
-        }
-        let again = life.across.blocked.extract_if(.., |read| read.group == group);
-        let again: Vec<Read> = again.collect();
-        again.into_iter().try_for_each(|read| self.read_unlocked(context, read))
+        let patience = Duration::from_millis(*self.rng.pick(&LOCK_PATIENCE_MS));
+        let Some(running) = self.running(group) else { return Ok(()) };
+        let Some(reader) = running.store().cloned() else { return Ok(()) };
+        let (reads, start) = (Arc::clone(&running.state.reads), running.start);
+        self.spawn(context, async move |link| {
+            let (source, mut view, mut is_blocked) = (Replica { link, group, reader }, None, false);
+            if reads.until_recent(&source, Consistency::Linearizable).await.is_ok() {
+                let keys = [(range.key.clone(), range.range_end.clone())];
+                is_blocked = source.reader.unlocked_view(&keys).is_none();
+                view = reads.unlocked_view(&source, &keys, patience).await.ok();
+            }
+            let Replica { link, reader, .. } = source;
+            link.mailbox.post(move |node, context| {
+                context.run.counters.blocked_reads += u64::from(is_blocked);
+                let runs = node.running(group).is_some_and(|running| running.start == start);
+                let Some(view) = view.filter(|_| runs && !reader.is_sealed()) else {
+                    return node.answer_call(context, asker, Err(CallError::Refused));
+                };
+                let found =
+                    reader.range_at(&range, view).map_err(|why| node.violation("read", why))?;
+                let responses = vec![ResponseOp { response: Some(Response::ResponseRange(found)) }];
+                let response = TxnResponse { succeeded: true, responses, ..TxnResponse::default() };
+                node.answer_call(context, asker, Ok(response.encode_to_vec().into()))
+            });
+        })
     }
 }

@@ -138,7 +138,7 @@ impl Clients {
         let (asked, mut wanted) = self.teams[team].think(&mut self.rng);
         let mut extra = 0;
         if let Wanted::Txn(parts) = &mut wanted {
-            let more = extra_parts(&context.facts.catalog, &mut self.rng);
+            let more = extra_parts(&context.checks.catalog, &mut self.rng);
             extra = more.len();
             parts.extend(more);
         }
@@ -196,12 +196,12 @@ impl Clients {
             && underway.id.is_some()
             && underway.attempt < ATTEMPTS_MAX
         {
-            context.counters.repeated += 1;
+            context.run.counters.repeated += 1;
             self.send(context, underway);
             return Ok(());
         }
         let Underway { client, asked, called, is_uncertain, extra, .. } = underway;
-        let (times, counters) = ((called, context.now), &mut context.counters);
+        let (times, counters) = ((called, context.now), &mut context.run.counters);
         let team = client as usize % self.teams.len();
         let team = &mut self.teams[team];
         match outcome {

@@ -36,11 +36,11 @@ impl World {
     /// Restores all permanent stores, and waits until all transactions have ended. Then checks the
     /// whole history.
     pub(in crate::stores) fn end_transactions(&mut self) -> Result<(), Violation> {
-        if self.clients.is_none() {
+        if self.users.clients.is_none() {
             return Ok(());
         }
         self.check_outage()?;
-        self.clients.iter_mut().for_each(|clients| clients.is_stopped = true);
+        self.users.clients.iter_mut().for_each(|clients| clients.is_stopped = true);
         // Crash all nodes, so that all running transactions lose their coordinators.
         self.nodes.iter_mut().for_each(|node| node.crash(&mut self.context));
         let mut replays = Replays::new();
@@ -48,14 +48,14 @@ impl World {
         self.await_end(&mut replays)?;
         self.audit(&mut replays)?;
         self.purge_temporary_stores()?;
-        let ended = self.context.facts.ended_leases.iter().map(|(lease, at)| (*lease, *at));
-        self.clients.as_mut().map_or(Ok(()), |clients| clients.check(ended))
+        let ended = self.context.checks.ended_leases.iter().map(|(lease, at)| (*lease, *at));
+        self.users.clients.as_mut().map_or(Ok(()), |clients| clients.check(ended))
     }
 
     fn restore_stores(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + RESTORE_MAX;
         loop {
-            let stores = self.context.facts.catalog.stores();
+            let stores = self.context.checks.catalog.stores();
             let deleted =
                 stores.iter().find(|store| store.state() == State::Deleted && !is_temporary(store));
             let Some(deleted) = deleted else { return Ok(()) };
@@ -74,8 +74,8 @@ impl World {
     /// Lets each team of clients read all accounts once more.
     fn audit(&mut self, replays: &mut Replays) -> Result<(), Violation> {
         let until = self.context.now + END_MAX;
-        self.clients.iter_mut().for_each(Clients::begin_audit);
-        while self.clients.as_mut().is_some_and(|clients| clients.audit(&mut self.context)) {
+        self.users.clients.iter_mut().for_each(Clients::begin_audit);
+        while self.users.clients.as_mut().is_some_and(|clients| clients.audit(&mut self.context)) {
             self.await_end(replays)?;
             if self.context.now >= until {
                 return Err(Violation::new("liveness", "no client can read all accounts"));
@@ -98,7 +98,7 @@ impl World {
             served_since = self.all_serve(replays).then(|| served_since.unwrap_or(now));
             if let (Some(since), Some((store, txn))) = (served_since, self.prepared_parts().first())
             {
-                let locked = &mut self.context.counters.longest_lock;
+                let locked = &mut self.context.run.counters.longest_lock;
                 *locked = (*locked).max(now - since);
                 if now - since > LOCKED_MAX {
                     let what = format!("store {store} keeps the locks of {txn}");
@@ -120,7 +120,7 @@ impl World {
     /// has applied yet. Later entries, such as those of the recovery, are not part of the replay.
     fn note_replays(&self, replays: &mut Replays) {
         for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
-            for (group, _) in life.groups.iter().filter(|(_, running)| running.serving) {
+            for (group, _) in life.groups.iter().filter(|(_, running)| running.state.serving) {
                 if let Some(status) = life.host.status(*group) {
                     replays.entry(*group).or_insert(status.committed);
                 }
@@ -136,7 +136,7 @@ impl World {
             replays.get(&GroupId(store.group)).is_some_and(|end| applied >= Some(*end))
         };
         self.store_without_leader().is_none()
-            && self.context.facts.catalog.stores().iter().all(has_replayed)
+            && self.context.checks.catalog.stores().iter().all(has_replayed)
     }
 
     /// The replica of a store that has applied the most entries.
@@ -147,9 +147,9 @@ impl World {
 
     pub(super) fn store_without_leader(&self) -> Option<Arc<Store>> {
         let is_led = |store: &Arc<Store>| {
-            self.groups().any(|(group, running)| group.0 == store.group && running.serving)
+            self.groups().any(|(group, running)| group.0 == store.group && running.state.serving)
         };
-        self.context.facts.catalog.stores().into_iter().find(|store| !is_led(store))
+        self.context.checks.catalog.stores().into_iter().find(|store| !is_led(store))
     }
 
     /// Finds the first store without a leader, and describes its replicas. Empty if all stores have
@@ -158,14 +158,14 @@ impl World {
         let Some(store) = self.store_without_leader() else { return String::new() };
         let replicas = self.nodes.iter().filter_map(|node| {
             let status = node.life.as_ref()?.host.status(GroupId(store.group))?;
-            Some(format!("\n  on node {}: {status:?}", node.id()))
+            Some(format!("\n  on node {}: {status:?}", node.member))
         });
         replicas.fold(format!("\n  the catalog has {store:?}"), |text, line| text + &line)
     }
 
     /// Returns a reason why some request or transaction has not ended. `None` if all have ended.
     fn unfinished(&self) -> Option<String> {
-        if self.clients.as_ref().is_some_and(|clients| !clients.are_idle()) {
+        if self.users.clients.as_ref().is_some_and(|clients| !clients.are_idle()) {
             return Some("a client waits for an answer".to_owned());
         }
         if let Some(store) = self.store_without_leader() {

@@ -69,27 +69,28 @@ impl Node {
     ) -> Result<(), Violation> {
         let event = NodeEvent::Across(AcrossEvent::KeepLeases);
         let at = context.now + KEEP_TICK;
-        context.queue.push(at, Event::At { machine: self.machine, life: self.lives, event });
+        context.queue.push(at, Event::At { machine: self.id, life: self.lives, event });
         let now = self.clock.read(context.now);
         let election = context.options.timing.election;
         let Some(life) = &mut self.life else { return Ok(()) };
         let mut duties = Vec::new();
         for (group, running) in &mut life.groups {
-            let changes = running.lease_news.take();
+            let changes = running.state.lease_news.take();
             for change in &changes {
                 if let LeaseChange::Ended(granted) = change {
-                    context.facts.lease_ended(granted.id, context.now);
+                    context.checks.lease_ended(granted.id, context.now);
                 }
             }
-            let ballot = running.leads.filter(|_| running.serving).map(|(ballot, _)| ballot);
-            if running.keeping.as_ref().map(|keeping| keeping.ballot) != ballot {
+            let ballot =
+                running.state.leads.filter(|_| running.state.serving).map(|(ballot, _)| ballot);
+            if running.state.keeping.as_ref().map(|keeping| keeping.ballot) != ballot {
                 let patience = Duration::from_nanos(PATIENCE);
                 let keeper = || Keeper::new(election, patience);
-                running.keeping =
+                running.state.keeping =
                     ballot.map(|ballot| Keeping { ballot, keeper: keeper(), is_busy: false });
             }
             let Some(reader) = running.store().cloned() else { continue };
-            let Some(keeping) = &mut running.keeping else { continue };
+            let Some(keeping) = &mut running.state.keeping else { continue };
             keeping.keeper.changed(now, &changes);
             if keeping.is_busy {
                 continue;
@@ -123,12 +124,12 @@ impl Node {
         ballot: Ballot,
         payload: Bytes,
     ) -> Result<(), Violation> {
-        let node = self.id();
+        let node = self.member;
         let Some(life) = &mut self.life else { return Ok(()) };
         let id = life.next_proposal(node);
         let (until, task) = (0, Task::Across(AcrossTask::Duty(group, ballot)));
-        life.waits.insert(id, Proposed { group, payload: payload.clone(), until, task });
-        let (machine, life, event) = (self.machine, life.number, NodeEvent::GiveUp(id));
+        life.service.waits.insert(id, Proposed { group, payload: payload.clone(), until, task });
+        let (machine, life, event) = (self.id, life.number, NodeEvent::GiveUp(id));
         context.queue.push(context.now + PATIENCE, Event::At { machine, life, event });
         let proposal = Proposal { id, payload };
         self.input(context, HostInput::ProposeIn { group, ballot, proposal })
@@ -136,7 +137,7 @@ impl Node {
 
     fn keeping(&mut self, group: GroupId, ballot: Ballot) -> Option<&mut Keeping> {
         let running = self.life.as_mut()?.groups.get_mut(&group)?;
-        running.keeping.as_mut().filter(|keeping| keeping.ballot == ballot)
+        running.state.keeping.as_mut().filter(|keeping| keeping.ballot == ballot)
     }
 
     /// Called after a read barrier. Tells the store's [`Keeper`] whether this node is still the
@@ -144,8 +145,9 @@ impl Node {
     pub(super) fn still_leads(&mut self, context: &Context, group: GroupId, ballot: Ballot) {
         let now = self.clock.read(context.now);
         let running = self.life.as_ref().and_then(|life| life.groups.get(&group));
-        let leads = running
-            .is_some_and(|running| running.serving && running.leads.is_some_and(|l| l.0 == ballot));
+        let leads = running.is_some_and(|running| {
+            running.state.serving && running.state.leads.is_some_and(|l| l.0 == ballot)
+        });
         if let Some(keeping) = self.keeping(group, ballot) {
             keeping.is_busy = false;
             keeping.keeper.confirmed(now, leads);
@@ -183,7 +185,8 @@ impl Node {
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let running = self.life.as_mut().and_then(|life| life.groups.get_mut(&group));
-        let keeping = running.filter(|running| running.serving).and_then(|r| r.keeping.as_mut());
+        let keeping =
+            running.filter(|running| running.state.serving).and_then(|r| r.state.keeping.as_mut());
         let lessor = keeping.and_then(|keeping| keeping.keeper.answering(asked, now));
         let answer = match lessor.map(|lessor| lessor.renew(now, lease)) {
             Some(Renewal::Renewed { .. }) => {

@@ -1,21 +1,17 @@
-//! Connects the tasks of `conclave_across` to a simulated node. Mirrors `node::front::orders`.
-//!
-//! The tasks cannot borrow the simulated node. So the node gives them a [`View`] before they run,
-//! and collects their [`Request`]s afterwards.
+//! Connects the tasks of `conclave_across` to a simulated node.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_across::{self as across, InTransactions, Replica, Running, Sender};
+use conclave_across::{self as across, Replica, Running, Sender};
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{CATALOG, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::Reader;
 use conclave_twopc::{BoxFuture, TxnId};
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
-use super::calls::{Call, CallError};
+use super::calls::{Call, CallError, Purpose};
+use crate::stores::link::Link;
 
 /// The states of a transaction at its coordinator. The answer to [`Call::Running`] has one byte for
 /// each transaction.
@@ -23,41 +19,12 @@ const OVER: u8 = 0;
 const UNDECIDED: u8 = 1;
 const DECIDED: u8 = 2;
 
-/// What the tasks of a node can read without waiting.
-#[derive(Debug, Default)]
-pub(super) struct View {
-    pub(super) catalog: Option<conclave_catalog::Reader>,
-    pub(super) replicas: Vec<Replica>,
-}
-
-/// A call that a task wants to make.
-#[derive(Debug)]
-pub(super) struct Request {
-    pub(super) to: NodeId,
-    pub(super) group: GroupId,
-    pub(super) call: Call,
-    pub(super) answer: oneshot::Sender<Result<Bytes, CallError>>,
-}
-
-/// The simulator's implementation of [`across::Node`].
-#[derive(Debug)]
-pub(super) struct Link {
-    member: NodeId,
-    /// Empty while no task runs.
-    pub(super) view: Mutex<View>,
-    pub(super) requests: Mutex<Vec<Request>>,
-    pending: Arc<InTransactions>,
-}
-
 impl Link {
-    pub(super) fn new(member: NodeId, pending: Arc<InTransactions>) -> Self {
-        Self { member, view: Mutex::default(), requests: Mutex::default(), pending }
-    }
-
     async fn call(&self, to: NodeId, group: GroupId, call: Call) -> Result<Bytes, CallError> {
-        let (answer, answered) = oneshot::channel();
-        self.requests.lock().push(Request { to, group, call, answer });
-        answered.await.unwrap_or(Err(CallError::Broken))
+        let answer = self.mailbox.ask(move |node, context, task| {
+            node.call_at(context, to, group, call, Purpose::Task(task))
+        });
+        answer.await.unwrap_or(Err(CallError::Broken))
     }
 
     async fn apply(
@@ -71,7 +38,7 @@ impl Link {
         self.call(to, GroupId(store), call(command)).await.map_err(|why| match why {
             CallError::Absent => across::CallError::Unreachable,
             CallError::Full => across::CallError::Refused(EtcdError::NoSpace.into()),
-            CallError::Broken if to != self.member => across::CallError::Lost,
+            CallError::Broken if to != self.config.member => across::CallError::Lost,
             // A real node reports these cases with the same status code.
             CallError::Refused | CallError::Unknown | CallError::Broken => {
                 across::CallError::Open(EtcdError::Timeout.into())
@@ -86,7 +53,7 @@ impl Link {
 
     /// Waits for a read barrier on the catalog. Returns false if the barrier has failed.
     async fn update_catalog(&self) -> bool {
-        self.call(self.member, CATALOG, Call::CatchUp).await.is_ok()
+        self.call(self.config.member, CATALOG, Call::CatchUp).await.is_ok()
             && self.view.lock().catalog.is_some()
     }
 }
@@ -112,7 +79,7 @@ impl across::Node for Link {
             if self.reader(store).is_none() {
                 return Err(across::CallError::Unreachable);
             }
-            self.apply(self.member, store, sender, command).await
+            self.apply(self.config.member, store, sender, command).await
         })
     }
 
@@ -139,7 +106,9 @@ impl across::Node for Link {
     }
 
     fn elsewhere(&self, store: u64) -> Vec<u64> {
-        self.listed(store).map(|store| store.served_elsewhere(self.member.0)).unwrap_or_default()
+        self.listed(store)
+            .map(|store| store.served_elsewhere(self.config.member.0))
+            .unwrap_or_default()
     }
 
     fn is_deleted(&self, store: u64) -> BoxFuture<'_, bool> {
@@ -161,7 +130,7 @@ impl across::Node for Link {
     fn catch_up(&self, store: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // The recovery continues even if the replica cannot catch up.
-            let _ = self.call(self.member, GroupId(store), Call::CatchUp).await;
+            let _ = self.call(self.config.member, GroupId(store), Call::CatchUp).await;
         })
     }
 

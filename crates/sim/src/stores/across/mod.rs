@@ -49,7 +49,6 @@ pub(super) use self::{
     temporary::is_temporary,
     watching::Watches,
 };
-use super::context::Asker;
 
 /// A request of a client.
 #[derive(Clone, Debug)]
@@ -97,12 +96,8 @@ pub(super) enum AcrossEvent {
     Ask(Arc<Ask>),
     /// The client no longer waits for this request.
     Cancel(u64),
-    /// A node's call to a store arrives.
-    Call(GroupId, Arc<calls::Call>, Asker),
     /// A call of this node ends.
     Answered(u64, Result<Bytes, CallError>),
-    /// The node runs its tasks, because their timers may have expired.
-    Tick,
     /// The node looks for expired leases.
     KeepLeases,
 }

@@ -38,7 +38,7 @@ impl World {
             (sync.min(2 * MS), read.min(MS / 10), apply.min(MS / 10));
         // Let the old queues drain, and the followers catch up. Then let the load begin again.
         let resumes = self.context.now + SECOND;
-        self.clients.iter_mut().for_each(|clients| clients.paused_until = resumes);
+        self.users.clients.iter_mut().for_each(|clients| clients.paused_until = resumes);
         self.run_until(resumes + 200 * MS)?;
         self.lose_one_node()?;
         let node = &mut self.context.options.node;
@@ -62,15 +62,15 @@ impl World {
         let at = self.faults.index(self.nodes.len());
         self.nodes[at].crash(&mut self.context);
         // A lost machine does not restart.
-        self.nodes[at].is_lost = true;
-        self.context.counters.outages += 1;
+        self.nodes[at].broken = true;
+        self.context.run.counters.outages += 1;
         let mut election = 0;
         while let Some((store, txn)) = locked.first().copied() {
             let passed = self.context.now - began;
             if passed <= ELECTION_MAX && !self.led_stores().is_superset(&led) {
                 election = passed;
             }
-            let longest = &mut self.context.counters.longest_outage_lock;
+            let longest = &mut self.context.run.counters.longest_outage_lock;
             *longest = passed.max(*longest);
             if passed > election + self.resolve_max() {
                 let (passed, election) = (passed / MS, election / MS);
@@ -83,12 +83,12 @@ impl World {
             self.run_until(self.context.now + STEP)?;
             locked = &locked & &self.prepared_parts();
         }
-        self.nodes[at].is_lost = false;
+        self.nodes[at].broken = false;
         self.nodes[at].boot(&mut self.context)
     }
 
     fn led_stores(&self) -> BTreeSet<GroupId> {
-        let leaders = self.groups().filter(|(_, of)| of.serving && of.store().is_some());
+        let leaders = self.groups().filter(|(_, of)| of.state.serving && of.store().is_some());
         leaders.map(|(group, _)| *group).collect()
     }
 
@@ -98,7 +98,7 @@ impl World {
     /// after a crash, and then has parts that ended long ago.
     pub(super) fn prepared_parts(&self) -> BTreeSet<(GroupId, TxnId)> {
         let mut all = BTreeSet::new();
-        for store in self.context.facts.catalog.stores() {
+        for store in self.context.checks.catalog.stores() {
             let reader = self.newest_replica(&store).and_then(|newest| newest.store());
             let parts = reader.map(|reader| reader.prepared()).unwrap_or_default();
             all.extend(parts.into_iter().map(|part| (GroupId(store.group), part.txn)));

@@ -44,7 +44,7 @@ impl World {
         let Some((group, is_full)) = store.filter(|(_, is_full)| *is_full || may_raise) else {
             return Ok(());
         };
-        context.counters.alarms += u64::from(!is_full);
+        context.run.counters.alarms += u64::from(!is_full);
         let ask = Ask { number: UNAWAITED, id: None, wanted: Wanted::Alarm(group, !is_full) };
         self.nodes[at].happen(context, 0, NodeEvent::Across(AcrossEvent::Ask(Arc::new(ask))))
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use conclave_across::InTransactions;
+use conclave_across::{Counts, InTransactions};
 use conclave_api::etcdserverpb::TxnResponse;
 use conclave_kv::{
     KvError, Reply,
@@ -11,11 +11,11 @@ use conclave_kv::{
     command::{self, Revision},
 };
 use prost::Message as _;
+use tokio::task::AbortHandle;
 
 use super::{
     AcrossEvent, Ask, ClientEvent, Outcome, Wanted,
-    calls::{Call, CallError, Purpose, Read},
-    coordinating::Tasks,
+    calls::{Call, CallError, Purpose},
 };
 use crate::{
     check::Violation,
@@ -30,14 +30,16 @@ use crate::{
 #[derive(Debug, Default)]
 pub(in crate::stores) struct Across {
     /// `None` in a run without transactions.
-    pub(super) tasks: Option<Tasks>,
+    pub(super) coordinator: Option<Arc<conclave_across::Across>>,
+    /// The tasks of the clients, by the numbers of their requests.
+    pub(super) clients: BTreeMap<u64, AbortHandle>,
+    /// The part of the node's counts that the counters of the run already contain.
+    pub(super) counted: Counts,
     /// Tells the recovery that a store has an unfinished transaction.
     pub(in crate::stores) pending: Arc<InTransactions>,
     pub(super) calls: BTreeMap<u64, Purpose>,
     /// The number of calls so far.
     pub(super) called: u64,
-    /// The reads that wait because a transaction has locked their keys.
-    pub(super) blocked: Vec<Read>,
 }
 
 impl Outcome {
@@ -58,9 +60,7 @@ impl Node {
         match event {
             AcrossEvent::Ask(ask) => self.asked(context, &ask),
             AcrossEvent::Cancel(number) => self.cancel(context, number),
-            AcrossEvent::Call(group, call, asker) => self.serve_call(context, group, &call, asker),
             AcrossEvent::Answered(call, answer) => self.called(context, call, answer),
-            AcrossEvent::Tick => self.tick_tasks(context),
             AcrossEvent::KeepLeases => self.keep_leases(context),
         }
     }
@@ -97,7 +97,7 @@ impl Node {
         call: u64,
         answer: Result<Bytes, CallError>,
     ) -> Result<(), Violation> {
-        let purpose = self.life.as_mut().and_then(|life| life.across.calls.remove(&call));
+        let purpose = self.life.as_mut().and_then(|life| life.service.across.calls.remove(&call));
         match purpose {
             Some(Purpose::Command(number)) => self.outcome_of(answer)?.tell(context, number),
             Some(Purpose::Read(number)) => {
@@ -110,9 +110,7 @@ impl Node {
                     let what = "a store is not prepared for a transaction that commits";
                     return Err(self.violation("promises are kept", what));
                 }
-                if task.send(answer).is_ok() {
-                    return self.run_tasks(context);
-                }
+                return self.wake(context, task, answer);
             }
             None => {}
         }
@@ -128,7 +126,7 @@ impl Node {
             | Err(CallError::Unknown | CallError::Broken) => Outcome::Unknown,
             Ok(Err(KvError::Etcd(_)))
             | Err(CallError::Absent | CallError::Refused | CallError::Full) => Outcome::Nothing,
-            Ok(Err(error)) => return Err(self.violation("reply", &error.to_string())),
+            Ok(Err(error)) => return Err(self.violation("reply", error)),
         })
     }
 }

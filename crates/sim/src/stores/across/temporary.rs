@@ -53,7 +53,7 @@ pub(super) fn extra_parts(catalog: &Reader, rng: &mut Rng) -> Vec<(GroupId, TxnR
 
 impl World {
     fn temporary_stores(&self) -> Vec<Arc<Store>> {
-        let stores = self.context.facts.catalog.stores().into_iter();
+        let stores = self.context.checks.catalog.stores().into_iter();
         stores.filter(|store| is_temporary(store)).collect()
     }
 

@@ -103,7 +103,7 @@ impl Watches {
         let is_same = |connection: &Connection| connection.start == start;
         let connection = match watch.connection.take().filter(is_same) {
             Some(connection) => connection,
-            None => Connection::open(node.machine, start, reader, watch.next),
+            None => Connection::open(node.id, start, reader, watch.next),
         };
         let connection = watch.connection.insert(connection);
         let frames = connection.read(reader)?;
@@ -164,7 +164,7 @@ impl Watch {
 impl World {
     /// Takes the next step of a watch, and schedules the step after it.
     pub(in crate::stores) fn watch(&mut self, at: usize) -> Result<(), Violation> {
-        let Some(watches) = &mut self.watches else { return Ok(()) };
+        let Some(watches) = &mut self.users.watches else { return Ok(()) };
         let next = self.context.now + watches.rng.interval(STEP_EVERY);
         self.context.queue.push(next, Event::Watch(at));
         watches.step(at, &self.nodes, self.context.now)
@@ -179,7 +179,7 @@ impl World {
             }
             self.run_until(self.context.now + 100 * MS)?;
         }
-        self.watches = None;
+        self.users.watches = None;
         Ok(())
     }
 
@@ -189,7 +189,7 @@ impl World {
             let readers = self.nodes.iter().filter_map(|node| replica(node, store));
             readers.map(|(_, reader)| reader.revision()).max().unwrap_or_default()
         };
-        self.watches.iter().flat_map(|watches| &watches.all).find_map(
+        self.users.watches.iter().flat_map(|watches| &watches.all).find_map(
             |Watch { store, next, .. }| {
                 let last = revision(*store);
                 (*next <= last).then(|| format!("a watch of store {store} lacks {next}..={last}"))

@@ -4,28 +4,23 @@
 //! piece of a snapshot, and when.
 
 use conclave_consensus::NodeId;
-use conclave_replica::{HostEffect, HostInput, SnapshotTurn};
+use conclave_replica::{HostEffect, HostInput};
 use conclave_storage::LogStore;
-use conclave_transport::Packet;
 
-use super::{
-    Context,
-    node::Node,
-    queue::{Event, NodeEvent},
-};
+use super::{Context, Node, Scenario};
 use crate::{check::Violation, clock::SimTime};
 
-impl Node {
-    pub(super) fn start_catch_up(&mut self, context: &mut Context) {
+impl<S: Scenario> Node<S> {
+    pub(crate) fn start_catch_up(&mut self, context: &mut Context<S>) {
         let Some(life) = &mut self.life else { return };
         if !life.catchup_busy && !life.catchups.is_empty() {
             life.catchup_busy = true;
             let mean = context.options.node.read;
-            self.later(context, mean, NodeEvent::CatchUp);
+            self.later(context, mean, Self::catch_up);
         }
     }
 
-    pub(super) fn catch_up(&mut self, context: &mut Context) -> Result<(), Violation> {
+    fn catch_up(&mut self, context: &mut Context<S>) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         life.catchup_busy = false;
         for effect in std::mem::take(&mut life.catchups) {
@@ -38,7 +33,7 @@ impl Node {
 
     fn catch_up_with(
         &mut self,
-        context: &mut Context,
+        context: &mut Context<S>,
         effect: HostEffect,
     ) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
@@ -50,8 +45,8 @@ impl Node {
                 }
             }
             HostEffect::StorePiece { group, piece } => {
-                let applier = &life.applier;
-                let mut open = |generation| applier.receive(generation);
+                let Some(running) = life.groups.get(&group) else { return Ok(()) };
+                let mut open = |generation| running.applier.receive(generation);
                 let input = life.transfers.store(group, piece, &mut open);
                 if self.engine.has_crashed() {
                     self.crash(context);
@@ -75,20 +70,19 @@ impl Node {
 
     /// Schedules an event for the next time at which this node is allowed to send a piece of a
     /// snapshot.
-    fn await_turn(&mut self, context: &mut Context) {
+    fn await_turn(&mut self, context: &mut Context<S>) {
         let Some(life) = &mut self.life else { return };
         let Some(deadline) = life.transfers.next_deadline() else { return };
         let read = context.now + context.latency(context.options.node.read);
         let at = self.clock.when(deadline).max(read);
         if at < life.serve_at {
             life.serve_at = at;
-            let event = NodeEvent::ServePieces;
-            context.queue.push(at, Event::At { node: self.id, life: life.number, event });
+            context.schedule(at, self.id, life.number, Self::serve_pieces);
         }
     }
 
     /// Sends a piece of a snapshot if one is due.
-    pub(super) fn serve_pieces(&mut self, context: &mut Context) -> Result<(), Violation> {
+    fn serve_pieces(&mut self, context: &mut Context<S>) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
         let Some(life) = &mut self.life else { return Ok(()) };
         if life.serve_at > context.now {
@@ -97,24 +91,14 @@ impl Node {
         }
         life.serve_at = SimTime::MAX;
         let waiting: Vec<NodeId> = life.transfers.waiting().collect();
-        let applier = &life.applier;
-        if let Some(SnapshotTurn { to, packet, error }) =
-            life.transfers.serve(now, &mut |_| applier.snapshot())
-        {
-            let bytes = match &packet {
-                Some(Packet::SnapshotPiece { body, .. }) => body.len(),
-                _ => 0,
-            };
-            context.trace.note(context.now, self.id, "turn", to.0, bytes as u64);
-            life.served.turn(now, to, &waiting, bytes)?;
-            if let Some(error) = error {
+        let mut open = |group| life.groups.get(&group)?.applier.snapshot();
+        if let Some(turn) = life.transfers.serve(now, &mut open) {
+            S::served(self, context, &turn, &waiting)?;
+            if let Some(error) = turn.error {
                 return self.state_failed(context, &error);
             }
-            if let Some(packet) = packet {
-                if matches!(packet, Packet::SnapshotPiece { last: false, .. }) {
-                    context.disturb_transfer(self.id, life.number, to.0);
-                }
-                self.send(context, to, vec![packet])?;
+            if let Some(packet) = turn.packet {
+                self.send(context, turn.to, vec![packet])?;
             }
         }
         self.await_turn(context);
