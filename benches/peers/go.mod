@@ -1,5 +1,5 @@
 // The etcd server and its command-line tools, for side-by-side measurements and tests.
-module github.com/conclave-kv/conclave/benches/peers
+module conclave/benches/peers
 
 go 1.26
 

@@ -18,7 +18,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::connection::{Call, Connection, Framed};
 use crate::subject::{Running, Subject};
-use crate::workload::{Random, put};
+use crate::workload::{put, random_of};
 
 /// Time between two puts.
 const PUT_EVERY: Duration = Duration::from_millis(10);
@@ -80,11 +80,8 @@ async fn term(running: &Running) -> Result<u64> {
 
 /// Sends puts at regular intervals, and uses `connections` in turn. Returns the latencies in
 /// microseconds.
-pub(crate) async fn write(
-    mut connections: Vec<Connection>,
-    duration: Duration,
-) -> Result<Histogram<u32>> {
-    let (mut latencies, mut random) = (Histogram::new(3)?, Random::new(0));
+async fn write(mut connections: Vec<Connection>, duration: Duration) -> Result<Histogram<u32>> {
+    let (mut latencies, mut random) = (Histogram::new(3)?, random_of(0));
     let (mut ticks, end) = (interval(PUT_EVERY), Instant::now() + duration);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while Instant::now() < end {

@@ -30,8 +30,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// The header with the name of the store that a request uses.
 static STORE: HeaderName = HeaderName::from_static("conclave-store");
-/// The header with the consistency level of a read.
-static CONSISTENCY: HeaderName = HeaderName::from_static("conclave-consistency");
 
 /// The gRPC methods that the load generator calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,8 +198,6 @@ pub struct Connection {
     uris: Arc<[Uri]>,
     /// The store that gets the requests. `None` means the store named `default`.
     store: Option<HeaderValue>,
-    /// The consistency level of reads. `None` means the default.
-    consistency: Option<HeaderValue>,
 }
 
 impl Connection {
@@ -260,7 +256,7 @@ impl Connection {
                     .build()
             })
             .collect::<Result<_, _>>()?;
-        Ok(Connection { sender, uris, store: None, consistency: None })
+        Ok(Connection { sender, uris, store: None })
     }
 
     /// Returns a handle for requests to the store `name`. The handle uses the same HTTP/2
@@ -278,15 +274,6 @@ impl Connection {
     /// Fails if `name` is not a valid header value.
     pub fn all_in_store(connections: &[Connection], name: &str) -> Result<Vec<Connection>> {
         connections.iter().map(|connection| connection.in_store(name)).collect()
-    }
-
-    /// Returns a handle for reads with this consistency level. The handle uses the same HTTP/2
-    /// connection.
-    ///
-    /// # Errors
-    /// Fails if `level` is not a valid header value.
-    pub fn with_consistency(&self, level: &str) -> Result<Connection> {
-        Ok(Connection { consistency: Some(HeaderValue::from_str(level)?), ..self.clone() })
     }
 
     /// Sends a request and decodes its answer.
@@ -335,9 +322,6 @@ impl Connection {
         http.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         if let Some(store) = &self.store {
             http.headers_mut().insert(&STORE, store.clone());
-        }
-        if let Some(level) = &self.consistency {
-            http.headers_mut().insert(&CONSISTENCY, level.clone());
         }
         // The server limits the number of open streams. At this limit, this call waits until
         // another stream has ended.

@@ -25,7 +25,7 @@ const QUEUE: usize = 3;
 /// Maximum wait for the nodes to finish their background work after the data is written.
 const SETTLING_MAX: Duration = Duration::from_secs(30);
 
-/// A view of the console. The files in `crates/node/console/views` define the calls of each view,
+/// A view of the console. The files in `crates/console/page/views` define the calls of each view,
 /// and how often the view sends them.
 struct View {
     name: &'static str,

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use conclave_consensus::Random;
 use xtask::workspace;
 
 use crate::chart::{self, Line};
 use crate::connection::{Call, Connection, Framed};
 use crate::process::{self, Sample};
 use crate::subject::{Running, Subject};
-use crate::workload::{Random, put};
+use crate::workload::{put, random_of};
 
 /// Approximate number of clients per connection.
 const CLIENTS_A_CONNECTION: usize = 32;
@@ -196,7 +197,7 @@ async fn fill(running: &Running, growth: Growth, progress: &Arc<Progress>) -> Re
     let clients: Vec<_> = (0..growth.clients)
         .map(|index| {
             let connection = connections[index % connections.len()].clone();
-            tokio::spawn(write(connection, Random::new(index as u64), Arc::clone(progress)))
+            tokio::spawn(write(connection, random_of(index as u64), Arc::clone(progress)))
         })
         .collect();
     for client in clients {

@@ -9,8 +9,6 @@
 //! - [`memory`] measures the memory usage and the restart time of a large store, for each subject.
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
 //! - [`arrivals`] measures writes while many clients connect.
-//! - [`consistency`] compares the consistency levels of reads.
-//! - [`transactions`] compares transactions over two stores with transactions in one store.
 //! - [`stores`] measures the cost of many stores in one cluster.
 //! - [`console`] measures the cost of an open web console.
 //! - [`demo`] shows that no data is lost when nodes fail.
@@ -22,20 +20,16 @@ pub mod audience;
 mod certificates;
 pub mod chart;
 pub mod connection;
-pub mod consistency;
 pub mod console;
 pub mod demo;
-mod distance;
 pub mod expiry;
 pub mod growth;
 pub mod load;
 pub mod memory;
 pub mod process;
-mod ratio;
 pub mod report;
 pub mod side_by_side;
 pub mod stores;
 pub mod subject;
-pub mod transactions;
 pub mod watching;
 pub mod workload;

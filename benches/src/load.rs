@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::v3lockpb::{LockResponse, UnlockRequest};
+use conclave_consensus::Random;
 use hdrhistogram::Histogram;
 use tokio::task::JoinHandle;
 
 use crate::connection::{Answer, Call, CallError, Connection, Conversation, Framed};
 use crate::process::{self, Sample};
-use crate::workload::{Random, Workload};
+use crate::workload::{Workload, random_of};
 
 /// Maximum latency in the histogram, in microseconds. Longer latencies are recorded as this value.
 const LATENCY_MAX_US: u64 = 60_000_000;
@@ -245,7 +246,7 @@ struct Client {
 
 impl Client {
     fn new(plan: &Plan, index: usize, connections: &[Connection]) -> Result<Self> {
-        let random = Random::new(index as u64 + 1);
+        let random = random_of(index as u64 + 1);
         let connections = match index.checked_rem(plan.stores.len()) {
             Some(store) => Connection::all_in_store(connections, &plan.stores[store])?,
             None => connections.to_vec(),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::builder::PossibleValue;
 use clap::{Parser, ValueEnum};
 use conclave_benches::growth::{self, Growth};
@@ -15,7 +15,7 @@ use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
 use conclave_benches::workload::Workload;
-use conclave_benches::{arrivals, consistency, console, memory, report, transactions};
+use conclave_benches::{arrivals, console, memory, report};
 use tokio::runtime::Builder;
 
 #[derive(Parser)]
@@ -38,9 +38,7 @@ struct Cli {
     /// Duration of the warm-up before each measurement.
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
-    /// Number of repetitions. Most reports show the medians. `--only spread` and the quiet store
-    /// combine all rounds into one result. From six rounds on, `--transactions` and `--consistency`
-    /// show the 95 % confidence interval of each ratio in brackets.
+    /// Number of repetitions. The reports show the medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Number of keys that are written before the measurement. All requests use these keys.
@@ -73,19 +71,6 @@ struct Cli {
     /// With `--grow-keys`: draw the rates over time to this file.
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
-    /// Run no workloads. Instead, compare the consistency levels of reads at followers.
-    #[arg(long)]
-    consistency: bool,
-    /// With `--consistency`: add this many milliseconds to each round trip between two nodes.
-    #[arg(long, value_name = "MILLISECONDS", requires = "consistency")]
-    round_trip: Option<f64>,
-    /// Run no workloads. Instead, compare transactions over two stores with transactions in one
-    /// store, and measure puts while transactions run. Uses only the first number of `--clients`.
-    /// `--only txn` or `--only put` selects one of these two measurements. The comparison needs
-    /// rounds of about 10 seconds, and runs the transactions over two stores twice as long. The
-    /// puts need many short rounds.
-    #[arg(long)]
-    transactions: bool,
     /// Run no workloads. Instead, create this many stores, and measure what they cost.
     #[arg(long, value_name = "NUMBER")]
     stores: Option<usize>,
@@ -111,7 +96,7 @@ enum Only {
 impl ValueEnum for Only {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<Only>> = LazyLock::new(|| {
-            let workloads = Workload::ALL.into_iter().map(Only::Workload);
+            let workloads = Workload::value_variants().iter().copied().map(Only::Workload);
             workloads.chain(Figure::value_variants().iter().copied().map(Only::Figure)).collect()
         });
         &ALL
@@ -176,15 +161,10 @@ async fn run(cli: Cli) -> Result<()> {
             keys: cli.keys,
             duration,
             warm_up,
-            rounds: cli.rounds,
         };
         return stores::run(&subjects, &figures, &sizes).await;
     }
     ensure!(figures.is_empty(), "this measurement needs --stores");
-    ensure!(!cli.consistency || workloads.is_empty(), "--consistency runs no workloads");
-    let is_put_or_txn = |workload: &Workload| matches!(workload, Workload::Put | Workload::Txn);
-    let suits = !cli.transactions || workloads.iter().all(is_put_or_txn);
-    ensure!(suits, "with --transactions, --only accepts `txn` and `put`");
     let course = Course {
         workloads: if workloads.is_empty() { Workload::ALL.to_vec() } else { workloads },
         clients: cli.clients,
@@ -194,17 +174,6 @@ async fn run(cli: Cli) -> Result<()> {
         rounds: cli.rounds,
         connections: cli.connections,
     };
-    if cli.consistency {
-        let round_trip = cli.round_trip.map(|ms| Duration::try_from_secs_f64(ms / 1e3)).transpose();
-        let round_trip = round_trip.context("--round-trip needs a number that is not negative")?;
-        let points = consistency::run(&subjects, &course, round_trip).await?;
-        println!("{}", report::table(&points));
-        consistency::print_ratios(&points, &course);
-        return Ok(());
-    }
-    if cli.transactions {
-        return transactions::run(&subjects, &course).await;
-    }
     let points = side_by_side::run(&subjects, &course).await?;
     println!("{}", report::table(&points));
     for subject in &subjects {

@@ -8,9 +8,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// The name of the thread that merges the data files of a Conclave node.
-pub(crate) const MERGE_THREAD: &str = "state-compactor";
-
 /// CPU time and context switches since the start of a process or thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
@@ -63,13 +60,6 @@ impl Sample {
             }
         }
         Ok(sample)
-    }
-
-    /// The CPU time of all threads with this name, in microseconds. Fails if there is no such
-    /// thread.
-    pub(crate) fn thread_cpu_us(&self, name: &str) -> Result<f64> {
-        let usage = self.threads.get(name).with_context(|| format!("no thread {name}"))?;
-        Ok(usage.cpu_us)
     }
 
     /// The usage between an earlier sample and this one.

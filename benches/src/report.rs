@@ -12,7 +12,7 @@ use crate::side_by_side::{Note, Point};
 
 /// A report shows a thread only if the thread uses at least this much CPU time, in microseconds per
 /// operation.
-pub(crate) const THREAD_CPU_US_MIN: f64 = 0.05;
+const THREAD_CPU_US_MIN: f64 = 0.05;
 
 /// The medians of one workload with one number of clients.
 #[derive(Clone, Copy, Debug)]
@@ -201,7 +201,7 @@ fn cases(points: &[Point]) -> Vec<(&str, usize)> {
 }
 
 /// The names of all subjects, in the order of measurement.
-pub(crate) fn subjects(points: &[Point]) -> Vec<&'static str> {
+fn subjects(points: &[Point]) -> Vec<&'static str> {
     let mut subjects = Vec::new();
     for point in points {
         if !subjects.contains(&point.subject) {
@@ -212,12 +212,7 @@ pub(crate) fn subjects(points: &[Point]) -> Vec<&'static str> {
 }
 
 /// All measurements of a subject with this workload and this number of clients.
-pub(crate) fn select<'a>(
-    points: &'a [Point],
-    subject: &str,
-    what: &str,
-    clients: usize,
-) -> Vec<&'a Measured> {
+fn select<'a>(points: &'a [Point], subject: &str, what: &str, clients: usize) -> Vec<&'a Measured> {
     points
         .iter()
         .filter(|p| p.subject == subject && p.what == what && p.clients == clients)

@@ -11,9 +11,9 @@ use anyhow::{Context, Result};
 
 use crate::connection::Connection;
 use crate::load::{self, Measured, Plan};
-use crate::subject::{Running, Subject};
+use crate::subject::{Running, Subject, fill};
 use crate::workload::{LEASE_SECONDS, Workload};
-use crate::{expiry, watching};
+use crate::{expiry, stores, watching};
 
 /// Approximate number of clients per connection.
 pub(crate) const CLIENTS_A_CONNECTION: usize = 32;
@@ -39,18 +39,14 @@ pub struct Course {
 
 impl Course {
     /// Opens the connections for this number of clients.
-    pub(crate) async fn connect(
-        &self,
-        running: &Running,
-        clients: usize,
-    ) -> Result<Vec<Connection>> {
+    async fn connect(&self, running: &Running, clients: usize) -> Result<Vec<Connection>> {
         let nodes = running.cluster.servers().len();
         let each = self.connections.unwrap_or(clients.div_ceil(nodes * CLIENTS_A_CONNECTION));
         running.connect(each).await
     }
 
     /// The plan for one measurement in the store `default`, without leases.
-    pub(crate) fn plan(&self, workload: Workload, clients: usize) -> Plan {
+    fn plan(&self, workload: Workload, clients: usize) -> Plan {
         Plan {
             workload,
             clients,
@@ -115,6 +111,15 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     let running = subject.start()?;
     running.fill(course.keys, &Arc::default()).await?;
     for &workload in &course.workloads {
+        if workload == Workload::TxnAcross {
+            if subject.name.starts_with("etcd") {
+                continue;
+            }
+            let connections = running.connect(1).await?;
+            stores::create(&connections, 0..1).await?;
+            let second = Connection::all_in_store(&connections, &stores::name(0))?;
+            fill(&second, course.keys, &Arc::default()).await?;
+        }
         for &clients in &course.clients {
             if clients != course.clients[0] && workload.has_own_clients() {
                 continue;

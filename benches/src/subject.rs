@@ -17,11 +17,9 @@ use xtask::workspace;
 
 use crate::certificates;
 use crate::connection::{Call, Connection, Framed};
-use crate::distance::Relay;
-use crate::workload::{Random, put_op};
+use crate::workload::{put_op, random_of};
 
 const NODES: usize = 3;
-const READY_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum wait for restarted nodes to become ready. The limit is high, because the nodes can have
 /// a lot of data.
 const RESTART_LIMIT: Duration = Duration::from_secs(300);
@@ -81,56 +79,18 @@ impl Subject {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_nodes(&self, nodes: usize) -> Result<Running> {
-        self.launch(nodes, None)
-    }
-
-    /// Like [`start`](Self::start), but adds `round_trip` to each round trip between two nodes. The
-    /// connections of clients get no delay.
-    ///
-    /// # Errors
-    /// See [`start`](Self::start).
-    pub fn start_apart(&self, round_trip: Option<Duration>) -> Result<Running> {
-        self.launch(NODES, round_trip)
-    }
-
-    fn launch(&self, nodes: usize, round_trip: Option<Duration>) -> Result<Running> {
         let parent = workspace::target().join("bench");
         std::fs::create_dir_all(&parent)?;
         let dir = tempfile::Builder::new().prefix(self.name).tempdir_in(parent)?;
-        let ports = Ports::free(nodes)?;
         let certificates = dir.path().join("certificates");
         let tls = self.tls.then(|| certificates::make(&certificates)).transpose()?;
-        let relay = |ports: &Ports| Some(Relay::start(ports.peer, round_trip?));
-        let relays = ports.iter().filter_map(relay).collect::<Result<Vec<_>, _>>()?;
-        let advertised: Vec<u16> = relays.iter().map(|relay| relay.port).collect();
-        let launch = Launch {
-            advertised_peers: round_trip.map(|_| &*advertised),
-            flags: &self.flags,
-            certificates: self.tls.then_some(&*certificates),
-            ..Launch::new(&self.program, dir.path(), &ports)
-        };
-        let mut cluster = launch.start().with_context(|| format!("starting {}", self.name))?;
-        cluster.wait_ready(READY_LIMIT).with_context(|| format!("starting {}", self.name))?;
-        Ok(Running { cluster, tls, dir, _relays: relays })
-    }
-
-    /// Starts one more node and adds it to the cluster `running`. Returns the new member's id. The
-    /// subject must not use TLS.
-    ///
-    /// # Errors
-    /// The cluster refuses the node, or the node does not start.
-    pub async fn join(&self, running: &mut Running) -> Result<u64> {
-        let mut ports: Vec<Ports> = running.cluster.servers().iter().map(Server::ports).collect();
-        ports.extend(Ports::free(1)?);
-        let launch =
-            Launch { flags: &self.flags, ..Launch::new(&self.program, running.dir.path(), &ports) };
-        let peer_ur_ls = vec![launch.peer_url(ports.len() - 1)];
-        let request = MemberAddRequest { peer_ur_ls, is_learner: false };
-        let added: MemberAddResponse =
-            running.connect_to(0).await?.ask(Call::MemberAdd, &request).await?;
-        launch.join(&mut running.cluster)?;
-        running.cluster.wait_ready(READY_LIMIT).context("the new node starts")?;
-        Ok(added.member.context("an answer without a member")?.id)
+        let launch = Launch::nodes(nodes).program(&self.program).dir(dir.path()).flags(&self.flags);
+        let cluster = launch.certificates(self.tls.then_some(&certificates)).start();
+        Ok(Running {
+            cluster: cluster.with_context(|| format!("starting {}", self.name))?,
+            tls,
+            dir,
+        })
     }
 }
 
@@ -142,10 +102,23 @@ pub struct Running {
     /// The TLS settings of connections to the nodes, if the nodes use TLS.
     tls: Option<Client>,
     dir: TempDir,
-    _relays: Vec<Relay>,
 }
 
 impl Running {
+    /// Adds a node to the cluster, and returns its member id.
+    ///
+    /// # Errors
+    /// The cluster refuses the node, or the node does not start.
+    pub async fn join(&mut self) -> Result<u64> {
+        let ports = Ports::free(1)[0];
+        let peer_ur_ls = vec![self.cluster.url(ports.peer)];
+        let request = MemberAddRequest { peer_ur_ls, is_learner: false };
+        let added: MemberAddResponse =
+            self.connect_to(0).await?.ask(Call::MemberAdd, &request).await?;
+        self.cluster.join(ports).context("the new node starts")?;
+        Ok(added.member.context("an answer without a member")?.id)
+    }
+
     /// The process ids.
     pub fn pids(&self) -> Vec<u32> {
         self.cluster.servers().iter().map(Server::pid).collect()
@@ -266,7 +239,7 @@ pub async fn fill(connections: &[Connection], keys: u64, leases: &Arc<[i64]>) ->
             let mut connection = connections[client as usize % connections.len()].clone();
             let leases = Arc::clone(leases);
             tokio::spawn(async move {
-                let mut random = Random::new(client);
+                let mut random = random_of(client);
                 for first in (client * FILL_OPS..keys).step_by((FILL_CLIENTS * FILL_OPS) as usize) {
                     let past = (first + FILL_OPS).min(keys);
                     let lease =

@@ -13,7 +13,7 @@ use crate::load::{self, Measured, Meter, Plan, Seen};
 use crate::process;
 use crate::side_by_side::Note;
 use crate::subject::Running;
-use crate::workload::{Random, VALUE_BYTES, Workload, key};
+use crate::workload::{VALUE_BYTES, Workload, key, random_of};
 
 /// Number of watchers of the same key in [`Workload::WatchFanOut`], each on a separate stream.
 pub const WATCHERS: usize = 10_000;
@@ -81,7 +81,7 @@ pub async fn fan_out(
     tokio::time::sleep(PAUSE).await;
     let memory = growth(&pids, before, WATCHERS, "a stream with a watch")?;
 
-    let mut random = Random::new(0);
+    let mut random = random_of(0);
     let mut seen = Seen::new()?;
     let mut write = async |turn: usize| {
         let request = Workload::WatchFanOut.request(&mut random, plan.keys, 0, 0);

@@ -12,16 +12,15 @@ use conclave_api::etcdserverpb::{
     compare::TargetUnion, request_op,
 };
 use conclave_api::v3lockpb::LockRequest;
+use conclave_consensus::Random;
 
 use crate::connection::{Answer, Call, Framed};
+use crate::stores;
 
 /// Size of every value in bytes.
 pub const VALUE_BYTES: usize = 256;
 /// Number of keys in a request of [`Workload::Range`].
 pub const RANGE_KEYS: u64 = 1000;
-
-/// The store that [`Workload::TxnAcross`] uses together with the store `default`.
-pub const SECOND_STORE: &str = "second";
 
 /// Time to live of leases that must not end during a measurement.
 pub const LEASE_SECONDS: i64 = 300;
@@ -60,14 +59,8 @@ pub enum Workload {
     /// Writes while a few watches repeatedly read the whole history.
     WatchHistory,
     /// Does the same as `Txn` in two stores, in one transaction. Only Conclave supports this
-    /// workload. The workload has its own keys: if the other workloads use the first `n` keys, this
-    /// workload uses the next `n` keys.
-    #[value(skip)]
+    /// workload.
     TxnAcross,
-    /// Does the same as `Txn` for two keys, in one transaction. So this workload has the same
-    /// comparisons and puts as `TxnAcross`, but in one store.
-    #[value(skip)]
-    TxnTwoKeys,
 }
 
 impl Workload {
@@ -97,7 +90,7 @@ impl Workload {
             | Workload::WatchFanOut
             | Workload::WatchEach
             | Workload::WatchHistory => Call::Put,
-            Workload::Txn | Workload::TxnTwoKeys => Call::Txn,
+            Workload::Txn => Call::Txn,
             Workload::Get | Workload::SerializableGet | Workload::Range => Call::Range,
             Workload::Lock | Workload::LockContended => Call::Lock,
             Workload::LeaseGrant => Call::LeaseGrant,
@@ -155,22 +148,9 @@ impl Workload {
                 success: vec![put_op(index, 0, random)],
                 failure: Vec::new(),
             }),
-            Workload::TxnTwoKeys => {
-                // Choose two different keys, because a transaction must not write the same key
-                // twice.
-                let indices = [index, (index + 1 + random.below(keys.saturating_sub(1))) % keys];
-                Framed::new(&TxnRequest {
-                    compare: indices.map(exists).into(),
-                    success: indices.map(|index| put_op(index, 0, random)).into(),
-                    failure: Vec::new(),
-                })
-            }
             Workload::TxnAcross => {
-                // Use half as many keys in each store, so that the total number of different keys
-                // is the same as in the workloads for one store.
-                let index = keys + index / 2;
-                let parts = ["default", SECOND_STORE].map(|store| v1::Part {
-                    store: store.to_owned(),
+                let parts = ["default".to_owned(), stores::name(0)].map(|store| v1::Part {
+                    store,
                     compare: vec![exists(index)],
                     success: vec![put_op(index, 0, random)],
                     ..v1::Part::default()
@@ -231,7 +211,6 @@ impl fmt::Display for Workload {
             Workload::WatchEach => "put, watched",
             Workload::WatchHistory => "put, history read",
             Workload::TxnAcross => "txn, two stores",
-            Workload::TxnTwoKeys => "txn, two keys",
         })
     }
 }
@@ -243,7 +222,7 @@ pub fn key(index: u64) -> Bytes {
 
 /// A put with a new random value.
 pub fn put(index: u64, random: &mut Random) -> PutRequest {
-    PutRequest { key: key(index), value: random.value(), ..PutRequest::default() }
+    PutRequest { key: key(index), value: random.bytes(VALUE_BYTES).into(), ..PutRequest::default() }
 }
 
 /// The request of [`put`] as an operation of a transaction. A `lease` of 0 means no lease.
@@ -264,36 +243,10 @@ fn exists(index: u64) -> Compare {
     }
 }
 
-/// A small random generator (splitmix64). The generator must be fast, because the clients create
-/// their requests during the measurement.
-#[derive(Clone, Debug)]
-pub struct Random(u64);
-
-impl Random {
-    /// Creates a generator. Each seed gives a different sequence.
-    pub fn new(seed: u64) -> Random {
-        // All generators follow the same long cycle. Start at a random place in this cycle, so that
-        // a client does not repeat the keys of another client a moment later.
-        Random(Random(seed).next())
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A random number below `bound`, or 0 if `bound` is 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next().checked_rem(bound).unwrap_or(0)
-    }
-
-    /// A random value, which cannot be compressed.
-    pub fn value(&mut self) -> Bytes {
-        (0..VALUE_BYTES / 8).flat_map(|_| self.next().to_le_bytes()).collect()
-    }
+/// The random numbers of one client. All generators follow the same long cycle. Each client starts
+/// at a random place in this cycle, so that it does not repeat the keys of another client.
+pub fn random_of(client: u64) -> Random {
+    Random::new(Random::new(client).number())
 }
 
 #[cfg(test)]
@@ -310,15 +263,15 @@ mod tests {
     fn clients_do_not_repeat_the_numbers_of_other_clients() {
         let mut seen = std::collections::HashSet::new();
         for client in 0..512 {
-            let mut random = Random::new(client);
-            assert!((0..100).all(|_| seen.insert(random.next())), "client {client}");
+            let mut random = random_of(client);
+            assert!((0..100).all(|_| seen.insert(random.number())), "client {client}");
         }
     }
 
     #[test]
     fn values_have_256_bytes_and_differ() {
         let mut random = Random::new(1);
-        let (a, b) = (random.value(), random.value());
+        let (a, b) = (put(0, &mut random).value, put(0, &mut random).value);
         assert_eq!(a.len(), VALUE_BYTES);
         assert_ne!(a, b);
     }

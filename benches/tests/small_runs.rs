@@ -54,43 +54,18 @@ fn used_stores_are_measured_before_and_after_the_writes() {
 }
 
 #[test]
-fn stale_reads_send_fewer_messages_to_the_leader_than_linearizable_ones() {
-    let size = ["--keys", "100", "--clients", "8", "--seconds", "1", "--warm-up", "0.1"];
-    let text = run(&[&["--consistency", "--rounds", "1"], &size[..]].concat());
-    let messages = |level: &str| {
-        let row =
-            text.lines().find(|line| line.starts_with(level)).unwrap_or_else(|| panic!("{text}"));
-        let (before, _) = row.split_once(" messages/s").unwrap();
-        before.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
-    };
-    assert!(messages("stale") * 2 < messages("linearizable"), "{text}");
-    for level in ["session", "bounded=100ms"] {
-        assert!(messages(level) * 2 < messages("linearizable"), "{text}");
-    }
-    assert_eq!(text.matches(" times | at least 1.5 times ").count(), 2, "{text}");
-}
-
-#[test]
 fn a_round_that_is_too_short_for_an_answer_is_extended() {
     let size = ["--keys", "10", "--clients", "1", "--seconds", "0.000001", "--warm-up", "0"];
-    let text = run(&[&["--transactions", "--rounds", "3"], &size[..]].concat());
-    assert!(text.contains("loss of puts per second"), "{text}");
+    let text = run(&[&["--only", "put", "--rounds", "3"], &size[..]].concat());
+    assert!(text.lines().any(|line| line.starts_with("put")), "{text}");
 }
 
 #[test]
-fn transactions_over_two_stores_succeed_and_are_compared_with_one_store() {
+fn transactions_over_two_stores_succeed() {
     let size = ["--keys", "1000", "--clients", "8", "--seconds", "1", "--warm-up", "1"];
-    let text = run(&[&["--transactions", "--rounds", "1"], &size[..]].concat());
+    let text = run(&[&["--only", "txn-across", "--rounds", "1"], &size[..]].concat());
     assert!(!text.contains(" errors, such as "), "{text}");
-    let goals = text.lines().filter(|line| line.contains(" | at most "));
-    let results: Vec<f64> = goals
-        .map(|row| {
-            let result = row.split(" | ").nth(1).unwrap();
-            result.split(' ').next().unwrap().parse().unwrap()
-        })
-        .collect();
-    assert_eq!(results.len(), 5, "{text}");
-    assert!(results.iter().all(|result| result.is_finite()), "{text}");
+    assert!(text.lines().any(|line| line.starts_with("txn, two stores")), "{text}");
 }
 
 #[test]

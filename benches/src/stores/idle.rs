@@ -4,18 +4,22 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use super::sharing::{self, SPREAD_MAX};
 use super::{Figure, Sizes, create, name, row};
 use crate::connection::{Call, Framed};
+use crate::load::{self, Plan};
 use crate::process::{self, Sample};
 use crate::report::middle;
+use crate::side_by_side::CLIENTS_A_CONNECTION;
 use crate::subject::{Running, Subject};
-use crate::workload::{Random, put};
+use crate::workload::{Workload, put, random_of};
 
+/// Maximum number of stores over which the puts are spread.
+const SPREAD_MAX: usize = 100;
 /// Maximum number of stores whose first request is measured.
 const WOKEN_MAX: usize = 200;
 /// Maximum number of etcd clusters that the measurement starts.
@@ -106,7 +110,7 @@ pub(super) async fn run(
 /// Sends one put to each of these stores, and reports the durations.
 async fn first_puts(running: &Running, stores: &[String], what: &str) -> Result<()> {
     let connections = running.connect(1).await?;
-    let (mut random, mut latencies_ms) = (Random::new(0), Vec::new());
+    let (mut random, mut latencies_ms) = (random_of(0), Vec::new());
     for (store, connection) in stores.iter().zip(connections.iter().cycle()) {
         let mut connection = connection.in_store(store)?;
         let request = Framed::new(&put(0, &mut random));
@@ -134,7 +138,7 @@ pub(super) async fn used(subject: &Subject, sizes: &Sizes) -> Result<()> {
         anyhow::Ok(())
     };
     report("before the writes")?;
-    sharing::write(&running, &stores, sizes).await?;
+    write(&running, &stores, sizes).await?;
     report("after the writes")?;
     let idle = 2 * sizes.idle;
     tokio::time::sleep(idle).await;
@@ -158,5 +162,23 @@ pub(super) async fn etcd(subject: &Subject, sizes: &Sizes) -> Result<()> {
     for cluster in clusters {
         cluster.stop().await?;
     }
+    Ok(())
+}
+
+/// Writes to these stores under full load.
+async fn write(running: &Running, stores: &[String], sizes: &Sizes) -> Result<()> {
+    let each = sizes.clients.div_ceil(running.pids().len() * CLIENTS_A_CONNECTION);
+    let plan = Plan {
+        workload: Workload::Put,
+        clients: sizes.clients,
+        keys: (sizes.keys / stores.len() as u64).max(1),
+        leases: Arc::default(),
+        stores: stores.into(),
+        warm_up: sizes.warm_up,
+        duration: sizes.duration,
+    };
+    let measured = load::run(&plan, &running.connect(each).await?, &[]).await?;
+    let error = measured.error.unwrap_or_default();
+    ensure!(measured.errors == 0, "{} requests failed: {error}", measured.errors);
     Ok(())
 }

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use super::{Sizes, create, name, row};
 use crate::connection::{Call, Connection, Framed};
 use crate::subject::Subject;
-use crate::workload::{Random, put};
+use crate::workload::{put, random_of};
 
 /// Number of nodes before the new node joins.
 const NODES: usize = 5;
@@ -56,7 +56,7 @@ pub(super) async fn run(subject: &Subject, sizes: &Sizes) -> Result<()> {
     let mut admin = connections[0].clone();
     let before = replicas(&mut admin).await?;
     let joined = Instant::now();
-    let node = subject.join(&mut running).await?;
+    let node = running.join().await?;
     let share = before.len() / (NODES + 1);
     let (moves, has) = count_moves(&mut admin, before, node, share).await?;
     let seconds = joined.elapsed().as_secs_f64();
@@ -208,7 +208,7 @@ async fn write(
     store: String,
     progress: Arc<Progress>,
 ) -> Result<()> {
-    let (mut turn, mut random) = (0, Random::new(0));
+    let (mut turn, mut random) = (0, random_of(0));
     while !progress.stop.load(Relaxed) {
         let (request, began) = (Framed::new(&put(0, &mut random)), Instant::now());
         let mut has_failed = false;

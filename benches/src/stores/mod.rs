@@ -3,7 +3,6 @@
 
 mod idle;
 mod joining;
-mod sharing;
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -15,7 +14,6 @@ use conclave_api::conclave::v1::{CreateRequest, Store};
 
 use crate::connection::{Call, Connection};
 use crate::subject::Subject;
-use crate::workload::Workload;
 
 /// Number of requests that create stores at the same time.
 const CREATORS: usize = 64;
@@ -34,12 +32,6 @@ pub enum Figure {
     Used,
     /// Needs `--stores`. Measures the memory of idle etcd clusters, for comparison.
     IdleEtcd,
-    /// Needs `--stores`. Compares puts in many stores with puts in one store.
-    Spread,
-    /// Needs `--stores`. Writes to a quiet store while another store is under full load.
-    QuietStore,
-    /// Needs `--stores`. Writes to a quiet store while another store is under a full load of reads.
-    QuietStoreReads,
     /// Needs `--stores`. Measures how stores move to a node that joins a cluster of five nodes.
     Join,
 }
@@ -60,8 +52,6 @@ pub struct Sizes {
     pub duration: Duration,
     /// Duration of the warm-up before each measurement with clients.
     pub warm_up: Duration,
-    /// Number of repetitions of the measurements with clients.
-    pub rounds: usize,
 }
 
 /// Runs the measurements in `figures`. If `figures` is empty, runs all measurements.
@@ -80,17 +70,6 @@ pub async fn run(subjects: &[Subject], figures: &[Figure], sizes: &Sizes) -> Res
         }
         if wants(Figure::Used) {
             idle::used(conclave, sizes).await.context("stores after heavy writes")?;
-        }
-        if wants(Figure::Spread) {
-            sharing::spread(conclave, sizes).await.context("puts in many stores")?;
-        }
-        if wants(Figure::QuietStore) {
-            sharing::quiet(conclave, Workload::Put, sizes).await.context("a quiet store")?;
-        }
-        if wants(Figure::QuietStoreReads) {
-            for reads in [Workload::Get, Workload::SerializableGet] {
-                sharing::quiet(conclave, reads, sizes).await.context("a quiet store")?;
-            }
         }
         if wants(Figure::Join) {
             joining::run(conclave, sizes).await.context("a node joins")?;
@@ -115,7 +94,7 @@ pub(crate) fn row(figure: &str, result: impl Display, goal: &str) {
 }
 
 /// The name of the store with this index.
-fn name(index: usize) -> String {
+pub(crate) fn name(index: usize) -> String {
     format!("store-{index}")
 }
 
