@@ -74,6 +74,11 @@ async fn change_membership(node: &dyn Node, store: &Store, group: &dyn Replica) 
             None => return,
             Some(Step::AddLearner { replica, node }) => group.add_learner(replica, node).await,
             Some(Step::Change(changes)) => {
+                // Under Multi-Paxos, the previous step has caused an election. A leaving replica
+                // that has not answered since then looks dead, and would get no announcement.
+                if group.membership_if_led_for(node.config().election_timeout).await.is_none() {
+                    return;
+                }
                 let leaving = leaving::nodes(&status, &changes);
                 if leaving != announced {
                     leaving::announce_removal(node, GroupId(store.group), &leaving).await;
