@@ -90,7 +90,7 @@ pub(super) enum Reader {
 }
 
 /// Collects the groups that the node must check: it may have to start or destroy their replicas.
-/// Mirrors `Changes` in `node::stores`.
+/// Mirrors `Changes` in `conclave_multistore`.
 #[derive(Debug, Default)]
 pub(super) struct Changes(Mutex<Pending>);
 

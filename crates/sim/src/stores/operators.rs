@@ -16,6 +16,7 @@ use conclave_tasks::{Node as _, purge, purge_time, seal};
 use tokio::time::{sleep, timeout};
 
 use super::{
+    across::is_temporary,
     context::{Context, NodeEvent, Proposed, Task, Wish},
     link::Link,
     node::Node,
@@ -203,6 +204,9 @@ async fn carry_out(link: Link, wish: Wish) -> Option<()> {
     link.mailbox.post(move |node, context| {
         if store.state() == State::Deleted {
             context.checks.deleted.deleted(group, store.version, context.now);
+            if is_temporary(&store) {
+                node.soon(context, NodeEvent::Ask(Wish::Purge(group)));
+            }
         } else if node.rng.bits() & 1 == 0 && !context.run.has_transactions {
             // The operator immediately deletes the restored store again.
             node.soon(context, NodeEvent::Ask(Wish::Delete(group)));

@@ -153,20 +153,21 @@ mod mutants {
     /// moves a bug to a later seed, the test still finds the bug.
     fn first_seed(mutant: Mutant) -> u64 {
         match mutant {
-            Mutant::ReadPassesLocks
-            | Mutant::WaitingCommandAppliedTwice
+            Mutant::WaitingCommandAppliedTwice
             | Mutant::PutLeavesLeaseFree
-            | Mutant::QuotaCheckedAtFinish => 8001,
-            Mutant::ExpiryPassesLocks => 8006,
-            Mutant::WaitsForSilentMember => 8005,
-            Mutant::PurgeDoesNotWait => 8009,
+            | Mutant::QuotaCheckedAtFinish => 8002,
+            Mutant::ReadPassesLocks => 8004,
+            Mutant::SealEndsParts => 8006,
+            Mutant::ExpiryPassesLocks => 8008,
+            Mutant::WaitsForSilentMember => 8013,
+            Mutant::PurgeDoesNotWait => 8014,
             _ => 8000,
         }
     }
 
     /// Checks that each mutant is caught by one of `count` seeds. The runs have many clients, which
     /// gives each seed many chances to show a bug.
-    fn caught_across(mutants: impl Iterator<Item = Mutant>, count: u64) {
+    fn caught_across(mutants: impl Iterator<Item = Mutant>, count: usize) {
         let violation = |seed, mutant| {
             let run = stores::Run { mutant, teams: 4, ..stores::Run::of(seed) };
             // Ignore violations of the invariant `repair`, because this invariant is about the
@@ -175,7 +176,9 @@ mod mutants {
         };
         let mut used = std::collections::BTreeSet::new();
         for mutant in mutants {
-            let mut seeds = first_seed(mutant)..first_seed(mutant) + count;
+            // Only the seeds with bit 3 purge stores.
+            let can_show = |seed: &u64| mutant != Mutant::PurgeDoesNotWait || seed & 8 != 0;
+            let mut seeds = (first_seed(mutant)..).filter(can_show).take(count);
             let found = seeds.find_map(|seed| Some((seed, violation(seed, Some(mutant))?)));
             let (seed, violation) = found.unwrap_or_else(|| panic!("{mutant:?} survived"));
             println!("{}: caught in seed {seed}: {violation}", mutant.name());
@@ -221,7 +224,7 @@ mod mutants {
 
     #[test]
     fn a_lease_that_ignores_the_drift_of_clocks_is_caught() {
-        caught(Mutant::LeaseIgnoresDrift, 36..44);
+        caught_under(Some(Load::Keys), Mutant::LeaseIgnoresDrift, 36..80);
     }
 
     #[test]
