@@ -3,6 +3,7 @@
 mod api;
 pub(crate) mod programs;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,17 +23,42 @@ pub(crate) fn semver() -> Result<()> {
     ensure!(command::cargo_has("semver-checks"), "run `cargo install cargo-semver-checks` first");
     let current = folder().join("current.json");
     api::describe(&workspace::root(), &current)?;
-    let mut broken = Vec::new();
+    let [.., newest] = COMMITS;
+    let mut count = 0;
     for commit in COMMITS {
-        println!("== {commit}");
-        let mut check = command::cargo(["semver-checks", "--release-type=minor"]);
-        check.arg("--baseline-rustdoc").arg(described(commit)?);
-        if !check.arg("--current-rustdoc").arg(&current).status()?.success() {
-            broken.push(commit);
+        // Where two released versions differ, the current one can follow only the newer.
+        let released = breaks(&described(commit)?, &described(newest)?)?;
+        let all = breaks(&described(commit)?, &current)?;
+        let new: Vec<&String> = all.difference(&released).collect();
+        println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
+        new.iter().for_each(|line| println!("{line}"));
+        count += new.len();
+    }
+    ensure!(count == 0, "the API has {count} breaks");
+    Ok(())
+}
+
+/// The failures that cargo-semver-checks reports, without their places in the source.
+fn breaks(old: &Path, new: &Path) -> Result<BTreeSet<String>> {
+    let mut check = command::cargo(["semver-checks", "--release-type=minor", "--color=never"]);
+    let output =
+        check.arg("--baseline-rustdoc").arg(old).arg("--current-rustdoc").arg(new).output()?;
+    let (mut found, mut lint) = (BTreeSet::new(), None);
+    for line in str::from_utf8(&output.stdout)?.lines() {
+        if let Some(heading) = line.strip_prefix("--- ") {
+            lint = heading.strip_prefix("failure ").and_then(|rest| rest.split(':').next());
+        } else if let Some(lint) = lint
+            && line.starts_with("  ")
+            && !line.starts_with("   ")
+        {
+            let words: Vec<&str> =
+                line.split_whitespace().filter(|it| !it.contains(".rs:")).collect();
+            found.insert(format!("{lint}: {}", words.join(" ").trim_end_matches(" in")));
         }
     }
-    ensure!(broken.is_empty(), "the API is not compatible with {}", broken.join(" and "));
-    Ok(())
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success() || !found.is_empty(), "cargo-semver-checks failed: {errors}");
+    Ok(found)
 }
 
 /// A folder with the source code of a released version.
