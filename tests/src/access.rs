@@ -20,6 +20,7 @@ use conclave_tls::{
     ServerSettings, Subject, Trust,
 };
 use hyper_util::rt::TokioIo;
+use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::{
     Code, Request, Status,
@@ -53,18 +54,17 @@ const NO_CONNECTION: &str = "there is no connection available";
 /// The pause of etcd's client for Go before it repeats a request.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// A directory with a certificate authority and its certificates.
+/// A temporary directory with a certificate authority and its certificates.
 #[derive(Clone, Debug)]
-pub struct Certificates(PathBuf);
+pub struct Certificates(Arc<TempDir>);
 
 impl Certificates {
     /// Creates the authority, and the certificates of the nodes and the users.
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn create(dir: PathBuf) -> Result<Self> {
-        fs::create_dir(&dir)?;
-        let (this, authority) = (Self(dir), Authority::new(AUTHORITY)?);
+    pub fn create() -> Result<Self> {
+        let (this, authority) = (Self(Arc::new(tempfile::tempdir()?)), Authority::new(AUTHORITY)?);
         fs::write(this.path("ca.pem"), authority.certificate())?;
         fs::write(this.path("ca.key"), authority.key())?;
         let stores = format!("*.{DOMAIN}");
@@ -93,13 +93,13 @@ impl Certificates {
     /// The directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 
     /// The path of a file, such as `ca.pem` or `root.key`.
     #[must_use]
     pub fn path(&self, file: &str) -> PathBuf {
-        self.0.join(file)
+        self.dir().join(file)
     }
 
     fn files(&self, name: &str) -> (PathBuf, PathBuf) {
@@ -119,7 +119,11 @@ impl Certificates {
         (KeyPair::Files { certificate, key }, Some(trust))
     }
 
-    fn dialer(&self, name: &str, protocols: &[&str]) -> Result<Dialer> {
+    /// A TLS client with the certificate `name`, which offers these application protocols.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be read.
+    pub fn dialer(&self, name: &str, protocols: &[&str]) -> Result<Dialer> {
         let ((own, servers), protocol) = (self.side(name), Protocol::default());
         let settings = ClientSettings { key_pair: Some(own), servers, server_name: None, protocol };
         Ok(Dialer::new(settings, protocols)?)

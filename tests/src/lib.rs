@@ -10,6 +10,7 @@ pub mod access;
 pub mod decoders;
 pub mod load;
 pub mod proxy;
+pub mod requests;
 pub mod solo;
 pub mod trial;
 pub mod watcher;

@@ -2,7 +2,8 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    ops::{Deref, DerefMut},
+    path::Path,
     process::{Command, ExitStatus, Stdio},
     thread,
     time::{Duration, Instant},
@@ -10,10 +11,11 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
+use conclave_consensus::Random;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::transport::{Channel, Endpoint};
 use xtask::engine::Engine;
-use xtask::server::{Cluster, Launch, Ports};
+use xtask::server::{Cluster, Launch, Ports, Server};
 
 use crate::{
     load::{Client, connect},
@@ -28,21 +30,22 @@ const IN_PROGRESS: usize = 16;
 /// The name of the node.
 const NAME: &str = "n1";
 
-/// Limits for a node. By default, the node has the limits of this machine.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Limits {
-    /// The soft and the hard limit of open files.
-    pub open_files: Option<(u64, u64)>,
-    /// Overrides the size of the machine's memory, as the node sees it.
-    pub memory_bytes: Option<u64>,
+/// A single node. It also has the methods of a [`Server`].
+#[derive(Debug)]
+pub struct Solo(pub Cluster);
+
+impl Deref for Solo {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.0.servers()[0]
+    }
 }
 
-/// A node that is the only member of its cluster.
-#[derive(Debug)]
-pub struct Solo {
-    pub(crate) cluster: Cluster,
-    dir: PathBuf,
-    ports: Ports,
+impl DerefMut for Solo {
+    fn deref_mut(&mut self) -> &mut Server {
+        &mut self.0.servers_mut()[0]
+    }
 }
 
 impl Solo {
@@ -61,7 +64,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node cannot be started.
     pub fn launch(dir: &Path, flags: &[String]) -> Result<Self> {
-        Self::launch_at(dir, Ports::free(1)?[0], flags)
+        Self::launch_at(dir, Ports::free(1)[0], flags)
     }
 
     /// Starts a node on these ports with additional flags, without waiting for it.
@@ -69,50 +72,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node cannot be started.
     pub fn launch_at(dir: &Path, ports: Ports, flags: &[String]) -> Result<Self> {
-        Self::of(&Launch { flags, ..Launch::new(&program()?, dir, &[ports]) })
-    }
-
-    pub(crate) fn of(launch: &Launch<'_>) -> Result<Self> {
-        Ok(Self { cluster: launch.start()?, dir: launch.dir.to_owned(), ports: launch.ports[0] })
-    }
-
-    /// Starts a node with these limits, and waits until it is ready.
-    ///
-    /// # Errors
-    /// Fails if the node does not become ready.
-    pub fn start_limited(dir: &Path, limits: Limits) -> Result<Self> {
-        let (program, ports) = (program()?, Ports::free(1)?);
-        let memory = |bytes: u64| ("CONCLAVE_TEST_MEMORY_BYTES".to_owned(), bytes.to_string());
-        let environment: Vec<_> = limits.memory_bytes.map(memory).into_iter().collect();
-        let launch = Launch {
-            open_files: limits.open_files,
-            environment: &environment,
-            ..Launch::new(&program, dir, &ports)
-        };
-        Self { cluster: launch.start()?, dir: dir.to_owned(), ports: ports[0] }.ready()
-    }
-
-    /// Starts a node that joins a running cluster, and waits until it is ready. The caller must
-    /// first add the node as a member, using the peer port in `ports`. `members` contains all
-    /// members, including this node.
-    ///
-    /// # Errors
-    /// Fails if the node does not become ready.
-    pub fn join(
-        dir: &Path,
-        name: &str,
-        ports: Ports,
-        members: &str,
-        engine: Engine,
-    ) -> Result<Self> {
-        let flags = [
-            format!("--name={name}"),
-            format!("--data-dir={}", dir.join(NAME).display()),
-            format!("--initial-cluster={members}"),
-            "--initial-cluster-state=existing".to_owned(),
-            engine.flag(),
-        ];
-        Self::launch_at(dir, ports, &flags)?.ready()
+        Ok(Self(Launch::at(&[ports]).dir(dir).flags(flags).spawn()?))
     }
 
     /// Starts a node that creates a new cluster together with the other `members`. Does not wait
@@ -127,12 +87,8 @@ impl Solo {
         members: &str,
         engine: Engine,
     ) -> Result<Self> {
-        let flags = [
-            format!("--name={name}"),
-            format!("--data-dir={}", dir.join(NAME).display()),
-            format!("--initial-cluster={members}"),
-            engine.flag(),
-        ];
+        let flags =
+            [format!("--name={name}"), format!("--initial-cluster={members}"), engine.flag()];
         Self::launch_at(dir, ports, &flags)
     }
 
@@ -150,13 +106,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node does not become ready.
     pub fn wait_ready(&mut self) -> Result<()> {
-        self.cluster.wait_ready(PATIENCE)
-    }
-
-    /// The node's ports.
-    #[must_use]
-    pub fn ports(&self) -> Ports {
-        self.ports
+        self.0.wait_ready(PATIENCE)
     }
 
     /// A client of the node.
@@ -164,7 +114,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node's address is not a valid URL.
     pub fn client(&self) -> Result<Client> {
-        connect(&self.cluster.servers()[0].endpoint())
+        connect(&self.endpoint())
     }
 
     /// A client for writing many megabytes. It waits long for each answer, because parallel tests
@@ -181,28 +131,15 @@ impl Solo {
     /// # Errors
     /// Fails if the node's address is not a valid URL.
     pub fn channel(&self, limit: Duration) -> Result<Channel> {
-        let endpoint = Endpoint::from_shared(self.cluster.servers()[0].endpoint())?;
+        let endpoint = Endpoint::from_shared(self.endpoint())?;
         Ok(endpoint.timeout(limit).connect_lazy())
-    }
-
-    /// The node's data directory.
-    #[must_use]
-    pub fn data_dir(&self) -> PathBuf {
-        self.dir.join(NAME)
-    }
-
-    /// The complete text of the node's log file.
-    #[must_use]
-    pub fn log_text(&self) -> String {
-        let path = self.dir.join(format!("{NAME}.log"));
-        fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
     /// Flags for a second process that uses this node's name and data directory, but listens on
     /// other ports.
     #[must_use]
     pub fn same_member(&self) -> Vec<String> {
-        let peer = format!("http://127.0.0.1:{}", self.ports.peer);
+        let peer = format!("http://127.0.0.1:{}", self.ports().peer);
         let data_dir = self.data_dir().display().to_string();
         let flags = [
             ("name", NAME.to_owned()),
@@ -219,43 +156,9 @@ impl Solo {
     /// # Errors
     /// Fails if the process has ended.
     pub fn peak_resident_bytes(&self) -> Result<u64> {
-        let status =
-            fs::read_to_string(format!("/proc/{}/status", self.cluster.servers()[0].pid()))?;
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
         Ok(peak.context("no VmHWM")?.trim().parse::<u64>()? * 1024)
-    }
-
-    /// Changes the limit of open files of the running process. Returns the previous limit.
-    ///
-    /// # Errors
-    /// The error of the operating system.
-    #[cfg(target_os = "linux")]
-    pub fn limit_open_files(&self, soft: u64) -> Result<u64> {
-        self.cluster.servers()[0].limit_open_files(soft)
-    }
-
-    /// Kills the node like `kill -9`.
-    ///
-    /// # Errors
-    /// The error of the operating system.
-    pub fn kill(&mut self) -> Result<()> {
-        self.cluster.servers_mut()[0].kill()
-    }
-
-    /// Suspends the process, like a long pause of its machine.
-    ///
-    /// # Errors
-    /// The error of the operating system.
-    pub fn pause(&self) -> Result<()> {
-        self.cluster.servers()[0].pause()
-    }
-
-    /// Resumes the process after a pause.
-    ///
-    /// # Errors
-    /// The error of the operating system.
-    pub fn resume(&self) -> Result<()> {
-        self.cluster.servers()[0].resume()
     }
 
     /// Restarts the node with the same flags and data, and waits until it is ready.
@@ -263,7 +166,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node does not become ready.
     pub fn restart(&mut self) -> Result<()> {
-        self.cluster.servers_mut()[0].restart()?;
+        Server::restart(self)?;
         self.wait_ready()
     }
 
@@ -273,7 +176,7 @@ impl Solo {
     /// Returns an error if the node keeps running.
     pub fn restart_refused(&mut self) -> Result<Refusal> {
         let before = self.log_text().len();
-        self.cluster.servers_mut()[0].restart()?;
+        Server::restart(self)?;
         self.ended(before)
     }
 
@@ -283,8 +186,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node does not end.
     pub fn ended(&mut self, from: usize) -> Result<Refusal> {
-        let server = &mut self.cluster.servers_mut()[0];
-        let status = within_patience(|| Ok(server.ended()))?;
+        let status = within_patience(|| Ok(Server::ended(self)))?;
         let text = self.log_text();
         Refusal::new(status, text.get(from..).unwrap_or_default())
     }
@@ -294,7 +196,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node has ended. The error contains the last lines of the node's log.
     pub fn check_alive(&mut self) -> Result<()> {
-        self.cluster.check_alive()
+        self.0.check_alive()
     }
 }
 
@@ -445,7 +347,7 @@ impl Written {
             let response = response?.into_inner();
             let found = response.kvs.first().with_context(|| format!("{} is lost", key(number)))?;
             ensure!(
-                found.value == noise(number, self.value_bytes),
+                found.value == Random::new(number).bytes(self.value_bytes),
                 "{} has another value",
                 key(number)
             );
@@ -465,22 +367,6 @@ fn key(number: u64) -> String {
 }
 
 fn put(number: u64, value_bytes: usize) -> PutRequest {
-    let (key, value) = (key(number).into(), noise(number, value_bytes).into());
+    let (key, value) = (key(number).into(), Random::new(number).bytes(value_bytes).into());
     PutRequest { key, value, ..PutRequest::default() }
-}
-
-/// Random bytes of an xorshift generator.
-fn noise(seed: u64, count: usize) -> Vec<u8> {
-    let mut state = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    // Use a plain loop, because in an unoptimised build a chain of iterators would take seconds for
-    // a large value.
-    let mut bytes = Vec::with_capacity(count + 8);
-    while bytes.len() < count {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(count);
-    bytes
 }

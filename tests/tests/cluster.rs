@@ -51,7 +51,11 @@ use conclave_tests::{
 };
 use futures::future::try_join_all;
 use tonic::{Status, transport::Channel};
-use xtask::{engine::Engine, server::Ports, workspace};
+use xtask::{
+    engine::Engine,
+    server::{Launch, Ports},
+    workspace,
+};
 
 const CLIENTS: u32 = 16;
 
@@ -304,10 +308,8 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let mut asked = ClusterClient::new(administer(&trial, others[0])?);
     let doubt = "--elect-quorum and --commit-quorum of this cluster do not fit the number of \
                  voters it would have";
-    let add = MemberAddRequest {
-        peer_ur_ls: vec![trial.peer_url(Ports::free(1)?[0])],
-        is_learner: false,
-    };
+    let add =
+        MemberAddRequest { peer_ur_ls: vec![trial.peer_url(Ports::free(1)[0])], is_learner: false };
     let refused = asked.member_add(add.clone()).await.unwrap_err();
     ensure!(
         refused.message().ends_with(doubt),
@@ -366,7 +368,7 @@ async fn undisturbed(load: &Load, watchers: &mut [Watcher]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_joins_leads_and_is_removed() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
-    let ports = Ports::free(1)?[0];
+    let ports = Ports::free(1)[0];
     let peer_url = trial.peer_url(ports);
     let (mut targets, mut watchers, mut at_new) = (Vec::new(), Vec::new(), Vec::new());
     for store in trial.stores() {
@@ -440,12 +442,13 @@ impl Grown {
         let mut members = format!("n1={}", plain_url(first.ports()));
         let mut others = Vec::new();
         for (at, directory) in directories.iter().enumerate().skip(1) {
-            let (name, ports) = (format!("n{}", at + 1), Ports::free(1)?[0]);
+            let (name, ports) = (format!("n{}", at + 1), Ports::free(1)[0]);
             let request =
                 MemberAddRequest { peer_ur_ls: vec![plain_url(ports)], is_learner: false };
             ClusterClient::new(first.channel(10 * ELECTION)?).member_add(request).await?;
             members = format!("{members},{name}={}", plain_url(ports));
-            others.push(Solo::join(directory.path(), &name, ports, &members, engine)?);
+            let launch = Launch::at(&[ports]).dir(directory.path()).flags([engine.flag()]);
+            others.push(Solo(launch.joining(&name, &members).start()?));
             let voting =
                 || first.log_text().matches("a new member has caught up and votes").count();
             until("the new member votes", || voting() == at).await?;
@@ -564,7 +567,7 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
 /// The ports of three nodes that will create a cluster together. The second and the third node
 /// contact the first node before they contact each other.
 fn founders() -> Result<Vec<Ports>> {
-    let ports = Ports::free(3)?;
+    let ports = Ports::free(3);
     let members = conclave_node::config::url::parse_members(&founding(&ports))?;
     let ids = conclave_node::identity::bootstrap(&conclave_node::Config {
         name: "n1".to_owned(),
@@ -614,7 +617,7 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
     let mut members = trial.members();
     let mut joined = Vec::new();
     for name in ["n5", "n6"] {
-        let ports = Ports::free(1)?[0];
+        let ports = Ports::free(1)[0];
         let request =
             MemberAddRequest { peer_ur_ls: vec![trial.peer_url(ports)], is_learner: false };
         asked.member_add(request).await?;

@@ -21,7 +21,7 @@ mod restoring;
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
     time::Duration,
 };
 
@@ -31,12 +31,16 @@ use conclave_api::etcdserverpb::{
     AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest,
     auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
 };
-use conclave_tests::{solo::Solo, trial::program};
+use conclave_tests::{requests, solo::Solo, trial::program};
 use tonic::{
     Request,
     transport::{Channel, Endpoint},
 };
-use xtask::{engine::Engine, server::Ports, skipped, workspace};
+use xtask::{
+    engine::Engine,
+    server::{Cluster, Launch, Ports},
+    skipped, workspace,
+};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 /// The name of the member in all tests.
@@ -122,12 +126,7 @@ impl Root {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut out = String::new();
         let mut kv = KvClient::new(self.channel.clone());
-        let all = |revision| RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            revision,
-            ..RangeRequest::default()
-        };
+        let all = |revision| RangeRequest { revision, ..requests::everything() };
         let newest = kv.range(self.request(all(0))).await?.into_inner().header;
         for revision in 1..=newest.context("no header")?.revision {
             let found = match kv.range(self.request(all(revision))).await {
@@ -202,7 +201,7 @@ async fn check(directory: &Path, ports: Ports, expected: &str) -> Result<Solo> {
 async fn snapshots_of_all_versions_are_restored_with_everything() -> Result<()> {
     for version in VERSIONS {
         let directory = tempfile::tempdir()?;
-        let ports = Ports::free(1)?[0];
+        let ports = Ports::free(1)[0];
         let told = restore(directory.path(), &sample(version).join("snapshot.db"), ports)?;
         ensure!(told.starts_with("Restored revision 11 to "), "{told}");
         let mut solo = check(directory.path(), ports, "snapshot.txt").await?;
@@ -216,7 +215,7 @@ async fn snapshots_of_all_versions_are_restored_with_everything() -> Result<()> 
 async fn the_directory_of_a_killed_etcd_is_read_with_its_log() -> Result<()> {
     for version in VERSIONS {
         let directory = tempfile::tempdir()?;
-        let ports = Ports::free(1)?[0];
+        let ports = Ports::free(1)[0];
         let killed = sample(version).join("killed");
         let told = restore(directory.path(), &killed, ports)?;
         ensure!(told.contains(" changes that only the log had"), "{told}");
@@ -229,7 +228,7 @@ async fn the_directory_of_a_killed_etcd_is_read_with_its_log() -> Result<()> {
 async fn members_restored_from_one_file_form_a_cluster() -> Result<()> {
     for engine in [Engine::Raft, Engine::Paxos] {
         let directory = tempfile::tempdir()?;
-        let ports = Ports::free(3)?;
+        let ports = Ports::free(3);
         let names = ["m1", "m2", "m3"];
         let members: Vec<String> = names
             .iter()
@@ -259,7 +258,7 @@ async fn etcd_continues_with_a_snapshot_of_conclave() -> Result<()> {
     let savers = [Some(program()?), peer("etcdctl")];
     for (from, expected) in [("3.7/snapshot.db", "snapshot.txt"), ("3.7/killed", "killed.txt")] {
         let directory = tempfile::tempdir()?;
-        let ports = Ports::free(2)?;
+        let ports = Ports::free(2);
         restore(directory.path(), &sample(from), ports[0])?;
         let _solo = check(directory.path(), ports[0], expected).await?;
         let endpoint = format!("--endpoints=127.0.0.1:{}", ports[0].client);
@@ -282,7 +281,7 @@ async fn etcd_continues_with_a_snapshot_of_conclave() -> Result<()> {
                 .env("ETCD_VERIFY", "all")
                 .output()?;
             ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
-            let _etcd = Etcd::start(&etcd, &data_dir, ports[1])?;
+            let _etcd = start_etcd(&etcd, &data_dir, ports[1])?;
             let found = login(ports[1]).await?.everything().await?;
             ensure!(found == expected, "expected:\n{expected}\nfound:\n{found}");
         }
@@ -304,32 +303,13 @@ async fn login(ports: Ports) -> Result<Root> {
     }
 }
 
-/// A running etcd. The process ends when this value is dropped.
-struct Etcd(Child);
-
-impl Etcd {
-    fn start(program: &Path, data_dir: &str, ports: Ports) -> Result<Self> {
-        let (client, peer) = (
-            format!("http://127.0.0.1:{}", ports.client),
-            format!("http://127.0.0.1:{}", ports.peer),
-        );
-        let child = Command::new(program)
-            .args(["--data-dir", data_dir, "--listen-peer-urls", &peer])
-            .args(["--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("default={peer}")])
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        Ok(Self(child))
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts etcd without waiting for it. The member has the name that `etcdutl` uses by default.
+fn start_etcd(program: &Path, data_dir: &str, ports: Ports) -> Result<Cluster> {
+    let members = format!("--initial-cluster=default={}", peer_url(ports));
+    Launch::at(&[ports])
+        .program(program)
+        .flags(["--name=default", "--data-dir", data_dir, &members])
+        .spawn()
 }
 
 #[test]

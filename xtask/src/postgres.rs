@@ -70,7 +70,7 @@ impl Postgres {
         if let Some((uid, gid)) = user {
             std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid))?;
         }
-        let port = Ports::free(1)?[0].client;
+        let port = Ports::free(1)[0].client;
         let mut postgres = Self { programs, dir, port, user, server: None };
         let mut initdb = postgres.program("initdb")?;
         initdb.args(["--username=postgres", "--auth=trust", "--no-sync", "--no-instructions"]);

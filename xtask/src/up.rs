@@ -12,8 +12,6 @@ use xtask::{command, workspace};
 
 use crate::certs;
 
-/// Maximum time until all nodes serve clients. A node needs some seconds to replay a long log.
-const READY_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
@@ -67,9 +65,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     let flags = [args.engine.flag()];
     let certificates = args.tls.then_some(&*certificates);
-    let launch = Launch { flags: &flags, certificates, ..Launch::new(&program, &data_dir, &ports) };
-    let mut cluster = launch.start()?;
-    cluster.wait_ready(READY_LIMIT)?;
+    let launch = Launch::at(&ports).program(&program).dir(&data_dir).flags(flags);
+    let mut cluster = launch.certificates(certificates).start()?;
 
     let hosts: Vec<String> = ports.iter().map(|p| format!("127.0.0.1:{}", p.client)).collect();
     for server in cluster.servers() {

@@ -87,7 +87,7 @@ impl Trial {
     /// # Errors
     /// Fails if the store refuses a step.
     pub async fn require_users(&self, store: &str) -> Result<()> {
-        let mut auth = AuthClient::new(self.target(self.ports.len() - 1, store).channel(READY)?);
+        let mut auth = AuthClient::new(self.target(self.ports().len() - 1, store).channel(READY)?);
         for user in [ROOT, USER] {
             let (name, password) = (|| user.to_owned(), PASSWORD.to_owned());
             let add = AuthUserAddRequest { name: name(), password, ..Default::default() };

@@ -9,7 +9,6 @@ mod administration;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    fs,
     ops::Range,
     path::PathBuf,
     time::{Duration, Instant},
@@ -22,7 +21,6 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_sim::check::{agree, check_dense_revisions, check_linearizability};
 use parking_lot::Mutex;
-use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     runtime::Handle,
@@ -109,8 +107,6 @@ pub struct Trial {
     flags: Vec<String>,
     /// The connections for the status of a store at a node. They save many TLS handshakes.
     channels: Mutex<BTreeMap<(usize, String), Channel>>,
-    dir: TempDir,
-    ports: Vec<Ports>,
 }
 
 impl Trial {
@@ -119,28 +115,24 @@ impl Trial {
     /// # Errors
     /// Fails if the nodes do not become ready.
     pub async fn start(setup: &Setup) -> Result<Self> {
-        let mut dir = tempfile::tempdir()?;
-        if std::env::var_os("CONCLAVE_KEEP").is_some() {
-            dir.disable_cleanup(true);
-            println!("data and logs stay under {}", dir.path().display());
-        }
-        let ports = Ports::free(setup.nodes.unwrap_or(REPLICAS + usize::from(!setup.plain)))?;
-        let create = || Certificates::create(dir.path().join("certificates"));
-        let certificates = (!setup.plain).then(create).transpose()?;
+        let ports = Ports::free(setup.nodes.unwrap_or(REPLICAS + usize::from(!setup.plain)));
+        let certificates = (!setup.plain).then(Certificates::create).transpose()?;
         let peers: Vec<u16> = ports.iter().map(|ports| ports.peer).collect();
         let proxies = if setup.proxied {
             Some(Proxies::start(&peers, certificates.as_ref().context("proxies need TLS")?).await?)
         } else {
             None
         };
-        let mut environment = Vec::new();
+        let mut launch = Launch::at(&ports)
+            .program(&setup.program.clone().map_or_else(program, Ok)?)
+            .proxies(proxies.as_ref().map_or(&[], Proxies::ports))
+            .certificates(certificates.as_ref().map(Certificates::dir));
         if setup.volatile {
-            environment.push(("CONCLAVE_TEST_DISK".to_owned(), "volatile".to_owned()));
+            launch = launch.env("CONCLAVE_TEST_DISK", "volatile");
         }
         if let Some(mutant) = setup.mutant {
-            environment.push(("CONCLAVE_MUTANT".to_owned(), mutant.to_owned()));
+            launch = launch.env("CONCLAVE_MUTANT", mutant);
         }
-        let program = setup.program.clone().map_or_else(program, Ok)?;
         let engine = setup.engine.map_or_else(engine, Ok)?;
         println!("on {}", engine.name());
         let mut flags = vec![engine.flag()];
@@ -158,17 +150,10 @@ impl Trial {
         if setup.program.is_none() && setup.mutant.is_none() {
             flags.push("--corrupt-check-time=1s".to_owned());
         }
-        let launch = Launch {
-            advertised_peers: proxies.as_ref().map(Proxies::ports),
-            flags: &flags,
-            environment: &environment,
-            certificates: certificates.as_ref().map(Certificates::dir),
-            ..Launch::new(&program, dir.path(), &ports)
-        };
-        let mut cluster = launch.start()?;
+        let mut cluster = launch.flags(&flags).spawn()?;
         wait_ready(&mut cluster, certificates.as_ref()).await?;
         let channels = Mutex::default();
-        let trial = Self { cluster, proxies, engine, certificates, flags, channels, dir, ports };
+        let trial = Self { cluster, proxies, engine, certificates, flags, channels };
         // Check that the program was built with the test features that the setup needs: the
         // test-only disk, or the deliberate bugs. A build without these features ignores the
         // settings, so the test would prove nothing.
@@ -207,13 +192,13 @@ impl Trial {
     /// The indexes of the nodes.
     #[must_use]
     pub fn nodes(&self) -> Range<usize> {
-        0..self.ports.len()
+        0..self.ports().len()
     }
 
     /// A store at one node.
     #[must_use]
     pub fn target(&self, node: usize, store: &str) -> Target {
-        self.target_at(self.ports[node], store)
+        self.target_at(self.ports()[node], store)
     }
 
     /// A store at the node with these ports, which can be a node that [joins](Self::join).
@@ -244,18 +229,11 @@ impl Trial {
     /// # Errors
     /// Fails if the node does not become ready.
     pub async fn join(&self, name: &str, ports: Ports, members: &str) -> Result<Solo> {
-        let mut flags = self.flags.clone();
-        flags.extend([format!("--name={name}"), format!("--initial-cluster={members}")]);
-        flags.push("--initial-cluster-state=existing".to_owned());
-        let (program, dir) = (program()?, self.dir.path().join(format!("joined-{name}")));
-        let certificates = self.certificates.as_ref().map(Certificates::dir);
-        let mut node = Solo::of(&Launch {
-            flags: &flags,
-            certificates,
-            ..Launch::new(&program, &dir, &[ports])
-        })?;
-        wait_ready(&mut node.cluster, self.certificates.as_ref()).await?;
-        Ok(node)
+        let launch = Launch::at(&[ports]).dir(&self.cluster.dir().join(format!("joined-{name}")));
+        let launch = launch.certificates(self.certificates.as_ref().map(Certificates::dir));
+        let mut node = launch.flags(&self.flags).joining(name, members).spawn()?;
+        wait_ready(&mut node, self.certificates.as_ref()).await?;
+        Ok(Solo(node))
     }
 
     /// The client URLs.
@@ -267,20 +245,19 @@ impl Trial {
     /// The ports of the nodes.
     #[must_use]
     pub fn ports(&self) -> &[Ports] {
-        &self.ports
+        self.cluster.ports()
     }
 
     /// The state directory of a node.
     #[must_use]
     pub fn state_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("n{}", node + 1)).join("state")
+        self.data_dir(node).join("state")
     }
 
     /// The complete text of a node's log file.
     #[must_use]
     pub fn log_text(&self, node: usize) -> String {
-        let path = self.dir.path().join(format!("n{}.log", node + 1));
-        fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+        self.cluster.servers()[node].log_text()
     }
 
     /// Waits for a leader of the main store, and returns the index of its node. Makes this node the
@@ -411,22 +388,19 @@ impl Trial {
     /// The peer URL of the node with these ports.
     #[must_use]
     pub fn peer_url(&self, ports: Ports) -> String {
-        let scheme = if self.certificates.is_some() { "https" } else { "http" };
-        format!("{scheme}://127.0.0.1:{}", ports.peer)
+        self.cluster.url(ports.peer)
     }
 
     /// The members, in the format of the flag `--initial-cluster`.
     #[must_use]
     pub fn members(&self) -> String {
-        let member =
-            |(at, ports): (usize, &Ports)| format!("n{}={}", at + 1, self.peer_url(*ports));
-        self.ports.iter().enumerate().map(member).collect::<Vec<_>>().join(",")
+        self.cluster.members()
     }
 
     /// A node's data directory.
     #[must_use]
     pub fn data_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("n{}", node + 1))
+        self.cluster.servers()[node].data_dir()
     }
 
     /// Stops the load and checks the clients' results. The history must be linearizable, all
@@ -483,7 +457,7 @@ impl Trial {
             };
             hashes.push((node as u64, u64::from(hash)));
         }
-        ensure!(hashes.len() >= REPLICAS.min(self.ports.len()), "{store} lacks a replica");
+        ensure!(hashes.len() >= REPLICAS.min(self.ports().len()), "{store} lacks a replica");
         Ok(hashes)
     }
 }

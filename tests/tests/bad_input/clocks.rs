@@ -8,10 +8,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::{Client, Get, Keys, LeaseId, Put, Revision};
-use conclave_tests::trial::program;
-use xtask::server::{Cluster, Launch, Ports};
+use conclave_tests::solo::Solo;
+use xtask::server::{Launch, Ports};
 
-use crate::{PATIENCE, until};
+use crate::until;
 
 const DAY_SECONDS: i64 = 86_400;
 const HOUR: Duration = Duration::from_secs(3600);
@@ -21,9 +21,8 @@ const LONG: LeaseId = LeaseId(7);
 
 /// A member with its own clock.
 struct Member {
-    process: Cluster,
+    process: Solo,
     clock: PathBuf,
-    log: PathBuf,
 }
 
 impl Member {
@@ -33,26 +32,14 @@ impl Member {
         fs::write(&clock, seconds.to_string())?;
         let flags = [
             ("name", name.to_owned()),
-            ("data-dir", dir.join(name).display().to_string()),
             ("initial-cluster", members.to_owned()),
             ("auto-compaction-retention", "1h".to_owned()),
             ("backup-dir", dir.join("saved").display().to_string()),
             ("backup-interval", "1h".to_owned()),
         ];
         let flags = flags.map(|(flag, value)| format!("--{flag}={value}"));
-        let environment = [("CONCLAVE_TEST_CLOCK".to_owned(), clock.display().to_string())];
-        let (program, ports) = (program()?, [ports]);
-        let dir = dir.join(format!("{name}.process"));
-        let launch = Launch {
-            flags: &flags,
-            environment: &environment,
-            ..Launch::new(&program, &dir, &ports)
-        };
-        Ok(Self { process: launch.start()?, clock, log: dir.join("n1.log") })
-    }
-
-    fn log_text(&self) -> Result<String> {
-        Ok(fs::read_to_string(&self.log)?)
+        let launch = Launch::at(&[ports]).flags(flags).env("CONCLAVE_TEST_CLOCK", clock.display());
+        Ok(Self { process: Solo(launch.spawn()?), clock })
     }
 }
 
@@ -74,7 +61,7 @@ async fn check(client: &Client, first: Revision) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let ports = Ports::free(3)?;
+    let ports = Ports::free(3);
     let named = [("m1", ports[0], DAY_SECONDS), ("m2", ports[1], 0), ("m3", ports[2], 0)];
     let members = named.map(|(name, ports, _)| format!("{name}=http://127.0.0.1:{}", ports.peer));
     let start = |(name, ports, seconds)| {
@@ -82,9 +69,9 @@ async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()>
     };
     let mut running = named.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     for member in &mut running {
-        member.process.wait_ready(PATIENCE)?;
+        member.process.wait_ready()?;
     }
-    let endpoints = running.iter().flat_map(|member| member.process.endpoints());
+    let endpoints = running.iter().map(|member| member.process.endpoint());
     let client = Client::connect(endpoints)?;
     client.grant(LONG, HOUR).await?;
     let mut first = None;
@@ -96,7 +83,7 @@ async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()>
     let first = first.context("no keys")?;
     check(&client, first).await?;
     until("a member reports the wrong clock", async || {
-        let told = running[1].log_text()? + &running[2].log_text()?;
+        let told = running[1].process.log_text() + &running[2].process.log_text();
         Ok(told.contains("the clock of another member differs") && told.contains("86400s ahead"))
     })
     .await?;
@@ -108,7 +95,10 @@ async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()>
         check(&client, first).await?;
     }
     for member in &mut running {
-        ensure!(!member.log_text()?.contains("lost leader"), "a clock has caused an election");
+        ensure!(
+            !member.process.log_text().contains("lost leader"),
+            "a clock has caused an election"
+        );
         member.process.check_alive()?;
     }
     until("each member has saved a back-up", async || {

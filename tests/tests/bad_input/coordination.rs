@@ -21,7 +21,7 @@ use conclave_api::{
     },
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
-use conclave_tests::{load::Client, solo::Solo};
+use conclave_tests::{load::Client, requests, solo::Solo};
 use futures::stream::{self, StreamExt};
 use tokio::sync::mpsc;
 use tonic::{Streaming, transport::Channel};
@@ -199,11 +199,7 @@ async fn nothing_is_left(solo: &Solo, channel: &Channel) -> Result<()> {
             .lease_leases(LeaseLeasesRequest {})
             .await?
             .into_inner();
-        let all = RangeRequest {
-            key: b"\0"[..].into(),
-            range_end: b"\0"[..].into(),
-            ..RangeRequest::default()
-        };
+        let all = requests::everything();
         let keys = solo.client()?.range(all).await?.into_inner().kvs;
         let metrics = http_get(solo.ports().client, "/metrics")?;
         let left: Vec<&str> = metrics
@@ -295,12 +291,7 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
         let mut locks = LockClient::new(channel.clone());
         waiting.push(tokio::spawn(async move { locks.lock(lock(b"l", number)).await }));
     }
-    let in_line = RangeRequest {
-        key: "l/".into(),
-        range_end: "l0".into(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
+    let in_line = RangeRequest { count_only: true, ..requests::range("l/", "l0") };
     let began = Instant::now();
     while solo.client()?.range(in_line.clone()).await?.into_inner().count < 50 {
         ensure!(began.elapsed() < PATIENCE, "the clients do not enter the queue");

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use conclave_tests::{
     access::SERVER,
     solo::{Solo, Written},
-    trial::{Setup, Trial, program},
+    trial::{Setup, Trial},
 };
 use futures::future::try_join_all;
 use prost::bytes::{Buf, BufMut};
@@ -184,12 +184,10 @@ async fn a_node_of_another_cluster_is_refused() -> Result<()> {
     let mut solo = Solo::start(directory.path())?;
     let peer = solo.ports().peer;
     let elsewhere = tempfile::tempdir()?;
-    let strangers = Ports::free(1)?;
+    let strangers = Ports::free(1);
     let stranger_peer = format!("http://127.0.0.1:{}", strangers[0].peer);
     let flags = [format!("--initial-cluster=n1={stranger_peer},n2=http://127.0.0.1:{peer}")];
-    let program = program()?;
-    let launch = Launch { flags: &flags, ..Launch::new(&program, elsewhere.path(), &strangers) };
-    let mut stranger = launch.start()?;
+    let mut stranger = Launch::at(&strangers).dir(elsewhere.path()).flags(flags).spawn()?;
     let why = "it belongs to cluster";
     for log in [directory.path().join("n1.log"), elsewhere.path().join("n1.log")] {
         let told = async {

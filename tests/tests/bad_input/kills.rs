@@ -18,6 +18,7 @@ use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_storage::{LsmEngine, LsmOptions, StateEngine as _};
 use conclave_tests::{
     load::Client,
+    requests,
     solo::{Solo, Written},
 };
 use xtask::workspace;
@@ -137,12 +138,7 @@ fn pause_when(solo: &Solo, removing: bool) -> Result<()> {
 /// Checks that all revisions from `oldest` to `newest` are complete, and that older revisions are
 /// compacted.
 async fn check_history(kv: &mut Client, oldest: i64, newest: i64) -> Result<()> {
-    let all = |revision| RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        revision,
-        ..RangeRequest::default()
-    };
+    let all = |revision| RangeRequest { revision, ..requests::everything() };
     for revision in oldest..=newest {
         let found = kv.range(all(revision)).await?.into_inner();
         ensure!(found.header.is_some_and(|header| header.revision == newest));

@@ -231,7 +231,7 @@ async fn a_software_transaction_reads_one_snapshot_and_can_abort() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_without_a_server_ends_in_time() -> Result<()> {
-    let unused_port = xtask::server::Ports::free(1)?[0].client;
+    let unused_port = xtask::server::Ports::free(1)[0].client;
     let client = conclave_client::Client::connect([format!("127.0.0.1:{unused_port}")])?;
     let client = client.with_timeout(std::time::Duration::from_millis(300));
     let began = std::time::Instant::now();

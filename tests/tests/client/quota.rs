@@ -227,7 +227,7 @@ async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
     for put in 0..28 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
-    until(async || Ok(servers.count_logged("the quota has no effect yet")? > 0)).await?;
+    until(async || Ok(servers.count_logged("the quota has no effect yet") > 0)).await?;
     for server in others() {
         servers.cluster.servers_mut()[server].kill()?;
     }

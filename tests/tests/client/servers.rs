@@ -1,7 +1,6 @@
 //! Starts servers for a single test.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -9,9 +8,8 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Config, Keys};
 use conclave_tests::trial::program;
-use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
-use xtask::server::{Cluster, Launch, Ports};
+use xtask::server::{Cluster, Launch};
 
 /// Maximum time to wait for any condition, even on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -21,59 +19,36 @@ pub(crate) struct Servers {
     pub(crate) cluster: Cluster,
     /// Whether the servers support request ids.
     pub(crate) is_conclave: bool,
-    dir: TempDir,
 }
 
 impl Servers {
     /// Starts one server, for tests without failures.
     pub(crate) fn one() -> Result<Self> {
-        Self::start(1, None, &[], &[])
+        Self::with_flags(1, &[])
     }
 
     pub(crate) fn three() -> Result<Self> {
-        Self::start(3, None, &[], &[])
+        Self::with_flags(3, &[])
     }
 
     /// Starts `count` servers with additional flags.
     pub(crate) fn with_flags(count: usize, flags: &[String]) -> Result<Self> {
-        Self::start(count, None, flags, &[])
+        Self::start(nodes(count, "http").flags(flags))
     }
 
     /// Starts servers whose default quota is `bytes`.
     pub(crate) fn with_default_quota(count: usize, bytes: i64) -> Result<Self> {
-        let quota = ("CONCLAVE_TEST_QUOTA_BYTES".to_owned(), bytes.to_string());
-        Self::start(count, None, &[], &[quota])
+        Self::start(nodes(count, "http").env("CONCLAVE_TEST_QUOTA_BYTES", bytes))
     }
 
     /// Starts servers that require TLS. `certificates` is the directory with their certificates.
     pub(crate) fn with_certificates(count: usize, certificates: &Path) -> Result<Self> {
-        Self::start(count, Some(certificates), &[], &[])
+        Self::start(nodes(count, "https").certificates(Some(certificates)))
     }
 
-    fn start(
-        count: usize,
-        certificates: Option<&Path>,
-        flags: &[String],
-        environment: &[(String, String)],
-    ) -> Result<Self> {
-        let (dir, program, ports) = (tempfile::tempdir()?, program()?, Ports::free(count)?);
-        let is_conclave = program.file_stem().is_some_and(|name| name != "etcd");
-        // If there is only one server, let the operating system choose its peer port (port 0). This
-        // also makes the start faster: a server that creates a cluster alone usually waits a while
-        // for connections from other members. But with port 0, no member can know the port, so the
-        // server skips the wait.
-        let scheme = if certificates.is_some() { "https" } else { "http" };
-        let alone = format!("--listen-peer-urls={scheme}://127.0.0.1:0");
-        let flags = [flags, if count == 1 { std::slice::from_ref(&alone) } else { &[] }].concat();
-        let launch = Launch {
-            flags: &flags,
-            certificates,
-            environment,
-            ..Launch::new(&program, dir.path(), &ports)
-        };
-        let mut cluster = launch.start()?;
-        tokio::task::block_in_place(|| cluster.wait_ready(PATIENCE))?;
-        Ok(Self { cluster, is_conclave, dir })
+    fn start(launch: Launch) -> Result<Self> {
+        let is_conclave = program()?.file_stem().is_some_and(|name| name != "etcd");
+        Ok(Self { cluster: tokio::task::block_in_place(|| launch.start())?, is_conclave })
     }
 
     pub(crate) fn config(&self) -> Config {
@@ -107,17 +82,12 @@ impl Servers {
 
     /// The data directory of a server.
     pub(crate) fn data_dir(&self, server: usize) -> PathBuf {
-        self.dir.path().join(self.cluster.servers()[server].name())
+        self.cluster.servers()[server].data_dir()
     }
 
     /// Counts how often this text is in the logs of all servers.
-    pub(crate) fn count_logged(&self, text: &str) -> Result<usize> {
-        let mut count = 0;
-        for server in self.cluster.servers() {
-            let log = self.dir.path().join(format!("{}.log", server.name()));
-            count += fs::read_to_string(log)?.matches(text).count();
-        }
-        Ok(count)
+    pub(crate) fn count_logged(&self, text: &str) -> usize {
+        self.cluster.servers().iter().map(|server| server.log_text().matches(text).count()).sum()
     }
 
     /// Kills a server and restarts it with the same data.
@@ -126,6 +96,13 @@ impl Servers {
         server.kill()?;
         server.restart()
     }
+}
+
+/// A single server lets the system choose its peer port. No other member can know this port, so the
+/// server does not wait for other members, and starts faster.
+fn nodes(count: usize, scheme: &str) -> Launch {
+    let alone = format!("--listen-peer-urls={scheme}://127.0.0.1:0");
+    Launch::nodes(count).flags((count == 1).then_some(alone))
 }
 
 /// Reads all keys with this prefix.

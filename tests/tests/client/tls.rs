@@ -2,7 +2,6 @@
 //! project's client. If `etcdctl` is built, they use it too.
 
 use std::{
-    path::{Path, PathBuf},
     process::{Command, Output},
     sync::Arc,
     time::{Duration, Instant},
@@ -10,10 +9,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Config, ConfigError, Tls};
-use conclave_tls::{
-    Authority, Client as Dialer, ClientSettings, KeyPair, Protocol, Subject, Trust,
-};
-use tempfile::TempDir;
+use conclave_tests::access::{Certificates, USER};
 use tokio::{net::TcpStream, time::sleep};
 use xtask::{server::Server, skipped, workspace};
 
@@ -22,52 +18,19 @@ use crate::servers::Servers;
 /// Number of new connections. The test opens them within one second if the machine is fast enough.
 const CONNECTIONS: u32 = 1_000;
 
-/// A certificate authority, with certificates for the servers and for the user `alice`.
-struct Office(TempDir);
-
-impl Office {
-    fn open() -> Result<Self> {
-        let (office, authority) = (Self(tempfile::tempdir()?), Authority::new("office")?);
-        std::fs::write(office.path("ca.pem"), authority.certificate())?;
-        for name in ["server", "alice"] {
-            let made = authority.issue(&Subject::new(name, ["127.0.0.1"]))?;
-            std::fs::write(office.path(&format!("{name}.pem")), made.certificate)?;
-            std::fs::write(office.path(&format!("{name}.key")), made.key)?;
-        }
-        Ok(office)
-    }
-
-    fn dir(&self) -> &Path {
-        self.0.path()
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir().join(name)
-    }
-
-    /// Settings of a client that trusts the authority, but has no certificate.
-    fn anonymous(&self) -> Tls {
-        Tls { authorities: Some(self.path("ca.pem")), ..Tls::default() }
-    }
-
-    fn alice(&self) -> Tls {
-        let certificate = Some((self.path("alice.pem"), self.path("alice.key")));
-        Tls { certificate, ..self.anonymous() }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_connects_with_its_certificate() -> Result<()> {
-    let office = Office::open()?;
-    let servers = Servers::with_certificates(1, office.dir())?;
-    let client = Client::secured(servers.config(), &office.alice())?;
+    let certificates = Certificates::create()?;
+    let servers = Servers::with_certificates(1, certificates.dir())?;
+    let client = Client::secured(servers.config(), &certificates.tls(USER))?;
     client.put("greeting", "hello").await?;
     let greeting = client.get("greeting").await?;
     ensure!(greeting.is_some_and(|kv| kv.value == "hello"), "the value was not read");
     // The loop below tries two clients, and neither can write. The first client has no certificate,
     // so the server refuses it. The second client does not trust the server's certificate.
     let config = Config { request_timeout: Duration::from_secs(1), ..servers.config() };
-    for refused in [Client::secured(config.clone(), &office.anonymous()), Client::new(config)] {
+    let anonymous = Tls { certificate: None, ..certificates.tls(USER) };
+    for refused in [Client::secured(config.clone(), &anonymous), Client::new(config)] {
         // The second client cannot be created on a machine without a list of trusted certificate
         // authorities. In that case, skip it.
         let refused = match refused {
@@ -88,18 +51,18 @@ async fn etcdctl_connects_with_its_certificate() -> Result<()> {
             return Ok(());
         }
     };
-    let office = Office::open()?;
-    let servers = Servers::with_certificates(3, office.dir())?;
+    let certificates = Certificates::create()?;
+    let servers = Servers::with_certificates(3, certificates.dir())?;
     let run = |files: &[(&str, &str)], command: &[&str]| -> Result<Output> {
         let mut etcdctl = Command::new(&program);
         etcdctl.arg("--endpoints").arg(servers.cluster.endpoints().join(","));
         etcdctl.arg("--command-timeout=5s");
         for (flag, file) in files {
-            etcdctl.arg(flag).arg(office.path(file));
+            etcdctl.arg(flag).arg(certificates.path(file));
         }
         Ok(etcdctl.args(command).output()?)
     };
-    let whole = [("--cacert", "ca.pem"), ("--cert", "alice.pem"), ("--key", "alice.key")];
+    let whole = [("--cacert", "ca.pem"), ("--cert", "app.pem"), ("--key", "app.key")];
     for (command, expected) in [
         (&["put", "k", "v"][..], "OK"),
         (&["get", "k"], "k\nv"),
@@ -120,21 +83,12 @@ async fn etcdctl_connects_with_its_certificate() -> Result<()> {
 /// run on a separate thread, so this load must not cause a change of leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
-    let office = Office::open()?;
-    let servers = Servers::with_certificates(3, office.dir())?;
-    let client = Client::secured(servers.config(), &office.alice())?;
+    let certificates = Certificates::create()?;
+    let servers = Servers::with_certificates(3, certificates.dir())?;
+    let client = Client::secured(servers.config(), &certificates.tls(USER))?;
     client.put("k", "v").await?;
-    let before = servers.count_logged("lost leader")?;
-    let settings = ClientSettings {
-        key_pair: Some(KeyPair::Files {
-            certificate: office.path("alice.pem"),
-            key: office.path("alice.key"),
-        }),
-        servers: Some(Trust { authorities: Some(office.path("ca.pem")), ..Trust::default() }),
-        server_name: None,
-        protocol: Protocol::default(),
-    };
-    let dialer = Arc::new(Dialer::new(settings, &["h2"])?);
+    let before = servers.count_logged("lost leader");
+    let dialer = Arc::new(certificates.dialer(USER, &["h2"])?);
     let ports = servers.cluster.servers().iter().map(Server::ports);
     let addresses: Vec<_> = ports
         .flat_map(|ports| [ports.client, ports.peer])
@@ -156,6 +110,6 @@ async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
     println!("{connected} connections in {:?}", began.elapsed());
     ensure!(connected > 0, "no client could connect");
     client.put("k", "w").await?;
-    ensure!(servers.count_logged("lost leader")? == before, "the leader changed");
+    ensure!(servers.count_logged("lost leader") == before, "the leader changed");
     Ok(())
 }

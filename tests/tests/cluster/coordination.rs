@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use conclave_api::{
     etcdserverpb::{
-        Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        Compare, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest,
         compare::{CompareTarget, TargetUnion},
         kv_client::KvClient,
         lease_client::LeaseClient,
@@ -24,6 +24,7 @@ use conclave_api::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use conclave_tests::{
+    requests,
     trial::{ELECTION, Setup, Trial},
     watcher::{Watcher, fenced_writes},
 };
@@ -99,11 +100,7 @@ impl Service {
 
 /// A transaction that writes the token to the protected key if the client is still the owner.
 fn guarded_write(service: Service, key: Bytes, token: i64) -> TxnRequest {
-    let put = PutRequest {
-        key: format!("guarded/{}", service.name()).into(),
-        value: token.to_string().into(),
-        ..PutRequest::default()
-    };
+    let put = requests::put(format!("guarded/{}", service.name()), token.to_string());
     TxnRequest {
         compare: vec![Compare {
             target: CompareTarget::Create.into(),

@@ -13,7 +13,10 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
-use conclave_tests::trial::{ELECTION, Setup, Trial};
+use conclave_tests::{
+    requests,
+    trial::{ELECTION, Setup, Trial},
+};
 use tonic::transport::Channel;
 
 use super::{failover_max, pause};
@@ -108,12 +111,7 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
         "{all_split_votes:?} elections had no winner"
     );
     // If a put was applied twice, its key has version 2.
-    let all = RangeRequest {
-        key: PREFIX.into(),
-        range_end: PREFIX_END.into(),
-        keys_only: true,
-        ..RangeRequest::default()
-    };
+    let all = RangeRequest { keys_only: true, ..requests::range(PREFIX, PREFIX_END) };
     let mut found = Vec::new();
     for store in trial.stores() {
         let mut kv = KvClient::new(trial.target(0, store).channel(20 * ELECTION)?);

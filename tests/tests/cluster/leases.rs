@@ -12,11 +12,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, kv_client::KvClient,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, kv_client::KvClient,
     lease_client::LeaseClient,
 };
 use conclave_tests::{
     access::USER,
+    requests,
     trial::{ELECTION, Setup, Trial},
 };
 use futures::future::try_join_all;
@@ -136,11 +137,7 @@ fn watch(
                 return Ok(looks);
             }
             let promised = promises.0.lock().clone();
-            let all = RangeRequest {
-                key: "lease/".into(),
-                range_end: "lease0".into(),
-                ..RangeRequest::default()
-            };
+            let all = requests::range("lease/", "lease0");
             if let Ok(seen) = KvClient::new(channel.clone()).range(all).await {
                 // Read the clock after the answer arrives. If the answer lacks a key, the key's
                 // lease ended before `seen_by`.
@@ -162,11 +159,7 @@ fn watch(
 }
 
 async fn keys_left(channels: &[Channel]) -> Result<usize> {
-    let all = || RangeRequest {
-        key: "lease/".into(),
-        range_end: "lease0".into(),
-        ..RangeRequest::default()
-    };
+    let all = || requests::range("lease/", "lease0");
     insist(channels, async |channel| {
         Ok(KvClient::new(channel).range(all()).await?.into_inner().kvs.len())
     })

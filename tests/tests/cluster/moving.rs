@@ -13,7 +13,7 @@ async fn a_member_that_moved_is_found_and_published_without_a_command() -> Resul
     let node = (trial.leader().await? + 1) % 3;
     trial.cluster.servers_mut()[node].kill()?;
     let written = fill_stores(&trial, trial.ports()[(node + 1) % 3], 100).await?;
-    let peer = trial.peer_url(Ports::free(1)?[0]);
+    let peer = trial.peer_url(Ports::free(1)[0]);
     for flag in ["--listen-peer-urls", "--initial-advertise-peer-urls"] {
         trial.cluster.servers_mut()[node].add_flag(&format!("{flag}={peer}"));
     }

@@ -23,9 +23,10 @@ use tokio::time::{sleep, timeout};
 use xtask::{
     command,
     postgres::{Postgres, programs},
+    server::Process,
 };
 
-use crate::transfers::{Teller, connect};
+use crate::transfers::{connect, start_example};
 
 const EXAMPLE: &str = "stores_and_postgres";
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -88,7 +89,7 @@ struct Bank {
     trial: Trial,
     database: Postgres,
     stores: [Client; 2],
-    tellers: Vec<Teller>,
+    tellers: Vec<Process>,
     dir: tempfile::TempDir,
 }
 
@@ -108,7 +109,7 @@ impl Bank {
 
     fn start_teller(&mut self, name: &str) -> Result<()> {
         let nodes = self.trial.endpoints().join(",");
-        let teller = Teller::start(EXAMPLE, &[name, &nodes, &self.database.url()], &self.log())?;
+        let teller = start_example(EXAMPLE, &[name, &nodes, &self.database.url()], &self.log())?;
         self.tellers.push(teller);
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -25,6 +25,7 @@ use tokio_postgres::{Client, NoTls};
 use xtask::{
     command,
     postgres::{Postgres, programs},
+    server::Process,
     workspace,
 };
 
@@ -99,33 +100,20 @@ impl Victim {
     ];
 }
 
-/// The process of a coordinator. The process is killed at the end of the test.
-pub(super) struct Teller(pub(super) Child);
-
-impl Teller {
-    /// Starts an example of `conclave-commit`. Its output is appended to `log`.
-    pub(super) fn start(example: &str, arguments: &[&str], log: &Path) -> Result<Self> {
-        let program = workspace::target().join("debug/examples").join(example);
-        ensure!(program.exists(), "{} is not built; run `cargo xtask test`", program.display());
-        let log = File::options().create(true).append(true).open(log)?;
-        let mut teller = Command::new(program);
-        teller.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        Ok(Self(teller.spawn()?))
-    }
-}
-
-impl Drop for Teller {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may already have ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts an example of `conclave-commit`. Its output is appended to `log`.
+pub(super) fn start_example(example: &str, arguments: &[&str], log: &Path) -> Result<Process> {
+    let program = workspace::target().join("debug/examples").join(example);
+    ensure!(program.exists(), "{} is not built; run `cargo xtask test`", program.display());
+    let log = File::options().create(true).append(true).open(log)?;
+    let mut teller = Command::new(program);
+    teller.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    Process::spawn(&mut teller)
 }
 
 struct Bank {
     trial: Trial,
     databases: [Postgres; 2],
-    tellers: [Option<Teller>; 2],
+    tellers: [Option<Process>; 2],
     watches: [Watch; 2],
     dir: tempfile::TempDir,
 }
@@ -179,10 +167,10 @@ impl Bank {
         Ok(())
     }
 
-    fn teller(&self, name: &str) -> Result<Teller> {
+    fn teller(&self, name: &str) -> Result<Process> {
         let (nodes, [left, right]) = (self.trial.endpoints().join(","), &self.databases);
         let arguments = [name, &nodes, &left.url(), &right.url()];
-        Teller::start("transfers", &arguments, &self.dir.path().join(name))
+        start_example("transfers", &arguments, &self.dir.path().join(name))
     }
 
     fn log(&self, teller: usize) -> String {

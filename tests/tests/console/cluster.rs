@@ -27,7 +27,7 @@ fn create_single(site: &Site, name: &str) -> Result<usize> {
 /// Opens the dialog that adds a node, and fills it in. The node never starts. Returns the node's
 /// peer URL, which has an unused port.
 fn describe_node(site: &Site) -> Result<String> {
-    let url = format!("http://127.0.0.1:{}", Ports::free(1)?[0].peer);
+    let url = format!("http://127.0.0.1:{}", Ports::free(1)[0].peer);
     site.page.click("button", "Add a node")?;
     site.page.fill("dialog input", "new")?;
     site.page.fill("dialog input[type=url]", &url)?;

@@ -2,25 +2,15 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::trial::program;
-use tempfile::TempDir;
 use xtask::browser::{self, Browser, Page};
 use xtask::gateway::Gateway;
-use xtask::server::{Cluster, Launch, Ports};
+use xtask::server::{Cluster, Launch};
 use xtask::skipped;
 
-/// Maximum time until the nodes are ready on a busy machine.
-const READY: Duration = Duration::from_secs(60);
-
 /// Nodes with their data. The nodes end when no test uses them any more.
-pub(crate) struct Nodes {
-    servers: Mutex<Cluster>,
-    ports: Vec<Ports>,
-    _dir: TempDir,
-}
+pub(crate) struct Nodes(Mutex<Cluster>);
 
 impl Nodes {
     /// Starts nodes for one test.
@@ -34,19 +24,14 @@ impl Nodes {
         flags: &[String],
         certificates: Option<&Path>,
     ) -> Result<Self> {
-        let (program, dir, ports) = (program()?, tempfile::tempdir()?, Ports::free(nodes)?);
         // Allow more operations per transaction, because one test writes 100,000 keys in a few
         // transactions.
-        let flags = [&["--max-txn-ops=20000".to_owned()], flags].concat();
-        let launch =
-            Launch { flags: &flags, certificates, ..Launch::new(&program, dir.path(), &ports) };
-        let mut cluster = launch.start()?;
-        cluster.wait_ready(READY)?;
-        Ok(Self { servers: Mutex::new(cluster), ports, _dir: dir })
+        let launch = Launch::nodes(nodes).flags(["--max-txn-ops=20000"]).flags(flags);
+        Ok(Self(Mutex::new(launch.certificates(certificates).start()?)))
     }
 
     pub(crate) fn servers(&self) -> MutexGuard<'_, Cluster> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -90,12 +75,12 @@ impl Site {
     /// test must be skipped.
     pub(crate) fn of(nodes: impl FnOnce() -> Result<Arc<Nodes>>) -> Result<Option<Self>> {
         if browser::program().is_none() {
-            skipped::record("the console was not tested, because Chromium is not installed");
+            skipped::record("the console was not tested, because chromedriver is not installed");
             return Ok(None);
         }
         let browser = shared(&BROWSER, Browser::start)?;
         let nodes = nodes()?;
-        let port = nodes.ports[0].client;
+        let port = nodes.servers().ports()[0].client;
         let (page, node) = (browser.page()?, Gateway::new(port));
         Ok(Some(Self { page, node, nodes, port, _browser: browser }))
     }

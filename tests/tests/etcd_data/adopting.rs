@@ -1,18 +1,17 @@
 //! Starts nodes on directories of etcd, and runs the commands that their errors recommend.
 
-use std::{
-    fs,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::Client;
 use conclave_tests::{solo::Solo, trial::program};
 use tempfile::TempDir;
-use xtask::{server::Ports, workspace};
+use xtask::{
+    server::{Launch, Ports},
+    workspace,
+};
 
-use super::{Etcd, NAME, PATIENCE, conclave, login, peer, peer_url, sample};
+use super::{NAME, PATIENCE, conclave, login, peer, peer_url, sample};
 
 /// Runs the first command that `message` has in backquotes, through a shell. Returns its output.
 pub(super) fn follow(message: &str) -> Result<String> {
@@ -71,7 +70,7 @@ async fn a_fresh_restore_is_adopted_once_and_older_data_is_set_aside() -> Result
     fs::write(data_dir.join("config"), "of another program")?;
     // This job has copied the contents of `member`, instead of the directory itself.
     workspace::copy_dir(&sample("3.4/restored/member"), &data_dir)?;
-    let (logs, two) = (tempfile::tempdir()?, Ports::free(2)?);
+    let (logs, two) = (tempfile::tempdir()?, Ports::free(2));
     let mut flags = member_flags(directory.path(), 0, &two);
     flags.extend([flag("data-dir", &data_dir), "--initial-cluster-state=existing".to_owned()]);
     let mut refused = Solo::launch_at(logs.path(), two[0], &flags)?;
@@ -138,7 +137,7 @@ async fn neither_named_stores_nor_data_that_etcd_has_used_are_replaced() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn three_restores_of_etcdutl_become_one_cluster() -> Result<()> {
     let Some(etcdutl) = peer("etcdutl") else { return Ok(()) };
-    let (root, ports) = (awkward_directory()?, Ports::free(3)?);
+    let (root, ports) = (awkward_directory()?, Ports::free(3));
     let mut members = Vec::new();
     for at in 0..3 {
         let directory = root.path().join(at.to_string());
@@ -169,17 +168,14 @@ fn is_one_cluster(ports: &[Ports], more: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_advice_for_three_stopped_members_of_etcd_leads_to_one_cluster() -> Result<()> {
     let Some(etcd) = peer("etcd") else { return Ok(()) };
-    let (root, ports) = (awkward_directory()?, Ports::free(3)?);
+    let (root, ports) = (awkward_directory()?, Ports::free(3));
     let directories = ["0", "1", "2"].map(|name| root.path().join(name));
     let mut old = Vec::new();
     for (at, directory) in directories.iter().enumerate() {
-        let url = endpoint(ports[at]);
-        let mut command = Command::new(&etcd);
+        let launch =
+            Launch::at(&[ports[at]]).program(&etcd).flags(member_flags(directory, at, &ports));
         // With this limit, etcd writes each change to its database at once.
-        command.args(member_flags(directory, at, &ports)).arg("--backend-batch-limit=1");
-        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-        command.args(["--listen-peer-urls", &peer_url(ports[at])]);
-        old.push(Etcd(command.stderr(Stdio::null()).spawn()?));
+        old.push(launch.flags(["--backend-batch-limit=1"]).spawn()?);
     }
     for of in &ports {
         client(*of)?.get("ready").await?;
@@ -231,7 +227,7 @@ async fn the_advice_for_three_stopped_members_of_etcd_leads_to_one_cluster() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_but_harmless_requests_to_etcd_do_not_stop_a_restore() -> Result<()> {
     for from in ["3.4/unusual", "3.7/unusual"] {
-        let (directory, ports) = (awkward_directory()?, Ports::free(1)?[0]);
+        let (directory, ports) = (awkward_directory()?, Ports::free(1)[0]);
         let data_dir = directory.path().join(NAME);
         place_member(from, &data_dir)?;
         follow(&Solo::launch_at(directory.path(), ports, &[])?.ended(0)?.line)?;

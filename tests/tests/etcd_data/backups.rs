@@ -39,7 +39,7 @@ async fn back_up(directory: &Path, ports: Ports) -> Result<PathBuf> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_a_node_is_restored_with_everything() -> Result<()> {
     let (from, to) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    let ports = Ports::free(2)?;
+    let ports = Ports::free(2);
     restore(from.path(), &sample("3.7/snapshot.db"), ports[0])?;
     let file = back_up(from.path(), ports[0]).await?;
     let told = restore(to.path(), &file, ports[1])?;
@@ -67,7 +67,7 @@ async fn a_backup_larger_than_the_memory_for_it_is_restored() -> Result<()> {
     solo.kill()?;
     let file = back_up(from.path(), solo.ports()).await?;
 
-    let ports = Ports::free(1)?[0];
+    let ports = Ports::free(1)[0];
     restore(to.path(), &file, ports)?;
     let restored = Solo::launch_at(to.path(), ports, &[])?.ready()?;
     let target = client(&restored)?;

@@ -14,7 +14,7 @@ use super::{NAME, PATIENCE, login, peer_url, restore_member, sample};
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_bump_only_the_newest_revision_is_readable() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (from, ports) = (sample("3.7/snapshot.db"), Ports::free(1)?[0]);
+    let (from, ports) = (sample("3.7/snapshot.db"), Ports::free(1)[0]);
     let members = format!("{NAME}={}", peer_url(ports));
     // The snapshot has revision 11.
     let bump = ["--bump-revision=100", "--mark-compacted"];

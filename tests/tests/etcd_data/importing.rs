@@ -11,7 +11,7 @@ use conclave_tests::{solo::Solo, trial::program};
 use tokio::time::sleep;
 use xtask::{command, server::Ports};
 
-use super::{Etcd, PATIENCE, peer};
+use super::{PATIENCE, peer, start_etcd};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -55,9 +55,9 @@ async fn everything(client: &Client) -> Result<Vec<String>> {
 async fn a_running_etcd_is_copied_with_its_later_changes() -> Result<()> {
     let Some(etcd) = peer("etcd") else { return Ok(()) };
     let directory = tempfile::tempdir()?;
-    let ports = Ports::free(1)?[0];
+    let ports = Ports::free(1)[0];
     let data_dir = directory.path().join("etcd").display().to_string();
-    let _etcd = Etcd::start(&etcd, &data_dir, ports)?;
+    let _etcd = start_etcd(&etcd, &data_dir, ports)?;
     let from = format!("http://127.0.0.1:{}", ports.client);
     // The client repeats its first request until etcd answers.
     let source = Client::connect([from.as_str()])?.with_timeout(PATIENCE);

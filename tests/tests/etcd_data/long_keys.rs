@@ -52,7 +52,7 @@ fn copy_with(key: &str, from: &Path, to: &Path) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_too_long_is_named_and_nothing_is_restored() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (file, ports) = (directory.path().join("snapshot.db"), Ports::free(1)?[0]);
+    let (file, ports) = (directory.path().join("snapshot.db"), Ports::free(1)[0]);
     let members = format!("{NAME}={}", peer_url(ports));
     let restore_with = |key: &str| {
         copy_with(key, &sample("3.7/snapshot.db"), &file)?;

@@ -47,7 +47,7 @@ fn restore_until_log(data_dir: &Path) -> Result<()> {
 /// Checks the directory of an interrupted restore. A node and a second restore must refuse this
 /// directory. After the recommended command, a restore must succeed.
 async fn check_interrupted(directory: &Path) -> Result<()> {
-    let (data_dir, ports) = (directory.join(NAME), Ports::free(1)?[0]);
+    let (data_dir, ports) = (directory.join(NAME), Ports::free(1)[0]);
     let flags = [format!("--data-dir={}", data_dir.display())];
     let flags: Vec<String> = flags.into_iter().chain(anywhere()).collect();
     let started = refused(directory, &flags, &[])?.line;
@@ -102,7 +102,7 @@ async fn clusters(member: &Solo) -> Result<[String; 2]> {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_restored_with_different_tokens_refuse_each_other() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let ports = Ports::free(2)?;
+    let ports = Ports::free(2);
     let members = format!("m1={},m2={}", peer_url(ports[0]), peer_url(ports[1]));
     let start = |at: usize, token: &str| {
         let (name, engine) = (["m1", "m2"][at], Engine::Raft);

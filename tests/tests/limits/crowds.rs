@@ -14,8 +14,7 @@ use conclave_api::etcdserverpb::{
 use conclave_node::open_files;
 use conclave_tests::{
     load::connect,
-    solo::{Limits, Solo, Written},
-    trial::program,
+    solo::{Solo, Written},
 };
 use futures::{StreamExt, stream};
 use tokio::{
@@ -85,9 +84,7 @@ fn newest_segment(solo: &Solo) -> Result<u32> {
 /// segments and checkpoints, accept a new client, and restart.
 async fn serves_on(hard: u64, says: &[Says]) -> Result<()> {
     open_files::raise_limit()?;
-    let directory = tempfile::tempdir()?;
-    let limits = Limits { open_files: Some((SOFT, hard)), ..Limits::default() };
-    let mut solo = Solo::start_limited(directory.path(), limits)?;
+    let mut solo = Solo(Launch::nodes(1).open_files(SOFT, hard).start()?);
     let mut kv = solo.bulk_client()?;
     Written::keys(&mut kv, 5).await?;
     let crowd = crowd(solo.ports().client, says).await;
@@ -141,13 +138,8 @@ async fn a_node_serves_with_idle_connections_beyond_the_hard_limit() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_can_connect_to_one_with_many_idle_connections() -> Result<()> {
     open_files::raise_limit()?;
-    let (directory, program, ports) = (tempfile::tempdir()?, program()?, Ports::free(3)?);
-    let launch = Launch {
-        open_files: Some((SOFT, SOFT)),
-        ..Launch::new(&program, directory.path(), &ports)
-    };
-    let mut cluster = launch.start()?;
-    cluster.wait_ready(PATIENCE)?;
+    let ports = Ports::free(3);
+    let mut cluster = Launch::at(&ports).open_files(SOFT, SOFT).start()?;
     cluster.servers_mut()[2].kill()?;
     cluster.servers_mut()[1].kill()?;
     let _clients = crowd(ports[0].client, &Says::ALL).await;
@@ -165,9 +157,7 @@ async fn a_member_can_connect_to_one_with_many_idle_connections() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
     open_files::raise_limit()?;
-    let directory = tempfile::tempdir()?;
-    let limits = Limits { open_files: Some((SOFT, SOFT)), ..Limits::default() };
-    let mut solo = Solo::start_limited(directory.path(), limits)?;
+    let mut solo = Solo(Launch::nodes(1).open_files(SOFT, SOFT).start()?);
     let endpoint = format!("http://127.0.0.1:{}", solo.ports().client);
     let mut idle = KvClient::new(Endpoint::from_shared(endpoint)?.connect().await?);
     let address = SocketAddr::from(([127, 0, 0, 1], solo.ports().client));

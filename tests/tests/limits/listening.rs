@@ -26,7 +26,7 @@ fn listening_at(host: &str, client: u16, peer: u16) -> [String; 2] {
 fn a_wildcard_address_serves_ipv4_and_ipv6() -> Result<()> {
     for host in ["0.0.0.0", "[::]"] {
         let directory = tempfile::tempdir()?;
-        let ports = xtask::server::Ports::free(1)?[0];
+        let ports = xtask::server::Ports::free(1)[0];
         let mut solo = Solo::launch_at(
             directory.path(),
             ports,
@@ -50,7 +50,7 @@ fn a_port_in_use_on_ipv6_is_served_on_ipv4() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let ports = xtask::server::Ports {
         client: other.local_addr()?.port(),
-        ..xtask::server::Ports::free(1)?[0]
+        ..xtask::server::Ports::free(1)[0]
     };
     let mut solo = Solo::launch_at(
         directory.path(),

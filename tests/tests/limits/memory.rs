@@ -4,12 +4,13 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_node::open_files;
-use conclave_tests::solo::{Limits, Solo, Written};
+use conclave_tests::solo::{Solo, Written};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     time::sleep,
 };
+use xtask::server::Launch;
 
 /// One method that receives a single request, and two methods that receive a stream of requests.
 const PATHS: [&str; 3] =
@@ -86,10 +87,8 @@ async fn half_sent(address: SocketAddr, path: &str) -> Result<TcpStream> {
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_requests_use_bounded_memory_and_delay_no_client() -> Result<()> {
     open_files::raise_limit()?;
-    let directory = tempfile::tempdir()?;
     // The node uses at most a quarter of this memory limit for incomplete requests.
-    let limits = Limits { memory_bytes: Some(1 << 30), ..Limits::default() };
-    let mut solo = Solo::start_limited(directory.path(), limits)?;
+    let mut solo = Solo(Launch::nodes(1).env("CONCLAVE_TEST_MEMORY_BYTES", 1 << 30).start()?);
     let mut kv = solo.client()?;
     let mut connections = Vec::new();
     for nth in 0..CONNECTIONS {

@@ -67,8 +67,8 @@ impl Site {
             symlink(workspace::peer(name)?, work.join(".cargo/bin").join(name))?;
         }
         write_secrets(&work)?;
-        let (ports, mut machines) = (Ports::free(MACHINES)?, Vec::new());
-        for (number, spare) in Ports::free(MACHINES)?.into_iter().enumerate() {
+        let (ports, mut machines) = (Ports::free(MACHINES), Vec::new());
+        for (number, spare) in Ports::free(MACHINES).into_iter().enumerate() {
             let root = directory.path().join(number.to_string());
             for path in ["etc/systemd/system", "usr/local/bin", "var/lib", "run"] {
                 fs::create_dir_all(root.join(path))?;

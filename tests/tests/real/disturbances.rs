@@ -86,7 +86,7 @@ pub(crate) async fn disturb(
     }
     judge("drains", program.report(), &[])?;
 
-    let ports = Ports::free(1)?[0];
+    let ports = Ports::free(1)[0];
     let url = trial.peer_url(ports);
     let members = format!("{},n5={url}", trial.members());
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };

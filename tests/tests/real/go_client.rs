@@ -1,22 +1,23 @@
 //! etcd's Go client: 48 clients with passwords write to eight stores, and watch them.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use conclave_tests::access::{DOMAIN, PASSWORD, USER};
+use xtask::server::Process;
 
 use crate::disturbances::{Counts, Program, cluster, disturb};
 use crate::programs;
 
 const STORES: [&str; 8] = ["s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8"];
 
-struct Clients(Child);
+struct Clients(Process);
 
 impl Clients {
     fn ask(&mut self, command: &str) -> Result<Counts> {
-        writeln!(self.0.stdin.as_mut().context("no input")?, "{command}")?;
-        let mut answers = BufReader::new(self.0.stdout.as_mut().context("no output")?).lines();
+        writeln!(self.0.0.stdin.as_mut().context("no input")?, "{command}")?;
+        let mut answers = BufReader::new(self.0.0.stdout.as_mut().context("no output")?).lines();
         Ok(serde_json::from_str(&answers.next().context("the Go program has ended")??)?)
     }
 }
@@ -31,13 +32,6 @@ impl Program for Clients {
     }
 }
 
-impl Drop for Clients {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     let mut command = Command::new(programs::watches()?);
@@ -48,6 +42,7 @@ async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     }
     command.args(["-stores", &STORES.join(","), "-domain", DOMAIN]);
     command.args(["-user", &format!("{USER}:{PASSWORD}")]).args(trial.endpoints());
-    let mut clients = Clients(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+    let mut clients =
+        Clients(Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?);
     disturb(&mut trial, STORES[0], &mut clients).await
 }

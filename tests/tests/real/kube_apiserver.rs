@@ -64,7 +64,7 @@ fn request(certificates: &Path, port: u16, path: &str) -> Result<Command> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     let program = programs::from_conda("kube-apiserver", "kubernetes-server")?;
-    let (dir, port) = (directory()?, Ports::free(1)?[0].client);
+    let (dir, port) = (directory()?, Ports::free(1)[0].client);
     let mut command = for_store(dir.path(), STORE)?;
     let mut trial = cluster(&[STORE]).await?;
     let certificates = trial.certificates()?.path("");

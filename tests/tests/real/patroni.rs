@@ -39,7 +39,7 @@ fn request(port: u16, path: &str) -> Result<Command> {
 
 impl Database {
     fn start(trial: &Trial, dir: &Path, name: &str) -> Result<Self> {
-        let (ports, certificates) = (Ports::free(1)?[0], trial.certificates()?);
+        let (ports, certificates) = (Ports::free(1)[0], trial.certificates()?);
         let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
         let hosts = trial.ports().iter().map(|ports| format!("{STORE}.{DOMAIN}:{}", ports.client));
         // The PATH may have links to only some of PostgreSQL's programs.

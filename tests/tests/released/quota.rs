@@ -8,15 +8,9 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
-use conclave_tests::{
-    load::{Client, connect},
-    trial::program,
-};
+use conclave_tests::load::{Client, connect};
 use tokio::time::sleep;
-use xtask::{
-    engine::Engine,
-    server::{Launch, Ports},
-};
+use xtask::{engine::Engine, server::Launch};
 
 use super::{PEER, unpack};
 
@@ -36,20 +30,13 @@ async fn put(kv: &mut Client, value_bytes: usize) -> Result<()> {
 async fn a_store_above_the_default_quota_keeps_serving_with_a_warning() -> Result<()> {
     let directory = tempfile::tempdir()?;
     unpack(Engine::Raft, directory.path())?;
-    let (program, ports) = (program()?, Ports::free(1)?);
     let flags = [
         Engine::Raft.flag(),
         format!("--initial-cluster=n1={PEER}"),
         format!("--initial-advertise-peer-urls={PEER}"),
     ];
-    let environment = [("CONCLAVE_TEST_QUOTA_BYTES".to_owned(), QUOTA_BYTES.to_string())];
-    let launch = Launch {
-        flags: &flags,
-        environment: &environment,
-        ..Launch::new(&program, directory.path(), &ports)
-    };
-    let mut cluster = launch.start()?;
-    cluster.wait_ready(PATIENCE)?;
+    let launch = Launch::nodes(1).dir(directory.path()).flags(flags);
+    let mut cluster = launch.env("CONCLAVE_TEST_QUOTA_BYTES", QUOTA_BYTES).start()?;
     let mut kv = connect(&cluster.servers()[0].endpoint())?;
 
     let (log, began) = (directory.path().join("n1.log"), Instant::now());
