@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_runtime::{thread::cores, turns::Turns};
+use conclave_runtime::{thread::cores, limiter::Limiter};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -33,7 +33,7 @@ const PLACE_BYTES: usize = 1 << 10;
 /// Hashes passwords on a limited number of threads.
 pub struct Passwords {
     cost: u32,
-    turns: Turns,
+    limiter: Limiter,
     places: Semaphore,
     /// A dummy hash. If a user does not exist, [`verify`](Self::verify) checks the password against
     /// this hash, so that the check takes the usual time.
@@ -52,7 +52,7 @@ impl Passwords {
         }
         Self {
             cost: if is_supported { cost } else { COST_DEFAULT },
-            turns: Turns::new((cores() / 2).max(1)).of_user(),
+            limiter: Limiter::new((cores() / 2).max(1)).of_user(),
             places: Semaphore::new(PLACES),
             decoy: Arc::default(),
         }
@@ -62,7 +62,7 @@ impl Passwords {
     pub(crate) fn of_store(&self) -> Self {
         Self {
             cost: self.cost,
-            turns: self.turns.of_user(),
+            limiter: self.limiter.of_user(),
             places: Semaphore::new(PLACES),
             decoy: Arc::clone(&self.decoy),
         }
@@ -116,7 +116,7 @@ impl Passwords {
         let places = u32::try_from(1 + request_bytes / PLACE_BYTES).unwrap_or(u32::MAX);
         let _places =
             self.places.try_acquire_many(places).map_err(|_| EtcdError::TooManyRequests)?;
-        Ok(self.turns.next().await.run(work).await?)
+        Ok(self.limiter.next().await.run(work).await?)
     }
 }
 
@@ -188,14 +188,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_login_waits_as_long_as_its_client_in_a_bounded_queue_of_its_store() {
-        let node = Passwords { turns: Turns::new(1), ..Passwords::new(4) };
+        let node = Passwords { limiter: Limiter::new(1), ..Passwords::new(4) };
         let (busy, quiet) = (node.of_store(), node.of_store());
         let hashes = Arc::new(AtomicUsize::new(0));
         let hash = || {
             let hashes = Arc::clone(&hashes);
             move || hashes.fetch_add(1, SeqCst)
         };
-        let running = busy.turns.next().await;
+        let running = busy.limiter.next().await;
         let mut abandoned = Box::pin(busy.run((PLACES - 2) * PLACE_BYTES, hash()));
         let mut patient = Box::pin(busy.run(0, hash()));
         let mut other = Box::pin(quiet.run(0, hash()));

@@ -13,7 +13,7 @@ use super::{Config, Conflict, assemble};
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Minimum time between two comparisons of the members' data.
-const COMPARISON_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const HASH_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum period for which automatic compaction keeps the history. The value equals the maximum of
 /// Go's `time.Duration`.
@@ -132,7 +132,7 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
 /// comparisons off.
 pub(super) fn corrupt_check_time(settings: &Settings) -> Option<Duration> {
     let interval = parse_duration(settings.value("corrupt-check-time").0).unwrap_or_default();
-    (!interval.is_zero()).then_some(interval.max(COMPARISON_INTERVAL_MIN))
+    (!interval.is_zero()).then_some(interval.max(HASH_CHECK_INTERVAL_MIN))
 }
 
 /// Reads the settings of back-ups. Without a directory, the member makes no back-ups.

@@ -13,7 +13,7 @@ use conclave_kv::auth::{Access, Caller};
 use conclave_load::Rates;
 use tonic::Status;
 
-use super::asking::Topic;
+use super::peer_requests::Topic;
 use super::{Console, ConsoleService};
 
 /// Maximum number of prefixes, of clients and of stores in an answer.
@@ -38,15 +38,15 @@ impl Console {
     /// total load of each store that is in use.
     pub(super) fn own_load(&self, id: u64) -> pb::BusyResponse {
         let now = Instant::now();
-        let found = self.serving(id).map(|serving| serving.busy.busiest(now));
+        let found = self.serving(id).map(|context| context.busy.busiest(now));
         let found = found.unwrap_or_default();
         let name = |id| match id == DEFAULT.0 {
             true => Some(DEFAULT_NAME.to_owned()),
             false => self.stores.replicas()?.name(id),
         };
         let others = self.peers.in_use();
-        let stores = others.iter().chain([&self.default]).filter_map(|serving| {
-            Some(store((name(serving.backend.store_id())?, serving.busy.total(now))))
+        let stores = others.iter().chain([&self.default]).filter_map(|context| {
+            Some(store((name(context.backend.store_id())?, context.busy.total(now))))
         });
         pb::BusyResponse {
             prefixes: found.prefixes.into_iter().map(prefix).collect(),
@@ -79,7 +79,7 @@ impl ConsoleService {
         caller: Option<&Caller>,
         request: pb::BusyRequest,
     ) -> Result<pb::BusyResponse, Status> {
-        let id = self.serving.backend.store_id();
+        let id = self.context.backend.store_id();
         let ask = |member: Member| async move {
             if ![0, member.id].contains(&request.member_id) {
                 return Ok(pb::BusyResponse::default());
@@ -88,7 +88,7 @@ impl ConsoleService {
             self.node.ask(member.id, (Topic::Busy, id), request, here).await
         };
         let (answers, silent_members) = self.node.ask_all(ask).await;
-        let reader = self.serving.backend.reader();
+        let reader = self.context.backend.reader();
         let is_readable = |prefix: &Bytes| {
             // A prefix that does not end with `/` is usually a whole key, so check the permission
             // only for that key.
@@ -96,7 +96,7 @@ impl ConsoleService {
                 if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()
         };
-        let sees_all = self.serving.may_read_all(caller);
+        let sees_all = self.context.may_read_all(caller);
         let is_default = id == DEFAULT.0;
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);

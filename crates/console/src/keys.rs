@@ -77,18 +77,18 @@ impl ConsoleService {
             listing.prefix.clone()
         };
         let access = Access::Read { key: &first, range_end: &end_of_prefix(&listing.prefix) };
-        let permit = self.serving.permit_after_barrier(credentials, access).await?;
+        let permit = self.context.permit_after_barrier(credentials, access).await?;
         let reading =
-            self.serving.blocking(move |reader| list(reader, &listing, revision, is_chosen));
+            self.context.blocking(move |reader| list(reader, &listing, revision, is_chosen));
         let (found, revision) = reading.await?;
-        self.serving.confirm(permit)?;
+        self.context.confirm(permit)?;
         let next = found.next.map(|next| format!("{revision}.{}", page_of_key(&next)));
         let row = |row| match row {
             Row::Folder(folder) => {
                 pb::KeyRow { key: folder.name, key_count: folder.keys, ..pb::KeyRow::default() }
             }
             Row::Key(Excerpt { kv, value_bytes }) => pb::KeyRow {
-                changed_ms: self.serving.timeline.time_ms(kv.mod_revision),
+                changed_ms: self.context.timeline.time_ms(kv.mod_revision),
                 key: kv.key,
                 key_count: 0,
                 create_revision: kv.create_revision,
@@ -119,17 +119,17 @@ impl ConsoleService {
         let first = if before_revision > 0 { before_revision } else { i64::MAX };
         let before = numbers::<1>(&page)?.map_or(first, |[before]| before);
         let (changes_max, excerpt) = (rows_max(limit)?, excerpt_bytes_max(value_limit)?);
-        let reader = self.serving.backend.reader();
+        let reader = self.context.backend.reader();
         let access = Access::Read { key: &key, range_end: &Bytes::new() };
-        let permit = self.serving.permit_after_barrier(credentials, access).await?;
+        let permit = self.context.permit_after_barrier(credentials, access).await?;
         let reading =
-            self.serving.blocking(move |reader| reader.past(&key, before, changes_max, excerpt));
+            self.context.blocking(move |reader| reader.past(&key, before, changes_max, excerpt));
         let past = reading.await?;
-        self.serving.confirm(permit)?;
+        self.context.confirm(permit)?;
         let last = past.changes.last().filter(|_| past.has_more);
         let next_page = last.map(|last| last.kv.mod_revision.to_string());
         let change = |Excerpt { kv, value_bytes }| pb::Change {
-            changed_ms: self.serving.timeline.time_ms(kv.mod_revision),
+            changed_ms: self.context.timeline.time_ms(kv.mod_revision),
             revision: kv.mod_revision,
             deleted: kv.version == 0,
             version: kv.version,

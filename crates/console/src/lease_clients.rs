@@ -7,10 +7,10 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::Member;
 use conclave_kv::auth::Caller;
 
-use super::asking::Topic;
+use super::peer_requests::Topic;
 use super::{Console, ConsoleService};
 
-/// Maximum number of leases in one question to another member. The limit keeps the message below
+/// Maximum number of leases in one request to another member. The limit keeps the message below
 /// the maximum size. The console shows no client for the leases beyond this limit.
 const LEASES_MAX: usize = 5_000;
 
@@ -39,10 +39,10 @@ fn combine(one: pb::LeaseClient, other: pb::LeaseClient) -> pb::LeaseClient {
 impl Console {
     /// The clients of these leases, as this member has seen them.
     pub(super) fn own_lease_clients(&self, store: u64, asked: &LeaseIds) -> Seen {
-        let Some(serving) = self.serving(store) else { return Seen::default() };
+        let Some(context) = self.serving(store) else { return Seen::default() };
         let seen = |id: &i64| {
-            let lease = serving.backend.reader().lease(*id)?;
-            Some((*id, serving.lease_clients.as_ref()?.seen(lease.granted)?))
+            let lease = context.backend.reader().lease(*id)?;
+            Some((*id, context.lease_clients.as_ref()?.seen(lease.granted)?))
         };
         Seen { clients: asked.ids.iter().filter_map(seen).collect() }
     }
@@ -59,7 +59,7 @@ impl ConsoleService {
         if ids.is_empty() {
             return all;
         }
-        let store = self.serving.backend.store_id();
+        let store = self.context.backend.store_id();
         let ask = |member: Member| async move {
             let asked = LeaseIds { ids: ids[..ids.len().min(LEASES_MAX)].to_vec() };
             let here = |asked| async move { self.node.own_lease_clients(store, &asked) };
@@ -68,7 +68,7 @@ impl ConsoleService {
         let (answers, _) = self.node.ask_all(ask).await;
         // A lease without keys is visible to every user. So hide the client's address and user
         // name, unless the caller may read all keys.
-        let sees_all = self.serving.may_read_all(caller);
+        let sees_all = self.context.may_read_all(caller);
         for (id, mut client) in answers.into_iter().flat_map(|seen| seen.clients) {
             if !sees_all {
                 (client.address, client.user) = Default::default();

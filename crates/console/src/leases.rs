@@ -25,7 +25,7 @@ impl ConsoleService {
             (0, page) => (page.map_or(i64::MIN, |[from]| from), rows_max(request.limit)?),
             (id, _) => (id, 1),
         };
-        let (backend, reader) = (&self.serving.backend, self.serving.backend.reader());
+        let (backend, reader) = (&self.context.backend, self.context.backend.reader());
         let mut found = reader.leases_from(from, leases_max);
         found.retain(|(lease, _)| request.id == 0 || lease.granted.id == request.id);
         let last = found.last().filter(|_| request.id == 0 && found.len() == leases_max);

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! browser ──GET /console/──────> page      files that are part of the binary
-//!         ──POST /v3/console/…─> service   one file per question
-//!                                  │ asking: the same questions to the other members
+//!         ──POST /v3/console/…─> service   one file per request
+//!                                  │ peer_requests: the same, to the other members
 //!                                  ▼
 //!                     default, stores, load, series
 //! ```
@@ -16,14 +16,14 @@
 
 #![forbid(unsafe_code)]
 
-mod asking;
+mod peer_requests;
 mod busy;
 mod certificates;
 mod keys;
 mod lease_clients;
 mod leases;
 mod locks;
-mod now;
+mod health;
 pub mod page;
 mod paging;
 mod placement;
@@ -38,21 +38,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::asking::{Peers, Question, Reply};
+pub use self::peer_requests::{Peers, PeerRequest, Reply};
 use self::certificates::Certificates;
-use self::now::Cached;
+use self::health::Cached;
 use self::series::Series;
 pub use self::service::ConsoleService;
 use conclave_backend::Stores;
 use conclave_config::Config;
 use conclave_load::Load;
 use conclave_runtime::utc::now_ms;
-use conclave_services::{Serving, TransactionsService};
+use conclave_services::{ServiceContext, TransactionsService};
 
 /// The part of the console that all stores of a node share.
 pub struct Console {
     /// The store `default`. Its members are the members of the cluster.
-    default: Arc<Serving>,
+    default: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
     transactions: Arc<TransactionsService>,
     peers: Arc<dyn Peers>,
@@ -71,7 +71,7 @@ impl Console {
     /// Creates the console of a node. `default` belongs to the store `default`.
     pub fn new(
         config: &Config,
-        default: Arc<Serving>,
+        default: Arc<ServiceContext>,
         stores: Arc<dyn Stores>,
         transactions: Arc<TransactionsService>,
         peers: Arc<dyn Peers>,

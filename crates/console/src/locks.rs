@@ -52,10 +52,10 @@ impl ConsoleService {
         let waiting_max = details_max("waiting_limit", request.waiting_limit)?;
         let from = key(&request.page)?.unwrap_or_default();
         let prefix = request.prefix;
-        let (serving, reading) = (Arc::clone(&self.serving), caller.clone());
+        let (context, reading) = (Arc::clone(&self.context), caller.clone());
         // This search can read the keys of all leases, so it can take long.
         let search = move |reader: &Reader| {
-            let all = serving.known_locks.folders(reader);
+            let all = context.known_locks.folders(reader);
             let first = all.partition_point(|folder| *folder < from || *folder < prefix);
             let folders = all[first..].iter().take_while(|folder| folder.starts_with(&prefix));
             let mut folders = folders.filter(|folder| may_read(reader, reading.as_ref(), folder));
@@ -65,15 +65,15 @@ impl ConsoleService {
                 // The queue may be empty now, although it had keys when `known_locks` found its
                 // folder.
                 let Some(owner) = found.kvs.first() else { continue };
-                let held = serving.known_locks.held_since(reader, folder, owner.create_revision)?;
+                let held = context.known_locks.held_since(reader, folder, owner.create_revision)?;
                 queues.push((folder.clone(), found, held));
             }
             Ok((queues, folders.next().cloned()))
         };
-        let (queues, next) = self.serving.blocking(search).await?;
+        let (queues, next) = self.context.blocking(search).await?;
         // The timeline records when revisions were created, but it can be up to a second behind.
         // Add the current revision now, so that the newest changes also have a timestamp.
-        self.serving.timeline.record(now_ms(), self.serving.backend.reader().revision());
+        self.context.timeline.record(now_ms(), self.context.backend.reader().revision());
         let entries = queues.iter().flat_map(|(_, queue, _)| &queue.kvs);
         let leases: Vec<i64> = entries.map(|kv| kv.lease).collect();
         let clients = self.find_lease_clients(caller.as_ref(), &leases).await;
@@ -86,7 +86,7 @@ impl ConsoleService {
                 waiting_count: super::count(queue.count - 1),
                 waiting: holders.collect(),
                 held_since_revision: held.revision,
-                held_since_ms: self.serving.timeline.time_ms(held.revision),
+                held_since_ms: self.context.timeline.time_ms(held.revision),
                 held_longer: held.may_be_earlier,
             }
         };
@@ -100,7 +100,7 @@ impl ConsoleService {
         pb::Holder {
             lease: kv.lease,
             create_revision: kv.create_revision,
-            since_ms: self.serving.timeline.time_ms(kv.create_revision),
+            since_ms: self.context.timeline.time_ms(kv.create_revision),
             value: kv.value,
             key: kv.key,
             client,

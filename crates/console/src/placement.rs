@@ -7,7 +7,7 @@ use conclave_api::etcdserverpb::Member;
 use conclave_catalog::{Replica, Store};
 use tonic::Status;
 
-use super::asking::{StoreIds, Topic};
+use super::peer_requests::{StoreIds, Topic};
 use super::paging::{numbers, rows_max};
 use super::{Console, ConsoleService};
 

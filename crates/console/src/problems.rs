@@ -8,7 +8,7 @@ use conclave_runtime::utc::{CLOCK_DIFFERENCE_MAX, timestamp};
 use conclave_services::DISK_FULL;
 
 use super::millis;
-use super::now::{OLDER, UNREPORTED};
+use super::health::{OLDER, UNREPORTED};
 
 /// Maximum lag of a member, in log entries. A larger lag is reported as a problem. A small lag is
 /// normal, because the members answer at slightly different times.

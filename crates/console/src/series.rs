@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_metrics::HistogramSnapshot;
-use conclave_services::Serving;
+use conclave_services::ServiceContext;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -78,7 +78,7 @@ impl Console {
             }
         };
         tokio::select! {
-            // `wait_for` returns an error if `Front`, the server for clients, was dropped.
+            // `wait_for` returns an error if `Server`, the server for clients, was dropped.
             _ = stopping.wait_for(|stopping| *stopping) => {}
             () = measuring => {}
         }
@@ -99,10 +99,10 @@ impl Console {
         };
         let mut all_events = 0;
         let others = self.peers.in_use();
-        for serving in others.iter().chain([&self.default]) {
-            all_events += serving.watches.stats().events;
-            record_revision(serving, time_ms);
-            serving.known_locks.expire();
+        for context in others.iter().chain([&self.default]) {
+            all_events += context.watches.stats().events;
+            record_revision(context, time_ms);
+            context.known_locks.expire();
         }
         // The total number of events can decrease: when the node drops the server of an unused
         // store, that store's events no longer count.
@@ -125,8 +125,8 @@ impl Console {
     }
 }
 
-fn record_revision(serving: &Serving, time_ms: u64) {
-    serving.timeline.record(time_ms, serving.backend.reader().revision());
+fn record_revision(context: &ServiceContext, time_ms: u64) {
+    context.timeline.record(time_ms, context.backend.reader().revision());
 }
 
 /// Waits for one second. Returns the longest delay of a timer during this second.

@@ -8,35 +8,35 @@ use conclave_api::conclave::v1::console_server;
 use conclave_auth::Credentials;
 use conclave_catalog::DEFAULT;
 use conclave_kv::auth::{Access, Caller};
-use conclave_services::Serving;
+use conclave_services::ServiceContext;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::Console;
-use super::asking::Topic;
+use super::peer_requests::Topic;
 
 /// The console of one store.
 pub struct ConsoleService {
-    pub(super) serving: Arc<Serving>,
+    pub(super) context: Arc<ServiceContext>,
     pub(super) node: Arc<Console>,
 }
 
 impl ConsoleService {
     /// Creates the service for one store.
-    pub fn new(serving: Arc<Serving>, node: Arc<Console>) -> Self {
-        Self { serving, node }
+    pub fn new(context: Arc<ServiceContext>, node: Arc<Console>) -> Self {
+        Self { context, node }
     }
 
     /// Returns the user who sent the request. Every member accepts requests of the console, even a
     /// learner.
     fn admit<T>(&self, request: &Request<T>) -> Result<Option<Caller>, Status> {
-        self.serving.admit(request.metadata(), true)?;
-        Ok(self.serving.auth.caller(&Credentials::of(request))?)
+        self.context.admit(request.metadata(), true)?;
+        Ok(self.context.auth.caller(&Credentials::of(request))?)
     }
 
     /// Refuses a request about the whole cluster unless it was sent to the store `default`. The
     /// users of other stores are not allowed to see the whole cluster.
     fn check_default(&self) -> Result<(), Status> {
-        if self.serving.backend.store_id() == DEFAULT.0 {
+        if self.context.backend.store_id() == DEFAULT.0 {
             return Ok(());
         }
         Err(Status::failed_precondition(
@@ -51,9 +51,9 @@ impl console_server::Console for ConsoleService {
         &self,
         request: Request<pb::CallerRequest>,
     ) -> Result<Response<pb::CallerResponse>, Status> {
-        self.serving.wait_for_token(&Credentials::of(&request)).await?;
+        self.context.wait_for_token(&Credentials::of(&request)).await?;
         let caller = self.admit(&request)?;
-        let reader = self.serving.backend.reader();
+        let reader = self.context.backend.reader();
         Ok(Response::new(pb::CallerResponse {
             needs_login: reader.requires_authentication(),
             is_root: reader.authorize(caller.as_ref(), Access::Root).is_ok(),
@@ -77,9 +77,9 @@ impl console_server::Console for ConsoleService {
         self.check_default()?;
         self.admit(&request)?;
         let request = request.into_inner();
-        let members = self.serving.backend.members();
+        let members = self.context.backend.members();
         let member = match request.member_id {
-            0 => self.serving.backend.identity().member_id,
+            0 => self.context.backend.identity().member_id,
             id if members.iter().any(|member| member.id == id) => id,
             id => return Err(Status::not_found(format!("there is no member {id}"))),
         };

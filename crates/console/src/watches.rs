@@ -5,7 +5,7 @@ use conclave_kv::auth::{Access, Caller};
 use conclave_load::Connected;
 use tonic::Status;
 
-use super::asking::Topic;
+use super::peer_requests::Topic;
 use super::paging::{numbers, rows_max};
 use super::{Console, ConsoleService, count};
 
@@ -17,12 +17,12 @@ impl Console {
         store: u64,
         request: &pb::WatchesRequest,
     ) -> pb::WatchesResponse {
-        let Some(serving) = self.serving(store) else { return pb::WatchesResponse::default() };
+        let Some(context) = self.serving(store) else { return pb::WatchesResponse::default() };
         let after = numbers::<2>(&request.page).ok().flatten();
         let after = after.and_then(|[stream, id]| Some((usize::try_from(stream).ok()?, id)));
         let (member_id, newest) =
-            (self.default.backend.identity().member_id, serving.backend.reader().revision());
-        let watches = serving.watches.list(after, request.limit as usize).into_iter();
+            (self.default.backend.identity().member_id, context.backend.reader().revision());
+        let watches = context.watches.list(after, request.limit as usize).into_iter();
         let watches = watches.map(|(watch, connected, created_ms)| pb::OpenWatch {
             member_id,
             stream: watch.stream.number() as u64,
@@ -53,7 +53,7 @@ impl ConsoleService {
         request: pb::WatchesRequest,
     ) -> Result<pb::WatchesResponse, Status> {
         let watches_max = rows_max(request.limit)?;
-        let store = self.serving.backend.store_id();
+        let store = self.context.backend.store_id();
         // The parameter `page` has two parts: a member's id, and the last watch listed from that
         // member.
         let (first, mut page) = match request.page.split_once('.') {
@@ -93,7 +93,7 @@ impl ConsoleService {
                 Err(_) => found.silent_members.push(member.name),
             }
         }
-        let reader = self.serving.backend.reader();
+        let reader = self.context.backend.reader();
         found.watches.retain(|watch| {
             let access = Access::Read { key: &watch.key, range_end: &watch.range_end };
             reader.authorize(caller, access).is_ok()

@@ -1,6 +1,6 @@
 //! Runs the conversions between JSON and protobuf.
 
-use conclave_runtime::{thread::cores, turns::Turns};
+use conclave_runtime::{thread::cores, limiter::Limiter};
 use tonic::Status;
 
 /// Maximum size of a message that is converted on the thread of its connection. A larger message
@@ -15,12 +15,12 @@ const SHORT_BYTES: usize = 64 << 10;
 /// conversion never waits for a disk or for another machine.
 #[derive(Clone, Debug)]
 pub(super) struct Converter {
-    turns: Turns,
+    limiter: Limiter,
 }
 
 impl Converter {
     pub(super) fn new() -> Self {
-        Self { turns: Turns::new(cores()) }
+        Self { limiter: Limiter::new(cores()) }
     }
 
     /// Runs a conversion between JSON and protobuf. `bytes` is the size of the message.
@@ -32,6 +32,6 @@ impl Converter {
         if bytes <= SHORT_BYTES {
             return conversion();
         }
-        self.turns.next().await.run(conversion).await?
+        self.limiter.next().await.run(conversion).await?
     }
 }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_config::Config;
-use conclave_runtime::arriving::LimitedBody;
+use conclave_runtime::body_limits::LimitedBody;
 use http::header::{CONTENT_TYPE, EXPECT, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body_util::{Full, StreamBody};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use conclave_runtime::arriving::LimitedBody;
+use conclave_runtime::body_limits::LimitedBody;
 use futures::{Stream, stream};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};

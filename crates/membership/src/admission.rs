@@ -201,7 +201,7 @@ impl Doorkeeper for PeerAdmission {
         about.encode_to_vec().into()
     }
 
-    fn answer(&self, question: Bytes) -> AnswerFuture<'_> {
-        Box::pin(self.answer_rejoin_request(question))
+    fn answer(&self, peer_request: Bytes) -> AnswerFuture<'_> {
+        Box::pin(self.answer_rejoin_request(peer_request))
     }
 }

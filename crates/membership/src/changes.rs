@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::{
     Members,
-    wire::{ChangeResult, Question},
+    wire::{ChangeResult, PeerRequest},
 };
 use crate::group::Group;
 
@@ -116,11 +116,11 @@ impl Members {
         if leader == self.own() {
             return self.change_as_leader(change.clone()).await;
         }
-        let question = Question::of(change.clone());
+        let peer_request = PeerRequest::of(change.clone());
         let mut role = self.group.role.clone();
         let answer = tokio::select! {
             biased;
-            answer = self.group.handle.ask(leader, question.encode_to_vec().into()) => answer,
+            answer = self.group.handle.ask(leader, peer_request.encode_to_vec().into()) => answer,
             // Do not wait for a former leader: it may have stopped, so that its answer never
             // arrives.
             _ = role.wait_for(|role| role.leader.is_some_and(|next| next != leader)) => {

@@ -29,7 +29,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::wire::{Introduction, Question};
+use super::wire::{Introduction, PeerRequest};
 
 /// Interval between requests to members that have answered.
 const REFRESH: Duration = Duration::from_secs(30);
@@ -80,9 +80,9 @@ impl Introductions {
     }
 
     /// The encoded request, which carries this member's introduction.
-    fn question(&self, room: Room) -> Bytes {
+    fn peer_request(&self, room: Room) -> Bytes {
         let own = Introduction { disk_full: room != Room::Enough, ..self.own.clone() };
-        Question { introduction: Some(own), ..Question::default() }.encode_to_vec().into()
+        PeerRequest { introduction: Some(own), ..PeerRequest::default() }.encode_to_vec().into()
     }
 
     /// The introduction of a member, or an empty value if the member never sent one.
@@ -140,7 +140,7 @@ impl Introductions {
     /// introduction. Returns whether the other member answered.
     pub(super) async fn exchange(&self, handle: &Handle, other: u64) -> bool {
         let (began, asked_at) = (Instant::now(), utc::now());
-        let asked = handle.ask(NodeId(other), self.question(handle.room()));
+        let asked = handle.ask(NodeId(other), self.peer_request(handle.room()));
         let Ok(Some(answer)) = tokio::time::timeout(ANSWER_TIMEOUT, asked).await else {
             self.silent.lock().insert(other);
             return false;
@@ -221,7 +221,7 @@ mod tests {
         let tell = |room| {
             let said = Introduction::decode(full.answer(room)).unwrap();
             introductions.store(2, said);
-            let asked = Question::decode(full.question(room)).unwrap().introduction.unwrap();
+            let asked = PeerRequest::decode(full.peer_request(room)).unwrap().introduction.unwrap();
             introductions.store(3, asked);
             introductions.full_disks()
         };

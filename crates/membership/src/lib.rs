@@ -75,7 +75,7 @@ use conclave_metrics::HistogramSnapshot;
 
 use self::{
     introductions::Introductions,
-    wire::{MemberInfo, Question},
+    wire::{MemberInfo, PeerRequest},
 };
 use crate::group::Group;
 
@@ -345,15 +345,15 @@ impl Members {
     }
 
     /// Answers a request of another member about the membership.
-    pub async fn answer(self: Arc<Self>, from: NodeId, question: Bytes, respond: Responder) {
-        let Ok(question) = Question::decode(question) else {
+    pub async fn answer(self: Arc<Self>, from: NodeId, peer_request: Bytes, respond: Responder) {
+        let Ok(peer_request) = PeerRequest::decode(peer_request) else {
             respond.send(Bytes::new());
             return;
         };
-        if let Some(said) = question.introduction {
+        if let Some(said) = peer_request.introduction {
             self.introductions.store(from.0, said);
         }
-        match question.change {
+        match peer_request.change {
             None => respond.send(self.introductions.answer(self.group.handle.room())),
             Some(change) => self.answer_change(change, respond).await,
         }

@@ -10,7 +10,7 @@ use conclave_consensus::Quorums;
 /// field numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for seals. A request about
 /// a *seal* marks a store as deleted or restored.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Question {
+pub(super) struct PeerRequest {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 6")]
     pub(super) change: Option<Change>,
     /// The sender's own name and addresses. Older versions neither send nor read this field.
@@ -18,7 +18,7 @@ pub(super) struct Question {
     pub(super) introduction: Option<Introduction>,
 }
 
-impl Question {
+impl PeerRequest {
     pub(super) fn of(change: Change) -> Self {
         Self { change: Some(change), introduction: None }
     }

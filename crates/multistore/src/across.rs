@@ -11,7 +11,7 @@ use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, StoreObserver};
 use conclave_membership::{RegistryChanges, group::Group};
-use conclave_store::replicated::Replicated;
+use conclave_store::replicated::ReplicatedBackend;
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -45,7 +45,7 @@ impl StoreObserver for DefaultObserver {
 /// This node's replica of a store.
 struct NodeReplica {
     group: Group,
-    backend: Option<Arc<Replicated>>,
+    backend: Option<Arc<ReplicatedBackend>>,
     can_serve: bool,
     request_timeout: Duration,
     /// The id of this node.

@@ -25,7 +25,7 @@ use conclave_kv::{feature::Feature, stores::CatalogFounder};
 use conclave_membership::{group::Group, has_no_data};
 use conclave_replica::{AddError, BarrierError, ProposeError};
 use conclave_storage::LogStore as _;
-use conclave_store::durable::OpenError;
+use conclave_store::storage::OpenError;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
@@ -110,11 +110,11 @@ impl NodeStores {
         // Until the catalog has a leader, the nodes cannot tell whether a request's host name
         // selects a store.
         let leads_first = founders.iter().find(|founder| !founder.learner).is_some_and(own)
-            && has_no_data(&self.node.durable.wal.state(CATALOG));
+            && has_no_data(&self.node.storage.wal.state(CATALOG));
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));
         let replica = catalog_replica(self.replica_of_default);
         let opening = tokio::task::spawn_blocking(move || {
-            let data = node.durable.group(CATALOG)?;
+            let data = node.storage.group(CATALOG)?;
             let mut boot = data.boot_replica(replica, &initial)?;
             if leads_first {
                 boot = hurried(boot, node.config.election_timeout);

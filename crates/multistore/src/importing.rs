@@ -131,7 +131,7 @@ impl NodeStores {
         self.handle.begin_log(group, meta.clone()).await.map_err(unusable)?;
         let node = Arc::clone(&self.node);
         let importing = spawn_blocking(move || {
-            let state = node.durable.group(group).map_err(unusable)?.state;
+            let state = node.storage.group(group).map_err(unusable)?.state;
             let (database, level) = (&mut snapshot.database, Feature::Stores.level());
             import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)
         });

@@ -14,7 +14,7 @@ use conclave_membership::group::Group;
 use conclave_replica::ReconfigureError;
 use tokio::time::{sleep, timeout};
 
-use super::{NodeStores, PAUSE, leaving, replicas::Hosted, sealing};
+use super::{NodeStores, PAUSE, leaving, replicas::HostedReplica, sealing};
 
 /// Maximum time for each step of [`lead`](NodeStores::lead). An unfinished step continues in the
 /// next call for this store.
@@ -34,7 +34,7 @@ fn needed_seal(store: &Store, last: Option<Seal>) -> Option<Seal> {
 
 impl NodeStores {
     /// Whether this node leads the store and has work to do for it. This check is cheap.
-    pub(super) fn has_duty(&self, hosted: &Hosted) -> bool {
+    pub(super) fn has_duty(&self, hosted: &HostedReplica) -> bool {
         let group = &hosted.group;
         if !group.role().serving {
             return false;
@@ -48,7 +48,7 @@ impl NodeStores {
 
     /// Does a part of the work for a store that this node leads. The caller repeats the call as
     /// long as there is [work to do](Self::has_duty).
-    pub(super) async fn lead(&self, hosted: &Hosted) {
+    pub(super) async fn lead(&self, hosted: &HostedReplica) {
         let group = &hosted.group;
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group.id()));
         let Some(store) = entry else { return };
@@ -72,7 +72,7 @@ impl NodeStores {
 
     /// Changes the membership step by step, until it matches the catalog, or until the next step
     /// must wait for another replica.
-    async fn change_membership(&self, store: &Store, hosted: &Hosted) {
+    async fn change_membership(&self, store: &Store, hosted: &HostedReplica) {
         let (group, mut has_changed) = (&hosted.group, false);
         let mut announced = Vec::new();
         loop {

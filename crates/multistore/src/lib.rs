@@ -5,12 +5,12 @@
 //!   of the catalog. The catalog's leader keeps the list up to date ([`members`]), and moves
 //!   replicas when the nodes change ([`moving`]).
 //! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
-//!   them when the catalog changes ([`tending`]).
+//!   them when the catalog changes ([`reconcile`]).
 //! - The leader of each store's group changes the membership of the group ([`leading`]). A replica
 //!   stops serving clients before it is removed ([`leaving`]).
 //! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
 //! - Transactions across stores find the replicas of a store by its id ([`across`]).
-//! - Each node saves, compares and compacts its stores regularly ([`upkeep`]).
+//! - Each node saves, compares and compacts its stores regularly ([`maintenance`]).
 //!
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
@@ -27,13 +27,13 @@
 mod across;
 mod catalog;
 mod changes;
-mod compacting;
-mod comparing;
+mod compaction;
+mod hash_checks;
 mod deletions;
 mod importing;
 mod leading;
 mod leaving;
-mod listing;
+mod catalog_backups;
 mod members;
 mod moving;
 mod nodes;
@@ -43,11 +43,11 @@ mod recovery;
 mod replicas;
 mod reports;
 mod requests;
-mod saving;
+mod backups;
 mod sealing;
-mod spreading;
-mod tending;
-mod upkeep;
+mod leader_balance;
+mod reconcile;
+mod maintenance;
 mod usage;
 
 use std::{
@@ -77,20 +77,20 @@ pub use self::{
     members::DEPARTURE_MAX,
     readiness::PATIENCE,
     requests::purge_time,
-    saving::Saved,
+    backups::Saved,
 };
 use conclave_backend::StoreError;
 use conclave_datadir::identity::Bootstrap;
 use conclave_membership::leadership;
 use conclave_store::{
-    durable::OpenError,
-    questions::Questions,
-    replicated::{NodeParts, Replicated},
+    storage::OpenError,
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
 };
 
 use self::{
     catalog::CatalogGroup, changes::Changes, importing::Imports, readiness::Readiness,
-    replicas::Hosted, upkeep::Upkeep,
+    replicas::HostedReplica, maintenance::Maintenance,
 };
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
@@ -105,13 +105,13 @@ pub struct NodeStores {
     pub node: Arc<NodeParts>,
     #[doc(hidden)]
     pub handle: Handle,
-    questions: Arc<Questions>,
+    peer_router: Arc<PeerRouter>,
     /// The ids of this node and of its data directory.
     #[doc(hidden)]
     pub place: Place,
     replica_of_default: ReplicaId,
     #[doc(hidden)]
-    pub default: Arc<Replicated>,
+    pub default: Arc<ReplicatedBackend>,
     #[doc(hidden)]
     pub changes: Arc<Changes>,
     /// The group of the catalog. Empty until this node's replica of the catalog has started.
@@ -123,9 +123,9 @@ pub struct NodeStores {
     steward: Mutex<Steward>,
     /// The replicas that have started.
     #[doc(hidden)]
-    pub hosted: RwLock<HashMap<GroupId, Arc<Hosted>>>,
+    pub hosted: RwLock<HashMap<GroupId, Arc<HostedReplica>>>,
     readiness: Mutex<Readiness>,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     imports: Imports,
     /// The cached result of `current_shares`, with the catalog version for which it was computed.
     shares: Mutex<Option<(u64, nodes::Shares)>>,
@@ -173,8 +173,8 @@ impl NodeStores {
         bootstrap: &Bootstrap,
         node: Arc<NodeParts>,
         handle: Handle,
-        questions: Arc<Questions>,
-        default: Arc<Replicated>,
+        peer_router: Arc<PeerRouter>,
+        default: Arc<ReplicatedBackend>,
         in_transactions: Arc<InTransactions>,
     ) -> (Arc<Self>, Vec<JoinHandle<()>>) {
         let place =
@@ -182,7 +182,7 @@ impl NodeStores {
         let stores = Arc::new(Self {
             node,
             handle,
-            questions,
+            peer_router,
             place,
             replica_of_default: ReplicaId(bootstrap.replica),
             default,
@@ -192,20 +192,20 @@ impl NodeStores {
             steward: Mutex::new(Steward::new(place)),
             hosted: RwLock::default(),
             readiness: Mutex::new(Readiness::new(Instant::now())),
-            upkeep: Upkeep::default(),
+            maintenance: Maintenance::default(),
             imports: Imports::default(),
             shares: Mutex::default(),
         });
         let departures = Arc::downgrade(&stores);
         stores.node.members.set_departures(departures);
-        stores.questions.set_stores(Arc::downgrade(&stores) as _);
+        stores.peer_router.set_stores(Arc::downgrade(&stores) as _);
         let mut tasks = vec![
             tokio::spawn(Arc::clone(&stores).open_catalog()),
-            tokio::spawn(Arc::clone(&stores).tend()),
+            tokio::spawn(Arc::clone(&stores).reconcile()),
             tokio::spawn(Arc::clone(&stores).lead_catalog()),
             tokio::spawn(Arc::clone(&stores).spread_leaders()),
         ];
-        tasks.extend(stores.begin_upkeep());
+        tasks.extend(stores.begin_maintenance());
         (stores, tasks)
     }
 
@@ -234,7 +234,7 @@ impl NodeStores {
     /// Transfers the leadership of all groups that this node leads, before the node stops.
     pub async fn hand_over(&self) {
         let own = NodeId(self.place.node);
-        let hosted: Vec<Arc<Hosted>> = self.hosted.read().values().cloned().collect();
+        let hosted: Vec<Arc<HostedReplica>> = self.hosted.read().values().cloned().collect();
         let stores = hosted.iter().map(|hosted| leadership::hand_over(&hosted.group, own));
         let catalog = async {
             if let Some(catalog) = self.catalog.get() {

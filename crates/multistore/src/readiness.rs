@@ -15,7 +15,7 @@ use conclave_catalog::{Node, Replica, Store, catalog_replica};
 use conclave_consensus::{GroupId, ReplicaId};
 use tokio::time::Instant;
 
-use super::{NodeStores, members::is_lost, replicas::Hosted};
+use super::{NodeStores, members::is_lost, replicas::HostedReplica};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
 /// that the number of *incomplete* stores falls. A store is incomplete if it lacks voting replicas.
@@ -99,7 +99,7 @@ impl NodeStores {
         &self,
         store: &Store,
         nodes: &[Node],
-        hosted: &HashMap<GroupId, Arc<Hosted>>,
+        hosted: &HashMap<GroupId, Arc<HostedReplica>>,
     ) -> bool {
         let own = store.voting().find(|replica| replica.place() == self.place);
         let votes = own.is_none_or(|replica| {
@@ -115,7 +115,7 @@ impl NodeStores {
 
 /// Whether a replica on this node is still receiving its initial data. A new replica normally needs
 /// a leader to get this data. So the result is false if the store has no leader.
-pub(super) fn is_receiving(hosted: &Hosted) -> bool {
+pub(super) fn is_receiving(hosted: &HostedReplica) -> bool {
     let group = &hosted.group;
     group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()
 }

@@ -12,7 +12,7 @@ use conclave_replica::BootError;
 use conclave_storage::{LogStore as _, StateError, StateMachine as _, is_destroyed};
 use conclave_store::{
     boot::boot_engine,
-    durable::{Durable, OpenError},
+    storage::{NodeStorage, OpenError},
 };
 
 /// Makes this member the only member of the catalog, and of each store that has a replica on this
@@ -24,12 +24,12 @@ use conclave_store::{
 pub fn continue_alone(
     config: &Config,
     bootstrap: &Bootstrap,
-    durable: &Durable,
+    storage: &NodeStorage,
 ) -> Result<(), OpenError> {
-    if has_no_data(&durable.wal.state(CATALOG)) {
+    if has_no_data(&storage.wal.state(CATALOG)) {
         return Ok(());
     }
-    let stores = match force_catalog(config, bootstrap, durable) {
+    let stores = match force_catalog(config, bootstrap, storage) {
         Err(error) if is_damaged(&error) => {
             tracing::error!(
                 %error,
@@ -42,14 +42,14 @@ pub fn continue_alone(
     let node = bootstrap.identity.member_id;
     let place = Place { node, incarnation: bootstrap.incarnation };
     for store in stores {
-        let log = durable.wal.state(GroupId(store.group));
+        let log = storage.wal.state(GroupId(store.group));
         let Some((replica, _)) = store.replica_at(place) else { continue };
         if has_no_data(&log) || is_destroyed(&log) {
             continue;
         }
         let is_founder = store.first_replicas().contains(&replica);
         let initial = if is_founder { store.first_membership() } else { Membership::default() };
-        let boot = durable
+        let boot = storage
             .group(GroupId(store.group))
             .and_then(|data| data.boot_replica(ReplicaId(replica.id), &initial));
         match boot {
@@ -62,7 +62,7 @@ pub fn continue_alone(
             }
             boot => {
                 let engine = store.engine().into();
-                force(config, engine, durable, GroupId(store.group), boot?, NodeId(node))?;
+                force(config, engine, storage, GroupId(store.group), boot?, NodeId(node))?;
                 tracing::warn!(store = store.name, "this member continues alone with the store");
             }
         }
@@ -74,9 +74,9 @@ pub fn continue_alone(
 fn force_catalog(
     config: &Config,
     bootstrap: &Bootstrap,
-    durable: &Durable,
+    storage: &NodeStorage,
 ) -> Result<Vec<Arc<Store>>, OpenError> {
-    let data = durable.group(CATALOG)?;
+    let data = storage.group(CATALOG)?;
     let replica = catalog_replica(ReplicaId(bootstrap.replica));
     let boot = data.boot_replica(replica, &Membership::default())?;
     let (mut machine, catalog) = Machine::open(Arc::clone(&data.state), None)?;
@@ -84,21 +84,21 @@ fn force_catalog(
     let first = boot.state.slot.0 + 1;
     let whole = (first..).zip(&boot.entries).take_while(|(slot, entry)| entry.slot.0 == *slot);
     machine.apply(&boot.entries[..whole.count()], &|_| false, &mut Vec::new());
-    force(config, config.engine, durable, CATALOG, boot, NodeId(bootstrap.identity.member_id))?;
+    force(config, config.engine, storage, CATALOG, boot, NodeId(bootstrap.identity.member_id))?;
     Ok(catalog.stores())
 }
 
 fn force(
     config: &Config,
     engine: Engine,
-    durable: &Durable,
+    storage: &NodeStorage,
     group: GroupId,
     boot: Boot,
     node: NodeId,
 ) -> Result<(), OpenError> {
     let mut core = boot_engine(engine, boot, config.consensus_settings())?;
     if !is_sole_member(&core.status().config, node) {
-        conclave_replica::force_sole_member(durable.wal.as_ref(), group, core.as_mut(), node)?;
+        conclave_replica::force_sole_member(storage.wal.as_ref(), group, core.as_mut(), node)?;
     }
     Ok(())
 }

@@ -28,7 +28,7 @@ use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
 use conclave_replica::{AddError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
-use conclave_store::{OpenStore, durable::OpenError, quota::Enforcement, replicated::Replicated};
+use conclave_store::{OpenStore, storage::OpenError, quota::QuotaEnforcer, replicated::ReplicatedBackend};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,
@@ -49,7 +49,7 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 
 /// A replica that this node has started, and the store to which the replica belongs.
 #[doc(hidden)]
-pub struct Hosted {
+pub struct HostedReplica {
     #[doc(hidden)]
     pub group: Group,
     open: OpenStore,
@@ -65,24 +65,24 @@ pub struct Hosted {
 
 /// A store that this node serves to clients.
 struct Service {
-    backend: Arc<Replicated>,
+    backend: Arc<ReplicatedBackend>,
     tasks: Vec<JoinHandle<()>>,
     quota_bytes: u64,
-    enforcement: JoinHandle<()>,
+    enforcer: JoinHandle<()>,
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
         self.backend.stop();
         self.tasks.iter().for_each(JoinHandle::abort);
-        self.enforcement.abort();
+        self.enforcer.abort();
     }
 }
 
-impl Hosted {
+impl HostedReplica {
     /// The backend, or `None` if this node does not serve the store now.
     #[doc(hidden)]
-    pub fn backend(&self) -> Option<Arc<Replicated>> {
+    pub fn backend(&self) -> Option<Arc<ReplicatedBackend>> {
         let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
         (!backend.has_left()).then_some(backend)
     }
@@ -104,7 +104,7 @@ impl Hosted {
 
     /// Stops serving clients until the given time. Returns the backend that has served them. The
     /// store's tasks continue, because a leader must still renew the leases of all clients.
-    pub(super) fn suspend(&self, until: Instant) -> Option<Arc<Replicated>> {
+    pub(super) fn suspend(&self, until: Instant) -> Option<Arc<ReplicatedBackend>> {
         *self.suspended_until.lock() = until;
         let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
         backend.leave();
@@ -143,7 +143,7 @@ pub(super) fn sleeping(config: &Config) -> Settings {
 /// Adds the group to `changes` when this node becomes the leader of the group. Also adds it when
 /// the membership changes, and when the replica has failed or was removed from the group.
 async fn watch(
-    hosted: Weak<Hosted>,
+    hosted: Weak<HostedReplica>,
     group: GroupId,
     handle: Handle,
     (mut role, mut membership): (Receiver<Role>, Receiver<Membership>),
@@ -199,7 +199,7 @@ impl NodeStores {
         let node = Arc::clone(&self.node);
         let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
         let opening = spawn_blocking(move || {
-            let data = node.durable.group(id)?;
+            let data = node.storage.group(id)?;
             let mut boot = data.boot_replica(ReplicaId(replica.id), &initial)?;
             if leads_first {
                 boot = hurried(boot, node.config.election_timeout);
@@ -216,7 +216,7 @@ impl NodeStores {
         let (setup, open) = opening.await??;
         self.handle.add_group(setup).await?;
         let group = open.group(id, self.handle.clone()).ok_or(AddError::Stopped)?;
-        let hosted = Arc::new(Hosted {
+        let hosted = Arc::new(HostedReplica {
             group,
             open,
             replica: ReplicaId(replica.id),
@@ -263,8 +263,8 @@ impl NodeStores {
             (Some(service), Some(entry)) if service.quota_bytes != entry.quota_bytes => {
                 service.quota_bytes = entry.quota_bytes;
                 service.backend.set_quota(entry.quota_bytes);
-                service.enforcement.abort();
-                service.enforcement = self.enforce_quota(&hosted.group, entry.quota_bytes);
+                service.enforcer.abort();
+                service.enforcer = self.enforce_quota(&hosted.group, entry.quota_bytes);
                 false
             }
             _ => false,
@@ -276,28 +276,28 @@ impl NodeStores {
         }
     }
 
-    fn serve(&self, hosted: &Hosted, quota_bytes: u64) -> Service {
+    fn serve(&self, hosted: &HostedReplica, quota_bytes: u64) -> Service {
         let group = hosted.group.clone();
-        // Switch off the back-ups of this backend, because the module `saving` saves all stores
+        // Switch off the back-ups of this backend, because the module `backups` saves all stores
         // except `default`.
         let config = Config { backup: None, ..self.node.config.clone() };
         let (store, tasks) = hosted.open.begin(&config, NodeId(self.place.node), group.clone());
-        self.questions.add_leases(group.id(), &store.leases);
-        let enforcement = self.enforce_quota(&group, quota_bytes);
-        let backend = Arc::new(Replicated::new(Arc::clone(&self.node), store));
+        self.peer_router.add_leases(group.id(), &store.leases);
+        let enforcer = self.enforce_quota(&group, quota_bytes);
+        let backend = Arc::new(ReplicatedBackend::new(Arc::clone(&self.node), store));
         backend.set_quota(quota_bytes);
-        Service { backend, tasks, quota_bytes, enforcement }
+        Service { backend, tasks, quota_bytes, enforcer }
     }
 
     fn enforce_quota(&self, group: &Group, bytes: u64) -> JoinHandle<()> {
         let quota = if bytes > 0 { Quota::Bytes(bytes) } else { self.node.config.quota };
-        let enforcement = Enforcement {
+        let enforcer = QuotaEnforcer {
             own: NodeId(self.place.node),
             quota,
             group: group.clone(),
             features: Arc::clone(&self.node.features),
         };
-        tokio::spawn(enforcement.run())
+        tokio::spawn(enforcer.run())
     }
 
     /// Stops a replica, and destroys its log and its state.
@@ -329,7 +329,7 @@ impl NodeStores {
 
     async fn remove_state(&self, group: GroupId) -> Result<(), ReplicaError> {
         let node = Arc::clone(&self.node);
-        let removing = spawn_blocking(move || node.durable.remove_state(group));
+        let removing = spawn_blocking(move || node.storage.remove_state(group));
         Ok(removing.await?.map_err(OpenError::State)?)
     }
 }

@@ -20,11 +20,11 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "13")]
-    question: Option<Question>,
+    peer_request: Option<PeerRequest>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct Question {}
+struct PeerRequest {}
 
 /// A report of a node about its stores.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -51,10 +51,10 @@ impl NodeStores {
     /// returns `respond`, so that the caller can answer.
     pub(super) fn answer_with_report(
         &self,
-        question: &Bytes,
+        peer_request: &Bytes,
         respond: Responder,
     ) -> Option<Responder> {
-        let is_asked = Envelope::decode(question.clone()).is_ok_and(|of| of.question.is_some());
+        let is_asked = Envelope::decode(peer_request.clone()).is_ok_and(|of| of.peer_request.is_some());
         if !is_asked {
             return Some(respond);
         }
@@ -68,8 +68,8 @@ impl NodeStores {
             if node == self.place.node {
                 return Some((node, self.report()));
             }
-            let question = Envelope { question: Some(Question {}) }.encode_to_vec().into();
-            let answer = timeout(ANSWER_MAX, self.handle.ask(NodeId(node), question)).await;
+            let peer_request = Envelope { peer_request: Some(PeerRequest {}) }.encode_to_vec().into();
+            let answer = timeout(ANSWER_MAX, self.handle.ask(NodeId(node), peer_request)).await;
             Some((node, Report::decode(answer.ok()??).ok()?))
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()

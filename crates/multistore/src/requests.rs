@@ -20,7 +20,7 @@ use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::feature::Feature;
 use conclave_metrics::StoresMetrics;
 use conclave_runtime::utc;
-use conclave_store::replicated::Replicated;
+use conclave_store::replicated::ReplicatedBackend;
 use conclave_transport::Stream;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -46,7 +46,7 @@ fn unconfirmed(store: &Store, change: &'static str) -> StoreError {
 
 impl NodeStores {
     /// The backend of a store, or `None` if this node does not serve the store now.
-    fn backend(&self, group: GroupId) -> Option<Arc<Replicated>> {
+    fn backend(&self, group: GroupId) -> Option<Arc<ReplicatedBackend>> {
         self.hosted.read().get(&group)?.backend()
     }
 

@@ -14,7 +14,7 @@ use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{KvError, Reply, command, stores::Seal};
 use conclave_membership::group::Group;
 use conclave_replica::Responder;
-use conclave_store::{comparison, questions::StoreAnswerer};
+use conclave_store::{hash_check, peer_router::StoreRequestHandler};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::runtime::Handle;
@@ -30,12 +30,12 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "12")]
-    seal: Option<Question>,
+    seal: Option<PeerRequest>,
 }
 
 /// Asks a member to write a [`Seal`] to the log of a store.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-struct Question {
+struct PeerRequest {
     #[prost(uint64, tag = "1")]
     group: u64,
     #[prost(uint64, tag = "2")]
@@ -53,8 +53,8 @@ struct Answer {
     in_transactions: bool,
 }
 
-impl Question {
-    /// Decodes a `Question` from another member's request. Returns `None` if the request does not
+impl PeerRequest {
+    /// Decodes a `PeerRequest` from another member's request. Returns `None` if the request does not
     /// ask for a seal.
     fn find(request: &Bytes) -> Option<Self> {
         Envelope::decode(request.clone()).ok()?.seal
@@ -75,12 +75,12 @@ impl NodeStores {
     #[doc(hidden)]
     pub async fn seal(&self, store: &Store) -> Result<bool, EtcdError> {
         let deleted = store.state() == State::Deleted;
-        let question = Question { group: store.group, version: store.version, deleted };
+        let peer_request = PeerRequest { group: store.group, version: store.version, deleted };
         let sealed = async {
             loop {
-                let mut answer = self.write_seal(question).await;
+                let mut answer = self.write_seal(peer_request).await;
                 if !answer.is_written {
-                    answer = self.ask_for_seal(store, question).await;
+                    answer = self.ask_for_seal(store, peer_request).await;
                 }
                 if answer.is_written {
                     return answer.in_transactions;
@@ -93,8 +93,8 @@ impl NodeStores {
     }
 
     /// Writes the `Seal` entry to the store's log, if this node has a running replica of the store.
-    async fn write_seal(&self, question: Question) -> Answer {
-        let Question { group, version, deleted } = question;
+    async fn write_seal(&self, peer_request: PeerRequest) -> Answer {
+        let PeerRequest { group, version, deleted } = peer_request;
         let hosted = self.hosted.read().get(&GroupId(group)).cloned();
         let Some(hosted) = hosted else { return Answer::default() };
         let is_written = write(&hosted.group, Seal { version, deleted }).await.is_ok();
@@ -105,12 +105,12 @@ impl NodeStores {
 
     /// Asks all other members with a replica of the store to write the `Seal` entry, and returns
     /// the first success. So a member that is down causes no delay.
-    async fn ask_for_seal(&self, store: &Store, question: Question) -> Answer {
+    async fn ask_for_seal(&self, store: &Store, peer_request: PeerRequest) -> Answer {
         // During a move, the catalog may not know yet which replicas have the data. So ask both the
         // arriving and the leaving replicas.
         let others = store.replicas.iter().chain(&store.leaving).map(|replica| replica.node);
-        let question = Bytes::from(Envelope { seal: Some(question) }.encode_to_vec());
-        let ask = |node| timeout(2 * ATTEMPT_MAX, self.handle.ask(NodeId(node), question.clone()));
+        let peer_request = Bytes::from(Envelope { seal: Some(peer_request) }.encode_to_vec());
+        let ask = |node| timeout(2 * ATTEMPT_MAX, self.handle.ask(NodeId(node), peer_request.clone()));
         let mut answers: FuturesUnordered<_> =
             others.filter(|node| *node != self.place.node).map(ask).collect();
         while let Some(answer) = answers.next().await {
@@ -123,35 +123,35 @@ impl NodeStores {
     }
 }
 
-impl StoreAnswerer for NodeStores {
-    fn answer_question(
+impl StoreRequestHandler for NodeStores {
+    fn answer_request(
         self: Arc<Self>,
-        question: &Bytes,
+        peer_request: &Bytes,
         respond: Responder,
         runtime: &Handle,
     ) -> Option<Responder> {
-        if let Some(group) = leaving::announced(question) {
+        if let Some(group) = leaving::announced(peer_request) {
             runtime.spawn(async move {
                 self.prepare_removal(group).await;
                 respond.send(Bytes::new());
             });
             return None;
         }
-        let Some(question) = Question::find(question) else {
-            return self.answer_with_report(question, respond);
+        let Some(peer_request) = PeerRequest::find(peer_request) else {
+            return self.answer_with_report(peer_request, respond);
         };
         runtime.spawn(async move {
-            respond.send(self.write_seal(question).await.encode_to_vec().into());
+            respond.send(self.write_seal(peer_request).await.encode_to_vec().into());
         });
         None
     }
 
-    fn answer_comparison(
+    fn answer_hash_check(
         self: Arc<Self>,
-        question: comparison::Question,
+        peer_request: hash_check::PeerRequest,
         respond: Responder,
         runtime: &Handle,
     ) {
-        runtime.spawn(async move { self.answer_leader(question, respond) });
+        runtime.spawn(async move { self.answer_leader(peer_request, respond) });
     }
 }

@@ -17,7 +17,7 @@ use conclave_consensus::{GroupId, NodeId};
 use conclave_metrics::{StoreMetrics, StoresMetrics};
 use tokio::{task::yield_now, time::Instant};
 
-use super::{NodeStores, replicas::Hosted};
+use super::{NodeStores, replicas::HostedReplica};
 
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
@@ -108,7 +108,7 @@ impl Usage {
 impl NodeStores {
     /// Returns the stores that are not deleted and have a replica on this node, ordered by the ids
     /// of their groups.
-    pub(super) fn active(&self) -> Vec<(Arc<Store>, Arc<Hosted>)> {
+    pub(super) fn active(&self) -> Vec<(Arc<Store>, Arc<HostedReplica>)> {
         let Some(catalog) = self.catalog.get() else { return Vec::new() };
         let hosted = self.hosted.read();
         let find = |store: Arc<Store>| {
@@ -133,16 +133,16 @@ impl NodeStores {
             }
             all.push((GroupId(store.group), self.metrics_of(&store, &hosted, &reachable)));
         }
-        let mut metrics = self.upkeep.usage.lock().collect(all, Instant::now());
-        metrics.wrong_replicas = self.upkeep.comparisons.wrong_replicas.value();
-        metrics.backups = self.node.config.backup.as_ref().map(|_| self.upkeep.backups.metrics());
+        let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());
+        metrics.wrong_replicas = self.maintenance.hash_checks.wrong_replicas.value();
+        metrics.backups = self.node.config.backup.as_ref().map(|_| self.maintenance.backups.metrics());
         metrics
     }
 
     fn metrics_of(
         &self,
         store: &Store,
-        hosted: &Hosted,
+        hosted: &HostedReplica,
         reachable: &BTreeSet<NodeId>,
     ) -> StoreMetrics {
         let (group, role) = (&hosted.group, hosted.group.role());

@@ -7,7 +7,7 @@ use conclave_datadir::{DataDirError, identity::IdentityError};
 use conclave_membership::JoinError;
 use conclave_peers::{discovery::DiscoveryError, peering::PeeringError};
 use conclave_server::ListenError;
-use conclave_store::{boot::EngineError, durable::OpenError};
+use conclave_store::{boot::EngineError, storage::OpenError};
 use conclave_transport::Refusal;
 use thiserror::Error;
 

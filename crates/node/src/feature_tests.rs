@@ -26,7 +26,7 @@ use conclave_kv::{
 use conclave_membership::features::PAUSE;
 use conclave_peers::{network::Network, peering::Peering};
 use conclave_runtime::ports::free_port;
-use conclave_store::replicated::Replicated;
+use conclave_store::replicated::ReplicatedBackend;
 use conclave_transport::{
     ClusterId, Inbound, Packet, TcpOptions, TcpTransport, Transport as _, VERSION_MAX, VERSION_MIN,
 };
@@ -109,7 +109,7 @@ impl Member {
         self.running.tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
 
-    fn backend(&self) -> &Replicated {
+    fn backend(&self) -> &ReplicatedBackend {
         &self.running.backend
     }
 

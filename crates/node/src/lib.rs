@@ -21,6 +21,11 @@ pub mod restore;
 mod run;
 mod start;
 
+/// The earlier names of [`server`] and its types.
+pub mod front {
+    pub use conclave_server::{DRAIN_LIMIT, ListenError, Listeners, Secured, Server as Front};
+}
+
 /// The consensus engines.
 pub mod engine {
     pub use conclave_config::engine::Engine;
@@ -34,7 +39,7 @@ pub use conclave_gateway as gateway;
 pub use conclave_membership::JoinError;
 pub use conclave_metrics as metrics;
 pub use conclave_runtime::open_files;
-pub use conclave_server as front;
+pub use conclave_server as server;
 pub use conclave_tokens as tokens;
 pub use engine::Engine;
 pub use error::NodeError;

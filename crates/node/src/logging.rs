@@ -220,7 +220,7 @@ fn member(line: &mut String, name: &str, value: &Value) {
 }
 
 /// Formats the source location of a log call as crate, file and line, for example
-/// `node/front.rs:42`. etcd's logs have the same format.
+/// `node/server.rs:42`. etcd's logs have the same format.
 fn caller(metadata: &Metadata<'_>) -> String {
     let package = metadata.target().split("::").next().unwrap_or_default();
     let package = package.strip_prefix("conclave_").unwrap_or(package);

@@ -19,8 +19,8 @@ use conclave_peers::{
     network::{Network, TunnelServer},
     peering::Peering,
 };
-use conclave_server::{Forwarded, Front, Listeners};
-use conclave_store::comparison;
+use conclave_server::{Forwarded, Server, Listeners};
+use conclave_store::hash_check;
 use conclave_transport::{Stream, TunnelFuture};
 use tokio::task::JoinHandle;
 
@@ -140,7 +140,7 @@ impl TunnelServer for Tunnels {
 /// A running node. The node stops immediately, as in a crash, if it is dropped without
 /// [`shutdown`](Self::shutdown).
 pub struct Node {
-    front: Front,
+    server: Server,
     running: Running,
     network: Network,
     data_dir: DataDir,
@@ -215,9 +215,9 @@ impl Node {
         let running = start(config, &bootstrap, &mut data_dir, &network).await?;
         let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
         let stores = Arc::clone(&running.stores) as _;
-        let front = Front::serve_stores(listeners, config, backend, stores);
-        network.serve_forwarded(Arc::new(Tunnels(front.forwarded())));
-        Ok(Self { front, running, network, data_dir })
+        let server = Server::serve_stores(listeners, config, backend, stores);
+        network.serve_forwarded(Arc::new(Tunnels(server.forwarded())));
+        Ok(Self { server, running, network, data_dir })
     }
 
     /// For the tests of this crate.
@@ -229,7 +229,7 @@ impl Node {
     /// The address of the first listener for clients.
     #[must_use]
     pub fn client_addr(&self) -> SocketAddr {
-        self.front.client_addr()
+        self.server.client_addr()
     }
 
     /// Waits until the node can serve requests and the leader knows that this node has started.
@@ -249,7 +249,7 @@ impl Node {
         tokio::select! {
             fatal = group.handle.failed() => fatal.into(),
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
-            () = comparison::fenced(group, own) => {
+            () = hash_check::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {
                     // Halt the node even if it cannot record that its data is wrong. At the next
                     // start, the alarm in the replicated state still shows that the data is wrong.
@@ -268,7 +268,7 @@ impl Node {
         let stores = self.running.stores.hand_over();
         futures::join!(leadership::hand_over(&backend.store.group, own), stores);
         self.running.tasks.iter().for_each(JoinHandle::abort);
-        self.front.shutdown().await;
+        self.server.shutdown().await;
         self.running.stop(&self.network).await;
     }
 }

@@ -30,7 +30,7 @@ use conclave_membership::group::is_sole_member;
 use conclave_peers::{network::Network, peering::Peering};
 use conclave_store::{
     boot::boot_engine,
-    durable::{DATA, Durable},
+    storage::{DATA, NodeStorage},
 };
 
 use crate::error::NodeError;
@@ -46,9 +46,9 @@ pub(crate) async fn force_new_cluster(
     // Test the ports first. If one is in use, the recovery fails before the member leaves its
     // cluster.
     drop(Network::listen(config, bootstrap, peering).await?);
-    let durable = Durable::open(bootstrap, &data_dir, None)?;
+    let storage = NodeStorage::open(bootstrap, &data_dir, None)?;
     let node = NodeId(bootstrap.identity.member_id);
-    let data = durable.group(DATA)?;
+    let data = storage.group(DATA)?;
     if data.has_no_data() {
         tracing::warn!("--force-new-cluster has no effect: this member has no data");
         return Ok(data_dir.record_recovery()?);
@@ -57,7 +57,7 @@ pub(crate) async fn force_new_cluster(
     let Status { config: membership, last, .. } = core.status();
     if !is_sole_member(&membership, node) {
         data_dir.leave_cluster(identity::new_incarnation())?;
-        conclave_replica::force_sole_member(durable.wal.as_ref(), DATA, core.as_mut(), node)?;
+        conclave_replica::force_sole_member(storage.wal.as_ref(), DATA, core.as_mut(), node)?;
         tracing::warn!(
             last = last.0,
             "--force-new-cluster: this member is a cluster of one now; empty the data directories \
@@ -65,7 +65,7 @@ pub(crate) async fn force_new_cluster(
         );
     }
     drop((core, data));
-    conclave_multistore::continue_alone(config, bootstrap, &durable)?;
+    conclave_multistore::continue_alone(config, bootstrap, &storage)?;
     Ok(data_dir.record_recovery()?)
 }
 
@@ -103,10 +103,10 @@ mod tests {
     /// Writes a vote and these entries to the log, but no checkpoint.
     fn write_log(config: &Config, bootstrap: &Bootstrap, entries: Vec<Entry>) {
         let data_dir = DataDir::open(&config.data_dir, bootstrap, config).unwrap();
-        let durable = Durable::open(bootstrap, &data_dir, None).unwrap();
+        let storage = NodeStorage::open(bootstrap, &data_dir, None).unwrap();
         let mut core = boot_engine(
             config.engine,
-            durable.group(DATA).unwrap().boot(bootstrap).unwrap(),
+            storage.group(DATA).unwrap().boot(bootstrap).unwrap(),
             config.consensus_settings(),
         )
         .unwrap();
@@ -124,8 +124,8 @@ mod tests {
         if !entries.is_empty() {
             ops.push(LogOp::Put(entries.into()));
         }
-        durable.wal.append(&[(DATA, ops)]).unwrap();
-        durable.wal.sync().unwrap();
+        storage.wal.append(&[(DATA, ops)]).unwrap();
+        storage.wal.sync().unwrap();
     }
 
     /// The member's initial configuration and the engine's status at the next start.
@@ -133,10 +133,10 @@ mod tests {
         let bootstrap =
             conclave_datadir::stored_bootstrap(&config.data_dir, config).unwrap().unwrap();
         let data_dir = DataDir::open(&config.data_dir, &bootstrap, config).unwrap();
-        let durable = Durable::open(&bootstrap, &data_dir, None).unwrap();
+        let storage = NodeStorage::open(&bootstrap, &data_dir, None).unwrap();
         let core = boot_engine(
             config.engine,
-            durable.group(DATA).unwrap().boot(&bootstrap).unwrap(),
+            storage.group(DATA).unwrap().boot(&bootstrap).unwrap(),
             config.consensus_settings(),
         )
         .unwrap();

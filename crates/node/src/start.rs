@@ -18,11 +18,11 @@ use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell
 use conclave_storage::LogStore;
 use conclave_store::{
     OpenStore,
-    comparison::Comparison,
-    durable::{DATA, Durable, DurableGroup},
-    questions::Questions,
-    quota::Enforcement,
-    replicated::{NodeParts, Observer, Replicated},
+    hash_check::HashChecker,
+    storage::{DATA, NodeStorage, GroupStorage},
+    peer_router::PeerRouter,
+    quota::QuotaEnforcer,
+    replicated::{NodeParts, Observer, ReplicatedBackend},
     shared_tokens::SharedTokens,
 };
 use tokio::task::JoinHandle;
@@ -38,7 +38,7 @@ const RELEASE_PAUSE: Duration = Duration::from_millis(1);
 /// The running parts of a node, without its services.
 pub(crate) struct Running {
     /// The backend of the store `default`.
-    pub(crate) backend: Arc<Replicated>,
+    pub(crate) backend: Arc<ReplicatedBackend>,
     pub(crate) stores: Arc<NodeStores>,
     pub(crate) shell: Shell,
     pub(crate) admission: Arc<PeerAdmission>,
@@ -67,7 +67,7 @@ impl Running {
         // Wait until nothing uses the disk, so that another node can start on this directory. The
         // watch thread may still be reading. Requests may be reading too, even if their clients
         // have disconnected.
-        let in_use = self.backend.node().durable.in_use();
+        let in_use = self.backend.node().storage.in_use();
         drop((self.backend, self.stores));
         let released = async {
             while in_use() {
@@ -88,7 +88,7 @@ pub(crate) async fn start(
     network: &Network,
 ) -> Result<Running, NodeError> {
     let (opened, machine) = open(config, bootstrap, data_dir)?;
-    let Opened { durable, data, observer, admission, .. } = &opened;
+    let Opened { storage, data, observer, admission, .. } = &opened;
 
     let deferred_inbound = network.open(Arc::clone(admission) as _);
     if data.has_no_data()
@@ -105,27 +105,27 @@ pub(crate) async fn start(
         return Err(NodeError::Dismissed(refusal));
     }
 
-    let groups = vec![boot_group(config, bootstrap, durable, data, machine)?];
-    let shell_config = shell_config(config, bootstrap, durable.epoch, observer);
-    let questions = Arc::new(Questions::new(Arc::clone(&opened.tokens)));
-    let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&questions) as _));
+    let groups = vec![boot_group(config, bootstrap, storage, data, machine)?];
+    let shell_config = shell_config(config, bootstrap, storage.epoch, observer);
+    let peer_router = Arc::new(PeerRouter::new(Arc::clone(&opened.tokens)));
+    let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&peer_router) as _));
     let inbound = prepared.inbound();
     network.connect(bootstrap);
-    let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
+    let log = Arc::clone(&storage.wal) as Arc<dyn LogStore>;
     let shell = prepared
         .start(log, Arc::clone(&network.transport) as _, network.runtime())
         .map_err(NodeError::Threads)?;
     data_dir.record_start(config)?;
 
     let accept_packets = || deferred_inbound.set(inbound);
-    Ok(begin_tasks(config, bootstrap, network, opened, (shell, questions), accept_packets))
+    Ok(begin_tasks(config, bootstrap, network, opened, (shell, peer_router), accept_packets))
 }
 
 /// The parts of a node that exist before the node has contact with its peers.
 struct Opened {
-    durable: Durable,
+    storage: NodeStorage,
     /// The log and the state of the store `default`.
-    data: DurableGroup,
+    data: GroupStorage,
     observer: Arc<Observer>,
     admission: Arc<PeerAdmission>,
     required_level: Arc<RequiredLevel>,
@@ -143,9 +143,9 @@ fn open(
     data_dir: &mut DataDir,
 ) -> Result<(Opened, Machine), NodeError> {
     let observer = Arc::new(Observer::default());
-    let durable = Durable::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
-    let data = durable.group(DATA)?;
-    let log = Arc::clone(&durable.wal) as Arc<dyn LogStore>;
+    let storage = NodeStorage::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
+    let data = storage.group(DATA)?;
+    let log = Arc::clone(&storage.wal) as Arc<dyn LogStore>;
     let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
     let default_quota = Arc::new(data_dir.default_quota().expect("the directory is open"));
     let admission = Arc::new(create_admission(
@@ -166,7 +166,7 @@ fn open(
     let (store, machine) =
         OpenStore::open(DATA, &tokens, Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
     let opened = Opened {
-        durable,
+        storage,
         data,
         observer,
         admission,
@@ -181,17 +181,17 @@ fn open(
 }
 
 /// Starts the tasks of a node whose shell runs. Calls `accept_packets` as soon as the node can
-/// answer the questions of its peers.
+/// answer the requests of its peers.
 fn begin_tasks(
     config: &Config,
     bootstrap: &Bootstrap,
     network: &Network,
     opened: Opened,
-    (shell, questions): (Shell, Arc<Questions>),
+    (shell, peer_router): (Shell, Arc<PeerRouter>),
     accept_packets: impl FnOnce(),
 ) -> Running {
     let Opened {
-        durable,
+        storage,
         observer,
         admission,
         required_level,
@@ -205,7 +205,7 @@ fn begin_tasks(
     let (own, transport) = (NodeId(bootstrap.identity.member_id), Arc::clone(&network.transport));
     let group = store.group(DATA, shell.handle()).expect("the shell was given this group");
     let (mut store, mut store_tasks) = store.begin(config, own, group.clone());
-    store_tasks.extend(store.begin_upkeep(config, own));
+    store_tasks.extend(store.begin_maintenance(config, own));
     let members = Members::new(
         config,
         Arc::clone(&admission),
@@ -221,24 +221,24 @@ fn begin_tasks(
         required_level,
         default_quota,
     );
-    let comparison =
-        Comparison::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
-    questions.add_leases(DATA, &store.leases);
-    questions.set_parts(&members, &features, &comparison);
+    let hash_checker =
+        HashChecker::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
+    peer_router.add_leases(DATA, &store.leases);
+    peer_router.set_parts(&members, &features, &hash_checker);
     accept_packets();
     let mut tasks = members.begin();
     tasks.extend(store_tasks);
-    let enforcement =
-        Enforcement { own, quota: config.quota, group, features: Arc::clone(&features) };
-    tasks.push(tokio::spawn(enforcement.run()));
-    tasks.push(tokio::spawn(comparison.run()));
+    let enforcer =
+        QuotaEnforcer { own, quota: config.quota, group, features: Arc::clone(&features) };
+    tasks.push(tokio::spawn(enforcer.run()));
+    tasks.push(tokio::spawn(hash_checker.run()));
     let config = config.clone();
     let node =
-        Arc::new(NodeParts { config, members, features, durable, transport, observer, tokens });
-    let backend = Arc::new(Replicated::new(Arc::clone(&node), store));
+        Arc::new(NodeParts { config, members, features, storage, transport, observer, tokens });
+    let backend = Arc::new(ReplicatedBackend::new(Arc::clone(&node), store));
     let default = Arc::clone(&backend);
     let (stores, store_tasks) =
-        NodeStores::begin(bootstrap, node, shell.handle(), questions, default, in_transactions);
+        NodeStores::begin(bootstrap, node, shell.handle(), peer_router, default, in_transactions);
     tasks.extend(store_tasks);
     Running { backend, stores, shell, admission, tasks }
 }
@@ -270,13 +270,13 @@ fn create_admission(
 fn boot_group(
     config: &Config,
     bootstrap: &Bootstrap,
-    durable: &Durable,
-    data: &DurableGroup,
+    storage: &NodeStorage,
+    data: &GroupStorage,
     machine: Machine,
 ) -> Result<GroupSetup, NodeError> {
     let boot = data.boot(bootstrap)?;
     tracing::info!(
-        epoch = durable.epoch.0,
+        epoch = storage.epoch.0,
         checkpoint = boot.state.slot.0,
         last = boot.entries.last().map_or(boot.state.slot, |entry| entry.slot).0,
         replayed = boot.entries.len(),

@@ -217,9 +217,9 @@ impl Doorkeeper for DeferredDoorkeeper {
         })
     }
 
-    fn answer(&self, question: Bytes) -> AnswerFuture<'_> {
+    fn answer(&self, request: Bytes) -> AnswerFuture<'_> {
         match self.real.get() {
-            Some(doorkeeper) => doorkeeper.answer(question),
+            Some(doorkeeper) => doorkeeper.answer(request),
             None => Box::pin(std::future::ready(Bytes::new())),
         }
     }

@@ -1,14 +1,14 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-pub mod arriving;
+pub mod body_limits;
 mod memory;
 pub mod open_files;
 #[cfg(feature = "testing")]
 pub mod ports;
 pub mod refusals;
 pub mod thread;
-pub mod turns;
+pub mod limiter;
 #[cfg(unix)]
 pub mod unix_socket;
 pub mod utc;

@@ -6,7 +6,7 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{AlarmMember, AlarmType};
 use conclave_backend::Stores;
 use conclave_kv::KvError;
-use conclave_services::{Serving, check_read};
+use conclave_services::{ServiceContext, check_read};
 
 /// One check of `/livez` or `/readyz`. Each check also has a separate path, for example
 /// `/readyz/non_learner`.
@@ -62,19 +62,19 @@ impl Check {
     }
 
     /// Runs the check, and returns the text of the error if it fails.
-    pub(super) async fn run(self, serving: &Serving, stores: &dyn Stores) -> Result<(), String> {
+    pub(super) async fn run(self, context: &ServiceContext, stores: &dyn Stores) -> Result<(), String> {
         let text = |error: KvError| error.to_string();
         match self {
             Self::DataCorruption => {
                 let is_corrupt = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Corrupt;
-                match serving.refusing_alarms().iter().any(is_corrupt) {
+                match context.refusing_alarms().iter().any(is_corrupt) {
                     true => Err("alarm activated: CORRUPT".to_owned()),
                     false => Ok(()),
                 }
             }
-            Self::SerializableRead => check_read(serving, true).await.map_err(text),
-            Self::LinearizableRead => check_read(serving, false).await.map_err(text),
-            Self::NonLearner if serving.backend.is_learner() => {
+            Self::SerializableRead => check_read(context, true).await.map_err(text),
+            Self::LinearizableRead => check_read(context, false).await.map_err(text),
+            Self::NonLearner if context.backend.is_learner() => {
                 Err(EtcdError::NotSupportedForLearner.to_string())
             }
             Self::NonLearner => Ok(()),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use conclave_config::Config;
 use conclave_runtime::thread::{Thread, cores};
-use conclave_services::Serving;
+use conclave_services::ServiceContext;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::runtime::Handle;
@@ -24,7 +24,7 @@ use self::heads::HeadTimer;
 use super::DRAIN_LIMIT;
 use super::clients::{Client, Listener};
 use super::dispatch::Dispatch;
-use super::door::{ListenerSecurity, Opened};
+use super::handshake::{ListenerSecurity, Opened};
 use super::forwarded::Tunnel;
 use super::socket::Socket;
 use super::sockets::Accepted;
@@ -60,7 +60,7 @@ pub(super) const HEADERS_BYTES_MAX: u32 = 1024 * 1024;
 pub(super) struct Connections {
     options: Options,
     security: ListenerSecurity,
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
 }
 
 /// The part of the configuration that a connection needs.
@@ -100,7 +100,7 @@ impl Connections {
             keepalive_timeout: config.grpc_keepalive_timeout,
         };
         let security = ListenerSecurity { plain: true, tls: None, refusals: Arc::default() };
-        Self { options, security, serving: dispatch.serving() }
+        Self { options, security, context: dispatch.serving() }
     }
 
     /// Sets what the listening address accepts: plain text, TLS, or both.
@@ -164,7 +164,7 @@ impl Connections {
         let Some(Opened { stream, from, secured, names }) = opened else { return };
         client.set_access(dispatch.access_of(names));
         let dispatch = dispatch.opened(from, secured);
-        let socket = Socket::new(stream, self.serving.clone(), client.clone());
+        let socket = Socket::new(stream, self.context.clone(), client.clone());
         let heads = HeadTimer::default();
         let io = TokioIo::new(Frames::new(socket, heads.clone()));
         let streams = Streams::of(client.clone());
@@ -240,9 +240,9 @@ impl Threads {
     }
 }
 
-/// Waits until the node stops or the [`Front`](super::Front) has been dropped.
+/// Waits until the node stops or the [`Server`](super::Server) has been dropped.
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
-    // Also stop after an error, which means that `Front` was dropped. `wait_for` returns a guard
+    // Also stop after an error, which means that `Server` was dropped. `wait_for` returns a guard
     // that locks the channel's value, so `map` drops this guard at once.
     let _ = stopping.wait_for(|stopping| *stopping).await.map(|_| ());
 }

@@ -1,11 +1,11 @@
-//! Sends the console's requests for data (`Question`) to other members, and answers the same
+//! Sends the console's requests for data (`PeerRequest`) to other members, and answers the same
 //! requests from their consoles.
 
 use std::sync::Arc;
 
 use conclave_backend::BoxFuture;
-use conclave_console::{Console, Peers, Question, Reply};
-use conclave_services::Serving;
+use conclave_console::{Console, Peers, PeerRequest, Reply};
+use conclave_services::ServiceContext;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
 use tonic::body::Body;
@@ -13,20 +13,20 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use super::member_calls::{self, UNREACHABLE};
-use super::orders::Orders;
+use super::transactions::TransactionRouter;
 
-/// The path of a call with a [`Question`].
+/// The path of a call with a [`PeerRequest`].
 const ASK: &str = "/conclave.members.Console/Ask";
 /// Error text if the member cannot be reached. [`UNREACHABLE`] would be misleading here, because
 /// its text mentions the replicas of a store.
 const UNCONNECTED: &str = "etcdserver: there is no connection to the member";
-/// Maximum size of a question in bytes. The largest question contains the ids of 1,000 stores.
+/// Maximum size of a request in bytes. The largest request contains the ids of 1,000 stores.
 const QUESTION_BYTES_MAX: usize = 1 << 16;
 
-impl Peers for Orders {
-    fn ask(&self, member: u64, question: Question) -> BoxFuture<'_, Result<Reply, Status>> {
+impl Peers for TransactionRouter {
+    fn ask(&self, member: u64, peer_request: PeerRequest) -> BoxFuture<'_, Result<Reply, Status>> {
         Box::pin(async move {
-            let (all, request) = (self.stores()?, Request::new(question));
+            let (all, request) = (self.stores()?, Request::new(peer_request));
             let reply: Result<Reply, Status> =
                 member_calls::call(&all, ASK.to_owned(), vec![member], ASK, request).await;
             reply.map_err(|status| match status.message() == UNREACHABLE {
@@ -36,25 +36,25 @@ impl Peers for Orders {
         })
     }
 
-    fn in_use(&self) -> Vec<Arc<Serving>> {
+    fn in_use(&self) -> Vec<Arc<ServiceContext>> {
         self.stores().map(|all| all.in_use()).unwrap_or_default()
     }
 }
 
-/// Answers the questions of other members.
+/// Answers the requests of other members.
 struct Answering(Arc<Console>);
 
-impl UnaryService<Question> for Answering {
+impl UnaryService<PeerRequest> for Answering {
     type Response = Reply;
     type Future = BoxFuture<'static, Result<Response<Reply>, Status>>;
 
-    fn call(&mut self, request: Request<Question>) -> Self::Future {
+    fn call(&mut self, request: Request<PeerRequest>) -> Self::Future {
         let console = Arc::clone(&self.0);
         Box::pin(async move { console.answer(request.into_inner()).await.map(Response::new) })
     }
 }
 
-/// Answers a call from another member. Clients cannot make [such calls](is_question).
+/// Answers a call from another member. Clients cannot make [such calls](is_peer_request).
 pub(super) async fn answer(
     console: Arc<Console>,
     request: HttpRequest<Incoming>,
@@ -62,7 +62,7 @@ pub(super) async fn answer(
     member_calls::answer(request, QUESTION_BYTES_MAX, Answering(console)).await
 }
 
-/// Whether `path` is the gRPC path on which members send a [`Question`] to each other's console.
-pub(super) fn is_question(path: &str) -> bool {
+/// Whether `path` is the gRPC path on which members send a [`PeerRequest`] to each other's console.
+pub(super) fn is_peer_request(path: &str) -> bool {
     path == ASK
 }

@@ -21,7 +21,7 @@ use conclave_console::{Console, page};
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
 use conclave_services::{
-    HealthService, NodesService, PartStores, Serving, StoresService, TransactionsService,
+    HealthService, NodesService, PartStores, ServiceContext, StoresService, TransactionsService,
     methods::{self, Calls, METHODS, Need, Server},
 };
 use http::header::CONTENT_TYPE;
@@ -39,7 +39,7 @@ use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::leaderless::ResponseFuture;
-use super::orders::{self, Orders};
+use super::transactions::{self, TransactionRouter};
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
@@ -92,22 +92,22 @@ impl Dispatch {
         stores: Arc<dyn Stores>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let serving = Arc::new(Serving::new(config, backend, stopping.clone()));
+        let context = Arc::new(ServiceContext::new(config, backend, stopping.clone()));
         let calls = Arc::new(Calls::default());
-        let administration = StoresService::new(config, serving.clone(), Arc::clone(&stores));
-        let orders = Arc::new(Orders::new(&stores));
+        let administration = StoresService::new(config, context.clone(), Arc::clone(&stores));
+        let router = Arc::new(TransactionRouter::new(&stores));
         let transactions = TransactionsService::new(
             config,
-            serving.clone(),
+            context.clone(),
             Arc::clone(&stores),
-            Arc::clone(&orders),
+            Arc::clone(&router),
         );
         let transactions = Arc::new(transactions);
         tokio::spawn(Arc::clone(&transactions).recover(stopping.clone()));
         let console = config.console.then(|| {
             let (stores, transactions) = (Arc::clone(&stores), Arc::clone(&transactions));
-            let peers = Arc::clone(&orders) as _;
-            Console::new(config, serving.clone(), stores, transactions, peers)
+            let peers = Arc::clone(&router) as _;
+            Console::new(config, context.clone(), stores, transactions, peers)
         });
         if let Some(console) = &console {
             tokio::spawn(Arc::clone(console).measure(stopping.clone()));
@@ -115,20 +115,20 @@ impl Dispatch {
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),
             stores: StoresServer::new(administration),
-            nodes: NodesServer::new(NodesService::new(serving.clone(), Arc::clone(&stores))),
+            nodes: NodesServer::new(NodesService::new(context.clone(), Arc::clone(&stores))),
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
                 .max_decoding_message_size(config.message_bytes_max()),
             console: console.clone(),
         };
         let endpoints = Endpoints::new(
-            serving.clone(),
+            context.clone(),
             Arc::clone(&stores),
             calls.clone(),
             Arc::clone(&transactions),
         );
-        let default = Arc::new(Servers::new(config, serving.clone(), node.clone()));
-        let others = OtherStores::new(stores, config, serving, node, stopping);
-        orders.set_stores(&others);
+        let default = Arc::new(Servers::new(config, context.clone(), node.clone()));
+        let others = OtherStores::new(stores, config, context, node, stopping);
+        router.set_stores(&others);
         let shared = Shared {
             default,
             others,
@@ -155,8 +155,8 @@ impl Dispatch {
         }
     }
 
-    pub(super) fn serving(&self) -> Arc<Serving> {
-        self.shared.default.serving.clone()
+    pub(super) fn serving(&self) -> Arc<ServiceContext> {
+        self.shared.default.context.clone()
     }
 
     /// Restricts this dispatcher to the kinds of requests that its listener serves (`offer`).
@@ -379,16 +379,16 @@ impl Dispatch {
                 .headers()
                 .get(CONTENT_TYPE)
                 .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        if self.from_member && orders::is_of_members(request.uri().path()) {
+        if self.from_member && transactions::is_of_members(request.uri().path()) {
             self.add_identity(&mut request);
             let Shared { others, transactions, .. } = &*self.shared;
             let (others, transactions) = (Arc::clone(others), Arc::clone(transactions));
             return Answer::other(async move {
-                Ok(orders::answer(others, transactions, request).await)
+                Ok(transactions::answer(others, transactions, request).await)
             });
         }
         if self.from_member
-            && console::is_question(request.uri().path())
+            && console::is_peer_request(request.uri().path())
             && let Some(console) = self.shared.console.clone()
         {
             return Answer::other(async move { Ok(console::answer(console, request).await) });

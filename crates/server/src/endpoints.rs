@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_backend::Stores;
 use conclave_config::API_VERSION;
 use conclave_runtime::open_files;
-use conclave_services::{Serving, TransactionsService, check_read, methods::Calls};
+use conclave_services::{ServiceContext, TransactionsService, check_read, methods::Calls};
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Response, StatusCode, Uri};
 use http_body_util::Full;
@@ -43,7 +43,7 @@ pub(super) enum Shown {
 
 /// Answers HTTP requests that are not gRPC.
 pub(super) struct Endpoints {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
     calls: Arc<Calls>,
     transactions: Arc<TransactionsService>,
@@ -52,13 +52,13 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn new(
-        serving: Arc<Serving>,
+        context: Arc<ServiceContext>,
         stores: Arc<dyn Stores>,
         calls: Arc<Calls>,
         transactions: Arc<TransactionsService>,
     ) -> Self {
         let checks = std::array::from_fn(|_| CheckCounts::default());
-        Self { serving, stores, calls, transactions, checks }
+        Self { context, stores, calls, transactions, checks }
     }
 
     /// The response to HTTP requests on an address that serves only gRPC.
@@ -98,7 +98,7 @@ impl Endpoints {
             Page::Checks(kind, checks) => self.checks(kind, checks, uri).await,
             Page::Health => self.health(uri).await,
             Page::Version => {
-                let cluster = self.serving.cluster_version();
+                let cluster = self.context.cluster_version();
                 let body = json!({
                     "etcdserver": API_VERSION, "etcdcluster": cluster, "storage": cluster,
                 });
@@ -111,7 +111,7 @@ impl Endpoints {
             Page::Metrics => {
                 let others = self.stores.metrics().await;
                 let metrics = exposition::text(
-                    &self.serving,
+                    &self.context,
                     &self.calls,
                     &self.checks,
                     &others,
@@ -126,7 +126,7 @@ impl Endpoints {
     /// The variables of `/debug/vars`. The result includes only those etcd variables that also
     /// exist in a conclave node.
     fn variables(&self) -> Value {
-        let (raft, identity) = (self.serving.backend.raft(), self.serving.backend.identity());
+        let (raft, identity) = (self.context.backend.raft(), self.context.backend.identity());
         json!({
             "file_descriptor_limit": open_files::limit(),
             "raft.status": {
@@ -147,25 +147,25 @@ impl Endpoints {
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let serializable = parameters(uri, "serializable").next() == Some("true");
         let is_excluded = |alarm: &str| parameters(uri, "exclude").any(|name| name == alarm);
-        let alarms = self.serving.refusing_alarms();
+        let alarms = self.context.refusing_alarms();
         let mut alarms = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
         let reason = if let Some(alarm) = alarms.find(|alarm| !is_excluded(alarm)) {
             Some(format!("ALARM {alarm}"))
-        } else if !serializable && self.serving.backend.raft().leader.is_none() {
+        } else if !serializable && self.context.backend.raft().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
         } else {
-            check_read(&self.serving, serializable)
+            check_read(&self.context, serializable)
                 .await
                 .err()
                 .map(|error| format!("RANGE ERROR:{error}"))
         };
         match reason {
             None => {
-                self.serving.metrics.health_successes.increment();
+                self.context.metrics.health_successes.increment();
                 text(StatusCode::OK, JSON, json!({"health": "true", "reason": ""}).to_string())
             }
             Some(reason) => {
-                self.serving.metrics.health_failures.increment();
+                self.context.metrics.health_failures.increment();
                 tracing::warn!(reason, "/health error");
                 let body = json!({"health": "false", "reason": reason});
                 text(StatusCode::SERVICE_UNAVAILABLE, JSON, body.to_string())
@@ -181,7 +181,7 @@ impl Endpoints {
             if excluded && checks.len() > 1 {
                 continue;
             }
-            let outcome = check.run(&self.serving, &*self.stores).await;
+            let outcome = check.run(&self.context, &*self.stores).await;
             self.count(kind, check, outcome.is_ok());
             match outcome {
                 Ok(()) => report.push_str(&format!("[+]{} ok\n", check.name())),

@@ -9,37 +9,37 @@ use conclave_backend::Room;
 use conclave_config::{API_VERSION, CONCLAVE_VERSION};
 use conclave_metrics::{BackendMetrics, Exposition, NewerMetrics, StoresMetrics};
 use conclave_runtime::open_files;
-use conclave_services::{Serving, TransactionsService, methods::Calls};
+use conclave_services::{ServiceContext, TransactionsService, methods::Calls};
 
 use super::checks::{CHECKS, CheckCounts};
 
 pub(super) fn text(
-    serving: &Serving,
+    context: &ServiceContext,
     calls: &Calls,
     checks: &[CheckCounts; CHECKS.len()],
     others: &StoresMetrics,
     across: &TransactionsService,
 ) -> String {
     let mut out = Exposition::default();
-    let (backend, newer) = (serving.backend.metrics(), serving.backend.newer_metrics());
-    server(&mut out, serving, &backend);
-    health(&mut out, serving, checks);
-    disk(&mut out, serving, &backend);
-    store(&mut out, serving, &backend);
+    let (backend, newer) = (context.backend.metrics(), context.backend.newer_metrics());
+    server(&mut out, context, &backend);
+    health(&mut out, context, checks);
+    disk(&mut out, context, &backend);
+    store(&mut out, context, &backend);
     leases(&mut out, &backend);
     backups(&mut out, &newer);
     stores::expose(&mut out, others);
     transactions::expose(&mut out, across.metrics(), &across.led_parts());
-    watches(&mut out, serving);
-    network(&mut out, serving, &backend, &newer);
+    watches(&mut out, context);
+    network(&mut out, context, &backend, &newer);
     calls.expose(&mut out);
     process(&mut out);
     files(&mut out);
     out.finish()
 }
 
-fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
-    let (raft, identity) = (serving.backend.raft(), serving.backend.identity());
+fn server(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
+    let (raft, identity) = (context.backend.raft(), context.backend.identity());
     out.family("conclave_build_info", "gauge", "Conclave's own version. 1 for the running one.");
     out.sample("conclave_build_info", &[("version", &CONCLAVE_VERSION)], 1);
     out.family(
@@ -54,13 +54,13 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
         "Which version is running. 1 for 'cluster_version' label with current cluster version.",
     );
     // In this metric, etcd reports the version without the patch number.
-    let cluster = serving.cluster_version().trim_end_matches(".0");
+    let cluster = context.cluster_version().trim_end_matches(".0");
     out.sample("etcd_cluster_version", &[("cluster_version", &cluster)], 1);
     out.gauge(
         "conclave_feature_level",
         "The feature level of the store. 1 until the cluster first uses a feature that the first \
          released version does not know.",
-        serving.backend.reader().feature_level(),
+        context.backend.reader().feature_level(),
     );
     out.family(
         "etcd_server_id",
@@ -111,7 +111,7 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
     );
     let name = "etcd_debugging_server_alarms";
     out.family(name, "gauge", "The active alarms. 1 for each alarm of a member.");
-    for alarm in serving.alarms() {
+    for alarm in context.alarms() {
         let labels: [(&str, &dyn std::fmt::Display); 2] = [
             ("server_id", &format_args!("{:x}", alarm.member_id)),
             ("alarm_type", &alarm.alarm().as_str_name()),
@@ -122,7 +122,7 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
         "etcd_server_slow_read_indexes_total",
         "The total number of pending read indexes not in sync with leader's or timed out read \
          index requests.",
-        serving.metrics.slow_read_barriers.value(),
+        context.metrics.slow_read_barriers.value(),
     );
     out.counter(
         "etcd_server_read_indexes_failed_total",
@@ -131,16 +131,16 @@ fn server(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
     );
 }
 
-fn health(out: &mut Exposition, serving: &Serving, checks: &[CheckCounts; CHECKS.len()]) {
+fn health(out: &mut Exposition, context: &ServiceContext, checks: &[CheckCounts; CHECKS.len()]) {
     out.counter(
         "etcd_server_health_success",
         "The total number of successful health checks.",
-        serving.metrics.health_successes.value(),
+        context.metrics.health_successes.value(),
     );
     out.counter(
         "etcd_server_health_failures",
         "The total number of failed health checks.",
-        serving.metrics.health_failures.value(),
+        context.metrics.health_failures.value(),
     );
     let ran = || {
         CHECKS
@@ -175,7 +175,7 @@ fn health(out: &mut Exposition, serving: &Serving, checks: &[CheckCounts; CHECKS
     }
 }
 
-fn disk(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
+fn disk(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
     out.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
         "The latency distributions of fsync called by WAL.",
@@ -195,14 +195,14 @@ fn disk(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
         "conclave_disk_full",
         "Whether the disk of this member is almost full, so that it refuses new data. 1 if it is, \
          0 otherwise.",
-        u8::from(serving.backend.room() != Room::Enough),
+        u8::from(context.backend.room() != Room::Enough),
     );
     out.gauge(
         "etcd_server_quota_backend_bytes",
         "Current backend storage quota size in bytes.",
-        serving.quota_shown_bytes(),
+        context.quota_shown_bytes(),
     );
-    let storage = serving.backend.storage();
+    let storage = context.backend.storage();
     out.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Total size of the underlying database physically allocated in bytes.",
@@ -230,8 +230,8 @@ fn backups(out: &mut Exposition, newer: &NewerMetrics) {
     );
 }
 
-fn store(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
-    let metrics = &serving.metrics;
+fn store(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
+    let metrics = &context.metrics;
     out.counter(
         "etcd_mvcc_put_total",
         "Total number of puts seen by this member.",
@@ -252,7 +252,7 @@ fn store(out: &mut Exposition, serving: &Serving, backend: &BackendMetrics) {
         "Total number of txns seen by this member.",
         metrics.txns.value(),
     );
-    let reader = serving.backend.reader();
+    let reader = context.backend.reader();
     out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", backend.keys);
     out.gauge(
         "etcd_debugging_mvcc_current_revision",
@@ -295,8 +295,8 @@ fn leases(out: &mut Exposition, backend: &BackendMetrics) {
     );
 }
 
-fn watches(out: &mut Exposition, serving: &Serving) {
-    let stats = serving.watches.stats();
+fn watches(out: &mut Exposition, context: &ServiceContext) {
+    let stats = context.watches.stats();
     out.gauge(
         "etcd_debugging_mvcc_watch_stream_total",
         "Total number of watch streams.",
@@ -322,11 +322,11 @@ fn watches(out: &mut Exposition, serving: &Serving) {
 
 fn network(
     out: &mut Exposition,
-    serving: &Serving,
+    context: &ServiceContext,
     backend: &BackendMetrics,
     newer: &NewerMetrics,
 ) {
-    let metrics = &serving.metrics;
+    let metrics = &context.metrics;
     out.counter(
         "etcd_network_client_grpc_received_bytes_total",
         "The total number of bytes received from grpc clients.",
@@ -337,7 +337,7 @@ fn network(
         "The total number of bytes sent to grpc clients.",
         metrics.client_sent_bytes.value(),
     );
-    let local = serving.backend.identity().member_id;
+    let local = context.backend.identity().member_id;
     let name = "etcd_network_active_peers";
     out.family(name, "gauge", "The current number of active peer connections.");
     for peer in &backend.peers {

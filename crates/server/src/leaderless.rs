@@ -78,7 +78,7 @@ impl LeaderMonitor {
         }
         Box::pin(async move {
             if ends.changed().await.is_err() {
-                // An error means that the server for clients (`Front`) was dropped. In this case,
+                // An error means that the server for clients (`Server`) was dropped. In this case,
                 // all client connections end anyway, so this future does not have to complete.
                 pending().await
             }

@@ -23,7 +23,7 @@ mod clients;
 mod connection;
 mod console;
 mod dispatch;
-mod door;
+mod handshake;
 mod endpoints;
 mod exposition;
 mod forwarded;
@@ -31,7 +31,7 @@ mod forwarding;
 mod leaderless;
 mod listeners;
 mod member_calls;
-mod orders;
+mod transactions;
 mod own_certificate;
 mod retries;
 mod routing;
@@ -39,7 +39,7 @@ mod servers;
 mod slow;
 mod socket;
 mod sockets;
-mod started;
+mod server_cache;
 mod store_access;
 mod stores;
 mod streams;
@@ -82,7 +82,7 @@ enum Offer {
 /// The running server for clients. The server stops immediately if this value is dropped without
 /// [`shutdown`](Self::shutdown).
 #[derive(Debug)]
-pub struct Front {
+pub struct Server {
     forwarded: Forwarded,
     client_addr: SocketAddr,
     stopping: watch::Sender<bool>,
@@ -91,7 +91,7 @@ pub struct Front {
     _sweeps: JoinSet<()>,
 }
 
-impl Front {
+impl Server {
     /// Starts to serve requests for one store, `default`. Needs a tokio runtime.
     #[must_use]
     pub fn serve(listeners: Listeners, config: &Config, backend: Arc<dyn Backend>) -> Self {

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use super::Offer;
 use super::connection::Threads;
-use super::door::ListenerSecurity;
+use super::handshake::ListenerSecurity;
 use super::own_certificate::OwnCertificate;
 use super::sockets::{Acceptor, listen_on_path};
 

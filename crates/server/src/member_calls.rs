@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use conclave_api::codec::ExactCodec;
 use conclave_backend::BoxFuture;
-use conclave_runtime::arriving::LimitedBody;
+use conclave_runtime::body_limits::LimitedBody;
 use http::uri::PathAndQuery;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
 use conclave_backend::{Backend, StoreError};
-use conclave_runtime::arriving::{LimitedBody, PREFIX_BYTES};
+use conclave_runtime::body_limits::{LimitedBody, PREFIX_BYTES};
 use conclave_services::methods::{METHODS, Need};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
@@ -217,7 +217,7 @@ impl OtherStores {
         let servers = self.servers(backend);
         let Ok(answer) = servers.answer(method, request).await;
         match answer.extensions().get::<Status>() {
-            Some(status) if servers.serving.has_left_before(status) => {
+            Some(status) if servers.context.has_left_before(status) => {
                 not_served(store).into_http()
             }
             _ => answer,

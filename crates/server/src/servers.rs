@@ -21,10 +21,10 @@ use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
 use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
-use conclave_runtime::arriving::LimitedBody;
+use conclave_runtime::body_limits::LimitedBody;
 use conclave_services::{
     AuthService, ClusterService, ElectionService, HealthService, KvService, LeaseService,
-    LockService, MaintenanceService, NodesService, Serving, StoresService, TransactionsService,
+    LockService, MaintenanceService, NodesService, ServiceContext, StoresService, TransactionsService,
     WatchService,
     methods::{METHODS, Server},
 };
@@ -91,7 +91,7 @@ pub(super) struct NodeServers {
 
 /// The servers of one store.
 pub(super) struct Servers {
-    pub(super) serving: Arc<Serving>,
+    pub(super) context: Arc<ServiceContext>,
     node: NodeServers,
     kv: KvServer<KvService>,
     cluster: ClusterServer<ClusterService>,
@@ -107,29 +107,29 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: &Config, serving: Arc<Serving>, node: NodeServers) -> Self {
+    pub(super) fn new(config: &Config, context: Arc<ServiceContext>, node: NodeServers) -> Self {
         // gRPC refuses messages above this limit with its own error. The limit is higher than the
         // configured maximum request size. So a request that is only a little too large reaches the
         // service, and gets etcd's error.
         let message_bytes_max = config.message_bytes_max();
         let console =
-            node.console.clone().map(|console| ConsoleService::new(serving.clone(), console));
+            node.console.clone().map(|console| ConsoleService::new(context.clone(), console));
         Self {
             console: console.map(ConsoleServer::new),
             node,
-            kv: KvServer::new(KvService(serving.clone()))
+            kv: KvServer::new(KvService(context.clone()))
                 .max_decoding_message_size(message_bytes_max),
-            cluster: ClusterServer::new(ClusterService(serving.clone())),
-            maintenance: MaintenanceServer::new(MaintenanceService(serving.clone())),
-            lease: LeaseServer::new(LeaseService(serving.clone())),
-            lock: LockServer::new(LockService(serving.clone()))
+            cluster: ClusterServer::new(ClusterService(context.clone())),
+            maintenance: MaintenanceServer::new(MaintenanceService(context.clone())),
+            lease: LeaseServer::new(LeaseService(context.clone())),
+            lock: LockServer::new(LockService(context.clone()))
                 .max_decoding_message_size(message_bytes_max),
-            election: ElectionServer::new(ElectionService(serving.clone()))
+            election: ElectionServer::new(ElectionService(context.clone()))
                 .max_decoding_message_size(message_bytes_max),
-            watch: WatchService::new(serving.clone(), message_bytes_max),
-            auth: AuthServer::new(AuthService(serving.clone())),
-            leaderless: LeaderMonitor::new(serving.backend.clone(), config.election_timeout),
-            serving,
+            watch: WatchService::new(context.clone(), message_bytes_max),
+            auth: AuthServer::new(AuthService(context.clone())),
+            leaderless: LeaderMonitor::new(context.backend.clone(), config.election_timeout),
+            context,
         }
     }
 
@@ -149,7 +149,7 @@ impl Servers {
                     return Ok(Status::unavailable(STARTING).into_http());
                 }
                 // A barrier usually ends just when the replica is ready.
-                let barrier = timeout_at(deadline, servers.serving.read_barrier()).await;
+                let barrier = timeout_at(deadline, servers.context.read_barrier()).await;
                 if barrier == Ok(Err(EtcdError::Stopped)) {
                     return Ok(Status::from(EtcdError::Stopped).into_http());
                 }
@@ -163,7 +163,7 @@ impl Servers {
 
     /// Whether a call must wait, because the replica has only just started.
     fn is_too_early(&self, method: usize, headers: &HeaderMap) -> bool {
-        let (backend, method) = (&self.serving.backend, &METHODS[method]);
+        let (backend, method) = (&self.context.backend, &METHODS[method]);
         // Operators need these calls to find out why a member does not join.
         let is_diagnosis = || {
             matches!(method.server, Server::Health | Server::Console)
@@ -180,7 +180,7 @@ impl Servers {
         let arriving =
             |request: Request<CallBody>| request.map(|body| LimitedBody::new(body, one_message));
         let requires_leader = leaderless::requires_leader(request.headers());
-        let admission = self.serving.admission(METHODS[method].need, &request);
+        let admission = self.context.admission(METHODS[method].need, &request);
         // These clones are cheap, because a server contains only an `Arc` and a few settings.
         let future: ResponseFuture = match METHODS[method].server {
             Server::Kv => self.kv.clone().call(arriving(request)),
@@ -190,7 +190,7 @@ impl Servers {
             Server::Lock => self.lock.clone().call(arriving(request)),
             Server::Election => self.election.clone().call(arriving(request)),
             // The health service does not check for a leader itself. The other services do.
-            Server::Health if requires_leader && self.serving.backend.is_leaderless() => {
+            Server::Health if requires_leader && self.context.backend.is_leaderless() => {
                 refused(EtcdError::NoLeader.into())
             }
             Server::Health => self.node.health.clone().call(arriving(request)),

@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use conclave_services::Serving;
+use conclave_services::ServiceContext;
 use conclave_transport::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -32,7 +32,7 @@ const KEPT_BYTES_MAX: usize = 2 << 10;
 
 pub(super) struct Socket {
     stream: Box<dyn Stream>,
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     held: Vec<u8>,
     client: Arc<Client>,
     /// Number of received bytes, counted up to [`PROTOCOL_BYTES`].
@@ -40,12 +40,12 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: Box<dyn Stream>, serving: Arc<Serving>, client: Arc<Client>) -> Self {
-        Self { stream, serving, held: Vec::new(), client, read_bytes: 0 }
+    pub(super) fn new(stream: Box<dyn Stream>, context: Arc<ServiceContext>, client: Arc<Client>) -> Self {
+        Self { stream, context, held: Vec::new(), client, read_bytes: 0 }
     }
 
     fn record_read(&mut self, bytes: usize) {
-        self.serving.metrics.client_received_bytes.add(bytes as u64);
+        self.context.metrics.client_received_bytes.add(bytes as u64);
         if self.read_bytes < PROTOCOL_BYTES {
             self.read_bytes += bytes;
             if self.read_bytes >= PROTOCOL_BYTES {
@@ -64,7 +64,7 @@ impl Socket {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.serving.metrics.client_sent_bytes.add(sent as u64);
+            self.context.metrics.client_sent_bytes.add(sent as u64);
             self.client.record_write();
             let of_held = sent.min(self.held.len());
             self.held.drain(..of_held);

@@ -22,7 +22,7 @@ use std::time::Duration;
 use conclave_backend::{Backend, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
-use conclave_services::{Serving, StoreHost, store_below};
+use conclave_services::{ServiceContext, StoreHost, store_below};
 use http::header::{HOST, HeaderMap, HeaderName};
 use http::uri::Authority;
 use http::{Request, Response};
@@ -36,7 +36,7 @@ use super::forwarding::Forwarding;
 use super::leaderless::ResponseFuture;
 use super::retries::{NO_CATALOG, WAIT_MAX};
 use super::servers::{CallBody, NodeServers, Servers};
-use super::started::StartedServers;
+use super::server_cache::ServerCache;
 use super::store_access::StoreAccess;
 
 /// The metadata that chooses a store.
@@ -57,12 +57,12 @@ pub(super) struct OtherStores {
     pub(super) config: Config,
     /// The state of the store `default`. It includes limits that all stores share, for example the
     /// limit on long reads.
-    pub(super) default: Arc<Serving>,
+    pub(super) default: Arc<ServiceContext>,
     node: NodeServers,
     pub(super) forwarding: Forwarding,
     /// Whether the node is stopping.
     stopping: watch::Receiver<bool>,
-    started: StartedServers,
+    started: ServerCache,
 }
 
 /// The store that a request chooses with its host name.
@@ -76,11 +76,11 @@ impl OtherStores {
     pub(super) fn new(
         stores: Arc<dyn Stores>,
         config: &Config,
-        default: Arc<Serving>,
+        default: Arc<ServiceContext>,
         node: NodeServers,
         stopping: watch::Receiver<bool>,
     ) -> Arc<Self> {
-        let (config, started) = (config.clone(), StartedServers::default());
+        let (config, started) = (config.clone(), ServerCache::default());
         let forwarding = Forwarding::new(Arc::clone(&stores), &config);
         Arc::new(Self { stores, config, default, node, forwarding, stopping, started })
     }
@@ -164,7 +164,7 @@ impl OtherStores {
     }
 
     /// The stores that clients currently use on this member.
-    pub(super) fn in_use(&self) -> Vec<Arc<Serving>> {
+    pub(super) fn in_use(&self) -> Vec<Arc<ServiceContext>> {
         self.started.all()
     }
 
@@ -172,11 +172,11 @@ impl OtherStores {
     pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<Servers> {
         self.started.find_or_start(&backend, || {
             let (end, ended) = watch::channel(false);
-            let serving = self.default.of_store(&self.config, Arc::clone(&backend), ended);
-            let serving = Arc::new(serving);
-            let (all, of) = (Arc::downgrade(self), Arc::downgrade(&serving));
+            let context = self.default.of_store(&self.config, Arc::clone(&backend), ended);
+            let context = Arc::new(context);
+            let (all, of) = (Arc::downgrade(self), Arc::downgrade(&context));
             tokio::spawn(end_with(all, Arc::clone(&backend), of, end, self.stopping.clone()));
-            Servers::new(&self.config, serving, self.node.clone())
+            Servers::new(&self.config, context, self.node.clone())
         })
     }
 }
@@ -186,12 +186,12 @@ impl OtherStores {
 async fn end_with(
     all: Weak<OtherStores>,
     backend: Arc<dyn Backend>,
-    serving: Weak<Serving>,
+    context: Weak<ServiceContext>,
     end: watch::Sender<bool>,
     mut stopping: watch::Receiver<bool>,
 ) {
     let unused = async {
-        while serving.strong_count() > 0
+        while context.strong_count() > 0
             && let Some(interval) = all.upgrade().map(|all| all.config.unload_after)
         {
             sleep(interval).await;
@@ -202,7 +202,7 @@ async fn end_with(
     };
     tokio::select! {
         () = backend.stopped() => {}
-        // An error means that the server for clients (`Front`) was dropped. The streams end in this
+        // An error means that the server for clients (`Server`) was dropped. The streams end in this
         // case too.
         _ = stopping.wait_for(|stopping| *stopping) => {}
         // No call uses the servers any more, so there are no streams to end.

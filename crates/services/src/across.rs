@@ -8,9 +8,9 @@ use conclave_kv::command;
 use conclave_kv::feature::Feature;
 use tonic::Status;
 
-use super::Serving;
+use super::ServiceContext;
 
-impl Serving {
+impl ServiceContext {
     /// Applies a command, and returns the reply of the state machine. The store checks the user's
     /// permissions. An empty command only raises the feature level, if necessary, so that the store
     /// accepts transactions across stores.

@@ -11,7 +11,7 @@ use conclave_kv::auth::{Access, Caller};
 use http::Request;
 use tonic::Status;
 
-use super::Serving;
+use super::ServiceContext;
 use super::methods::Need;
 
 /// A single zero byte. As the start of a range, it is the smallest key. As the end of a range, it
@@ -22,7 +22,7 @@ fn all_keys() -> Access<'static> {
     Access::Read { key: &ZERO, range_end: &ZERO }
 }
 
-impl Serving {
+impl ServiceContext {
     /// Whether the caller is allowed to read all keys of the store.
     pub fn may_read_all(&self, caller: Option<&Caller>) -> bool {
         let permits = |access| self.backend.reader().authorize(caller, access).is_ok();
@@ -40,10 +40,10 @@ impl Serving {
         {
             return None;
         }
-        let (serving, credentials) =
+        let (context, credentials) =
             (self.clone(), Credentials::read(call.headers(), call.extensions()));
         Some(async move {
-            serving.wait_for_token(&credentials).await?;
+            context.wait_for_token(&credentials).await?;
             let access = match need {
                 // With `Need::Request` and `Need::Parts`, the permission depends on the request, so
                 // the service checks it.
@@ -53,12 +53,12 @@ impl Serving {
                 // Check for the role `root` first. The token may be older than the last change of
                 // permissions. The check for `root` accepts such a token, but the `all_keys` check
                 // below refuses it.
-                Need::Overview if serving.permit(&credentials, Access::Root).is_ok() => {
+                Need::Overview if context.permit(&credentials, Access::Root).is_ok() => {
                     return Ok(());
                 }
                 Need::Overview => all_keys(),
             };
-            let _ = serving.permit_after_barrier(&credentials, access).await?;
+            let _ = context.permit_after_barrier(&credentials, access).await?;
             Ok(())
         })
     }

@@ -8,10 +8,10 @@ use conclave_kv::feature::Feature;
 use conclave_kv::{Reply, command};
 use tonic::{Request, Status};
 
-use super::Serving;
-use super::serving::{Origin, mismatched, refusal};
+use super::ServiceContext;
+use super::context::{Origin, mismatched, refusal};
 
-impl Serving {
+impl ServiceContext {
     /// Carries out a client's request to list, raise or end alarms. As in etcd, the answer contains
     /// the listed, raised or ended alarms.
     pub(super) async fn alarm(

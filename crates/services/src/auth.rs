@@ -30,8 +30,8 @@ use conclave_kv::feature::Feature;
 use conclave_kv::{Reader, Reply, command};
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
-use super::serving::{Origin, mismatched};
+use super::ServiceContext;
+use super::context::{Origin, mismatched};
 
 /// etcd's error text if a user logs in with a password, but can authenticate only with a
 /// certificate. In etcd, this error has no gRPC code.
@@ -45,7 +45,7 @@ const LOGGED_CHARS_MAX: usize = 100;
 const ATTEMPTS_MAX: usize = 8;
 
 /// Serves `etcdserverpb.Auth` for one store.
-pub struct AuthService(pub Arc<Serving>);
+pub struct AuthService(pub Arc<ServiceContext>);
 
 impl AuthService {
     /// Executes a request that changes users or roles.

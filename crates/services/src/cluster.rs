@@ -13,12 +13,12 @@ use conclave_backend::{Add, Change, Update};
 use conclave_config::url::Url;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
+use super::ServiceContext;
 
 /// Serves `etcdserverpb.Cluster` for one store.
-pub struct ClusterService(pub Arc<Serving>);
+pub struct ClusterService(pub Arc<ServiceContext>);
 
-/// The host name that a request used to select its store. `front` adds this value to the extensions
+/// The host name that a request used to select its store. `server` adds this value to the extensions
 /// of the request.
 #[derive(Clone, Debug)]
 pub struct StoreHost(pub Arc<str>);

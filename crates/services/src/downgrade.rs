@@ -10,7 +10,7 @@ use conclave_backend::Downgrade;
 use conclave_config::{CLUSTER_VERSION, DOWNGRADE_VERSION};
 use tonic::Status;
 
-use super::Serving;
+use super::ServiceContext;
 
 /// The first two numbers of a version such as `3.7` or `3.7.1`.
 fn minor(version: &str) -> Option<(u64, u64)> {
@@ -20,7 +20,7 @@ fn minor(version: &str) -> Option<(u64, u64)> {
     matches!(numbers.len(), 2 | 3).then(|| (numbers[0], numbers[1]))
 }
 
-impl Serving {
+impl ServiceContext {
     /// Returns the etcd version that the cluster reports to clients.
     pub fn cluster_version(&self) -> &'static str {
         if self.backend.is_downgrading() { DOWNGRADE_VERSION } else { CLUSTER_VERSION }

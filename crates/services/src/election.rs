@@ -17,9 +17,9 @@ use conclave_load::LeaseUse;
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
+use super::ServiceContext;
 use super::queue::{Queue, with_fencing_token};
-use super::serving::Origin;
+use super::context::Origin;
 
 /// The error text if the key of a waiting candidate was deleted. etcd has no such text, because it
 /// does not check for the deletion.
@@ -32,11 +32,11 @@ const NO_KEY: &str = "\"leader\" field must be provided";
 type Leaders = BoxStream<'static, Result<LeaderResponse, Status>>;
 
 /// Serves `v3electionpb.Election` for one store.
-pub struct ElectionService(pub Arc<Serving>);
+pub struct ElectionService(pub Arc<ServiceContext>);
 
 /// A client that observes an election.
 struct Observer {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     queue: Queue,
     changes: Waiting,
     /// The creation revision and the modification revision of the last reported key.
@@ -60,9 +60,9 @@ impl Observer {
             }
             tokio::select! {
                 () = self.changes.changed() => {}
-                () = self.serving.stopped() => {
+                () = self.context.stopped() => {
                     // After a move, the error tells the client to open the stream again.
-                    return self.serving.backend.has_left().then(|| Err(EtcdError::Stopped.into()));
+                    return self.context.backend.has_left().then(|| Err(EtcdError::Stopped.into()));
                 }
             }
         }
@@ -146,7 +146,7 @@ impl Election for ElectionService {
         let queue = Queue::new(&self.0, &Origin::of(&request)?, &request.get_ref().name);
         let changes = self.0.begin_waiting(Awaited::Folder((**queue.folder()).into()))?;
         self.0.read_barrier().await?;
-        let observer = Observer { serving: self.0.clone(), queue, changes, told: None };
+        let observer = Observer { context: self.0.clone(), queue, changes, told: None };
         let leaders = stream::unfold(observer, |mut observer| async move {
             let next = observer.next().await?;
             Some((next, observer))

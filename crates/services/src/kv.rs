@@ -19,15 +19,15 @@ use conclave_load::{Kind, Sample};
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
+use super::ServiceContext;
 use super::consistency::with_freshness;
 use super::reading::access;
-use super::serving::{Origin, mismatched, refusal};
+use super::context::{Origin, mismatched, refusal};
 
 type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
 /// Serves `etcdserverpb.KV` for one store.
-pub struct KvService(pub Arc<Serving>);
+pub struct KvService(pub Arc<ServiceContext>);
 
 impl KvService {
     /// If the request is sampled, records its key and its client, so that the console can show the
@@ -103,14 +103,14 @@ impl Kv for KvService {
         let reader = self.0.backend.reader();
         let parts = reader.range_stream_at(&request, view).map_err(refusal)?;
         self.0.metrics.ranges.increment();
-        let serving = self.0.clone();
+        let context = self.0.clone();
         // Each part of the answer is read only when HTTP/2 has room for it. So the server holds at
         // most one part in memory for a slow client.
         let parts = stream::iter(parts).map(move |part| {
             let mut part = part.map_err(refusal)?;
-            serving.confirm(permit)?;
+            context.confirm(permit)?;
             if let Some(header) = &mut part.header {
-                serving.fill(header);
+                context.fill(header);
             }
             Ok(RangeStreamResponse { range_response: Some(part) })
         });

@@ -20,8 +20,8 @@ use conclave_runtime::utc::now_ms;
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use super::Serving;
-use super::serving::{Origin, mismatched};
+use super::ServiceContext;
+use super::context::{Origin, mismatched};
 
 /// Maximum number of renewals in progress on one stream. The server answers the renewals in the
 /// order of their requests.
@@ -30,9 +30,9 @@ const RENEWALS_MAX: usize = 64;
 type Renewals = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
 /// Serves `etcdserverpb.Lease` for one store.
-pub struct LeaseService(pub Arc<Serving>);
+pub struct LeaseService(pub Arc<ServiceContext>);
 
-impl Serving {
+impl ServiceContext {
     /// The sender of a request, as the console shows it. `None` without the console.
     pub(super) fn lease_client<T>(&self, request: &Request<T>) -> Option<Arc<LeaseClient>> {
         self.lease_clients.as_ref()?;
@@ -94,19 +94,19 @@ fn random_lease_id() -> i64 {
 }
 
 async fn renew(
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     credentials: Credentials,
     client: Option<Arc<LeaseClient>>,
     request: Result<LeaseKeepAliveRequest, Status>,
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let id = request?.id;
-    let permit = serving.permit_after_barrier(&credentials, Access::RenewLease(id)).await?;
+    let permit = context.permit_after_barrier(&credentials, Access::RenewLease(id)).await?;
     // As in etcd, create the header before the renewal. A successful renewal then proves that the
     // lease existed at the header's revision.
-    let header = serving.header();
-    serving.confirm(permit)?;
-    let ttl = serving.backend.renew_lease(id).await?.unwrap_or(0);
-    serving.record_lease(id, client.as_ref(), LeaseUse::Renewal);
+    let header = context.header();
+    context.confirm(permit)?;
+    let ttl = context.backend.renew_lease(id).await?.unwrap_or(0);
+    context.record_lease(id, client.as_ref(), LeaseUse::Renewal);
     Ok(LeaseKeepAliveResponse { header: Some(header), id, ttl })
 }
 
@@ -151,7 +151,7 @@ impl Lease for LeaseService {
         self.0.admit(request.metadata(), false)?;
         let credentials = Credentials::of(&request);
         let client = self.0.lease_client(&request);
-        let serving = self.0.clone();
+        let context = self.0.clone();
         let stopping = self.0.clone();
         let stops = Box::pin(async move { stopping.stopped().await });
         let mut requests = request.into_inner().take_until(stops);
@@ -164,7 +164,7 @@ impl Lease for LeaseService {
         });
         let renewals = requests
             .map(move |request| {
-                renew(serving.clone(), credentials.clone(), client.clone(), request)
+                renew(context.clone(), credentials.clone(), client.clone(), request)
             })
             .buffered(RENEWALS_MAX)
             .scan(false, |failed, renewal| {

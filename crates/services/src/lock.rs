@@ -12,15 +12,15 @@ use conclave_kv::validate::validate_delete_range;
 use conclave_load::LeaseUse;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
+use super::ServiceContext;
 use super::queue::{Queue, with_fencing_token, with_unknown_code};
-use super::serving::{Origin, mismatched, refusal};
+use super::context::{Origin, mismatched, refusal};
 
 /// The error text of etcd for a key that was deleted while its owner waited.
 const LOST: &str = "mutex: session is expired";
 
 /// Serves `v3lockpb.Lock` for one store.
-pub struct LockService(pub Arc<Serving>);
+pub struct LockService(pub Arc<ServiceContext>);
 
 #[async_trait]
 impl Lock for LockService {

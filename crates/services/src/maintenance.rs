@@ -20,11 +20,11 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::snapshot::Parts;
-use super::{DISK_FULL, Serving};
+use super::{DISK_FULL, ServiceContext};
 
-/// Serves the supported methods. The module `front` refuses calls of the other methods before they
+/// Serves the supported methods. The module `server` refuses calls of the other methods before they
 /// reach this service.
-pub struct MaintenanceService(pub Arc<Serving>);
+pub struct MaintenanceService(pub Arc<ServiceContext>);
 
 /// Converts a size or a log position to a signed field. Real values are far below the maximum.
 fn signed(value: u64) -> i64 {

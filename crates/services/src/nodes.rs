@@ -11,25 +11,25 @@ use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX};
 use conclave_config::flags::clean;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
-use super::finishing::Finishing;
+use super::ServiceContext;
+use super::uncancellable::Uncancellable;
 
 /// Serves `conclave.v1.Nodes`.
 pub struct NodesService {
     /// The store `default`. Its members are the members of the cluster.
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
 }
 
 impl NodesService {
     /// Creates the service. The users of the store `default` administer the nodes.
-    pub fn new(serving: Arc<Serving>, stores: Arc<dyn Stores>) -> Self {
-        Self { serving, stores }
+    pub fn new(context: Arc<ServiceContext>, stores: Arc<dyn Stores>) -> Self {
+        Self { context, stores }
     }
 
     /// Returns the member with this name or hexadecimal id.
     fn member(&self, name_or_id: &str) -> Result<Member, Status> {
-        let members = self.serving.backend.members();
+        let members = self.context.backend.members();
         // A member has an empty name until its first start. A search for the empty name must not
         // find such a member.
         let is_named = |member: &&Member| !member.name.is_empty() && member.name == name_or_id;
@@ -67,7 +67,7 @@ impl NodesService {
     }
 
     fn show(&self, list: &NodeList) -> pb::ListNodesResponse {
-        let members = self.serving.backend.members().into_iter();
+        let members = self.context.backend.members().into_iter();
         let nodes = members.map(|member| shown(member, list)).collect();
         pb::ListNodesResponse {
             nodes,
@@ -137,7 +137,7 @@ impl nodes_server::Nodes for NodesService {
         // think that the change had failed.
         let list = self.stores.nodes(Some((member.id, change.clone()))).await?;
         let (stores, id) = (Arc::clone(&self.stores), member.id);
-        let node = Finishing::new(async move { stores.set_node(id, change).await }).await?;
+        let node = Uncancellable::new(async move { stores.set_node(id, change).await }).await?;
         let settings = pb::Node { weight: node.share(), zone: node.zone, ..shown(member, &list) };
         Ok(Response::new(pb::Node { draining: node.draining, ..settings }))
     }
@@ -160,7 +160,7 @@ impl nodes_server::Nodes for NodesService {
         request: Request<pb::SetMovesRequest>,
     ) -> Result<Response<pb::SetMovesResponse>, Status> {
         let (stores, stopped) = (Arc::clone(&self.stores), request.into_inner().stopped);
-        Finishing::new(async move { stores.stop_moves(stopped).await }).await?;
+        Uncancellable::new(async move { stores.stop_moves(stopped).await }).await?;
         Ok(Response::new(pb::SetMovesResponse { stopped }))
     }
 }

@@ -37,9 +37,9 @@ use conclave_kv::{KvError, Reply};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use super::Serving;
-use super::finishing::Finishing;
-use super::serving::{Origin, mismatched, refusal};
+use super::ServiceContext;
+use super::uncancellable::Uncancellable;
+use super::context::{Origin, mismatched, refusal};
 
 /// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
 /// caller that has none.
@@ -54,7 +54,7 @@ const FENCING_TOKEN: &str = "conclave-fencing-token";
 /// write its own key.
 #[derive(Clone)]
 pub(super) struct Queue {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     origin: Origin,
     /// The name of the lock or election, followed by a slash.
     folder: Bytes,
@@ -71,7 +71,7 @@ pub(super) struct QueueEntry {
 
 /// The changes that a call must undo if it fails.
 struct Rollback {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     /// The transaction that deletes the key.
     withdrawal: Option<TxnRequest>,
     /// The id of the lease that the server created for this call.
@@ -87,12 +87,12 @@ impl Drop for Rollback {
             (None, Some(withdrawal)) => command::txn(Revision::Next, &withdrawal),
             (None, None) => return,
         };
-        let serving = self.serving.clone();
+        let context = self.context.clone();
         runtime.spawn(async move {
             // The command uses the permissions of this member, because the sender may have lost its
             // own permissions in the meantime. If the deletion fails, the key stays until its lease
             // ends.
-            if let Err(error) = serving.apply(&Origin::MEMBER, command).await {
+            if let Err(error) = context.apply(&Origin::MEMBER, command).await {
                 tracing::debug!(
                     %error,
                     "cannot delete the key of a cancelled wait; its lease will delete it"
@@ -109,7 +109,7 @@ impl Rollback {
     }
 }
 
-impl Serving {
+impl ServiceContext {
     /// Checks and replicates a transaction that the server creates.
     pub(super) async fn transact(
         &self,
@@ -154,10 +154,10 @@ pub(super) fn with_fencing_token<T>(answer: T, token: i64) -> tonic::Response<T>
 }
 
 impl Queue {
-    pub(super) fn new(serving: &Arc<Serving>, origin: &Origin, name: &[u8]) -> Self {
+    pub(super) fn new(context: &Arc<ServiceContext>, origin: &Origin, name: &[u8]) -> Self {
         let folder = [name, b"/"].concat().into();
-        let credentials = serving.auth.long_lived(&origin.credentials);
-        Self { serving: serving.clone(), origin: Origin { credentials, id: origin.id }, folder }
+        let credentials = context.auth.long_lived(&origin.credentials);
+        Self { context: context.clone(), origin: Origin { credentials, id: origin.id }, folder }
     }
 
     pub(super) fn folder(&self) -> &Bytes {
@@ -166,15 +166,15 @@ impl Queue {
 
     fn permit(&self) -> Result<Permit, EtcdError> {
         let RangeRequest { key, range_end, .. } = &keys_of(&self.folder);
-        self.serving.permit(&self.origin.credentials, Access::Read { key, range_end })
+        self.context.permit(&self.origin.credentials, Access::Read { key, range_end })
     }
 
     /// Like [`permit`](Self::permit), but can wait for a read barrier, because this member may not
-    /// know a new permission yet. See [`Serving::permit_after_barrier`].
+    /// know a new permission yet. See [`ServiceContext::permit_after_barrier`].
     async fn permit_after_barrier(&self) -> Result<Permit, EtcdError> {
         let RangeRequest { key, range_end, .. } = &keys_of(&self.folder);
         let access = Access::Read { key, range_end };
-        self.serving.permit_after_barrier(&self.origin.credentials, access).await
+        self.context.permit_after_barrier(&self.origin.credentials, access).await
     }
 
     /// The first key of the queue in this member's store, and a header with the store's revision.
@@ -186,10 +186,10 @@ impl Queue {
             ..keys_of(&self.folder)
         };
         let permit = self.permit()?;
-        let mut response = self.serving.backend.reader().range(&oldest).map_err(refusal)?;
-        self.serving.confirm(permit)?;
+        let mut response = self.context.backend.reader().range(&oldest).map_err(refusal)?;
+        self.context.confirm(permit)?;
         let mut header = response.header.unwrap_or_default();
-        self.serving.fill(&mut header);
+        self.context.fill(&mut header);
         Ok((response.kvs.pop(), header))
     }
 
@@ -203,19 +203,19 @@ impl Queue {
         let queue = self.clone();
         // `put_entry` completes even if the caller stops waiting. In that case, the returned
         // `QueueEntry` is dropped, and the drop deletes the key.
-        Finishing::new(async move { queue.put_entry(lease, value).await }).await
+        Uncancellable::new(async move { queue.put_entry(lease, value).await }).await
     }
 
     async fn put_entry(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
-        let Self { serving, origin, .. } = self;
-        let mut rollback = Rollback { serving: serving.clone(), withdrawal: None, session: None };
+        let Self { context, origin, .. } = self;
+        let mut rollback = Rollback { context: context.clone(), withdrawal: None, session: None };
         // All attempts with the same request id share one session. If the session already has a key
         // in the queue, keep the key's value: this attempt may arrive late and carry an outdated
         // value.
         let may_be_late = lease == 0 && origin.id.is_some();
         let lease = if lease == 0 {
             let session = LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 };
-            let id = serving.grant_lease(origin, session).await?.id;
+            let id = context.grant_lease(origin, session).await?.id;
             // If the request has an id, a retry may already use the session. So a failed call must
             // not revoke the session, and leaves it to expire.
             rollback.session = origin.id.is_none().then_some(id);
@@ -226,15 +226,15 @@ impl Queue {
         let key: Bytes = [&self.folder[..], hexadecimal(lease).as_bytes()].concat().into();
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
-        validate_put(&put, &serving.limits).map_err(|error| with_unknown_code(refusal(error)))?;
+        validate_put(&put, &context.limits).map_err(|error| with_unknown_code(refusal(error)))?;
         let response = if may_be_late {
-            let mut done = serving.transact(&origin.without_id(), &put_once(put)).await?;
+            let mut done = context.transact(&origin.without_id(), &put_once(put)).await?;
             done.responses.pop().and_then(|done| match done.response {
                 Some(response_op::Response::ResponsePut(response)) => Some(response),
                 _ => None,
             })
         } else {
-            match serving
+            match context
                 .apply(&origin.without_id(), command::put(Revision::Next, &put))
                 .await
                 .map_err(with_unknown_code)?
@@ -266,7 +266,7 @@ impl Queue {
         place: &QueueEntry,
         lost: &'static str,
     ) -> Result<ResponseHeader, Status> {
-        let reader = self.serving.backend.reader();
+        let reader = self.context.backend.reader();
         let mut waiter = Waiter::new(self.folder.clone(), place.key.clone(), place.created);
         // Holds three things: a watcher for the caller's key, a watcher for the previous key in the
         // queue, and that previous key.
@@ -278,20 +278,20 @@ impl Queue {
                 Turn::Confirm => {
                     // Wait for a read barrier, because this member may not have applied recent
                     // changes yet, such as the end of the lease.
-                    self.serving.read_barrier_within(TURN_AGE_MAX).await?;
+                    self.context.read_barrier_within(TURN_AGE_MAX).await?;
                     break waiter.confirmed(reader).map_err(refusal)?;
                 }
                 Turn::Waits(before) => match &mut waiting {
                     Some((own, left, of)) if *of == before => tokio::select! {
                         () = left.changed() => {}
                         () = own.changed() => {}
-                        () = self.serving.stopped() => return Err(EtcdError::Stopped.into()),
+                        () = self.context.stopped() => return Err(EtcdError::Stopped.into()),
                     },
                     // Start watching both keys, and then check the queue again. The previous key in
                     // the queue may have been deleted before the watch began.
                     _ => {
-                        let own = self.serving.begin_waiting(Awaited::Key((*place.key).into()))?;
-                        let left = self.serving.begin_waiting(Awaited::Key((*before).into()))?;
+                        let own = self.context.begin_waiting(Awaited::Key((*place.key).into()))?;
+                        let left = self.context.begin_waiting(Awaited::Key((*before).into()))?;
                         waiting = Some((own, left, before));
                     }
                 },
@@ -301,7 +301,7 @@ impl Queue {
         // Check the permissions again, because the sender may have lost them while it waited.
         let _ = self.permit()?;
         let mut header = ResponseHeader { revision, ..ResponseHeader::default() };
-        self.serving.fill(&mut header);
+        self.context.fill(&mut header);
         Ok(header)
     }
 }

@@ -2,7 +2,7 @@
 //! chosen.
 //!
 //! Each read first waits until the copy is recent enough, and then chooses its revision.
-//! [`Serving::choose_view`] is the only function that performs these two steps. Ranges, streams of
+//! [`ServiceContext::choose_view`] is the only function that performs these two steps. Ranges, streams of
 //! ranges and transactions all use it.
 
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 
-use super::Serving;
+use super::ServiceContext;
 use super::consistency::{Consistency, unknown_revision};
-use super::serving::{Origin, refusal};
+use super::context::{Origin, refusal};
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
 /// removed the chosen revision in the meantime.
@@ -145,7 +145,7 @@ impl ReadRequest for TxnRequest {
     }
 }
 
-impl Serving {
+impl ServiceContext {
     /// Returns the metadata of a read, or an error if this member cannot serve the read now.
     /// `serializable` is etcd's flag in the request. The flag has an effect only if the metadata
     /// does not name a consistency level.

@@ -15,7 +15,7 @@ use conclave_backend::Backend;
 use conclave_datadir::snapshot_file;
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
-use conclave_runtime::turns::{Turn, Turns};
+use conclave_runtime::limiter::{WorkPermit, Limiter};
 use futures::stream::{BoxStream, StreamExt as _, unfold};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -46,14 +46,14 @@ pub(crate) type Parts = BoxStream<'static, Result<SnapshotResponse, Status>>;
 /// Sends snapshots of this member's store.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
-    turns: Turns,
+    limiter: Limiter,
     /// A directory for data that does not fit into memory.
     directory: Arc<PathBuf>,
 }
 
 impl Snapshots {
     pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { turns: Turns::new(SNAPSHOTS_MAX), directory: Arc::new(directory) }
+        Self { limiter: Limiter::new(SNAPSHOTS_MAX), directory: Arc::new(directory) }
     }
 
     /// Starts a snapshot. The member continues to read the store while the client receives the
@@ -63,12 +63,12 @@ impl Snapshots {
         let (this, backend) = (self.clone(), Arc::clone(backend));
         tokio::spawn(async move {
             // Stop waiting for a turn if the client disconnects.
-            let turn = tokio::select! {
-                turn = this.turn() => turn,
+            let permit = tokio::select! {
+                permit = this.permit() => permit,
                 () = pieces.closed() => return,
             };
-            let turn = match turn {
-                Ok(turn) => turn,
+            let permit = match permit {
+                Ok(permit) => permit,
                 Err(status) => return drop(pieces.send(Err(status)).await),
             };
             let _ = timeout(CATCH_UP_MAX, backend.read_barrier(Duration::ZERO)).await;
@@ -77,7 +77,7 @@ impl Snapshots {
             let reader = backend.reader().clone();
             drop(backend);
             let out = pieces.clone();
-            let written = turn.run(move || write(&reader, log, &this.directory, &out)).await;
+            let written = permit.run(move || write(&reader, log, &this.directory, &out)).await;
             // The snapshot has already released its turn. So even if a stalled client blocks this
             // `send`, the next snapshot can start.
             if let Err(status) = written.unwrap_or_else(|error| Err(error.into())) {
@@ -88,8 +88,8 @@ impl Snapshots {
             .boxed()
     }
 
-    async fn turn(&self) -> Result<Turn, Status> {
-        timeout(TURN_WAIT_MAX, self.turns.next()).await.map_err(|_| {
+    async fn permit(&self) -> Result<WorkPermit, Status> {
+        timeout(TURN_WAIT_MAX, self.limiter.next()).await.map_err(|_| {
             Status::resource_exhausted("this member is still sending snapshots to other clients")
         })
     }
@@ -194,9 +194,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_does_not_wait_forever_for_its_turn() {
-        let snapshots = Snapshots { turns: Turns::new(0), directory: Arc::default() };
-        let turn = timeout(2 * TURN_WAIT_MAX, snapshots.turn()).await.unwrap();
-        assert_eq!(turn.unwrap_err().code(), Code::ResourceExhausted);
+        let snapshots = Snapshots { limiter: Limiter::new(0), directory: Arc::default() };
+        let permit = timeout(2 * TURN_WAIT_MAX, snapshots.permit()).await.unwrap();
+        assert_eq!(permit.unwrap_err().code(), Code::ResourceExhausted);
     }
 
     #[tokio::test]

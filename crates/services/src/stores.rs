@@ -10,11 +10,11 @@ use conclave_api::etcdserverpb::Member;
 use conclave_backend::{NewStore, StoreChange, StoreError, Stores};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
 use conclave_config::{Config, engine::Engine, flags::clean, url::Url};
-use conclave_runtime::turns::Turns;
+use conclave_runtime::limiter::Limiter;
 use tonic::{Extensions, Request, Response, Status, Streaming, async_trait};
 
-use super::finishing::Finishing;
-use super::{Serving, new_snapshot};
+use super::uncancellable::Uncancellable;
+use super::{ServiceContext, new_snapshot};
 
 /// Maximum length of a domain. A store's name, a dot and the domain must fit into a DNS name.
 const DOMAIN_BYTES_MAX: usize = 253 - 64;
@@ -29,20 +29,20 @@ pub struct OwnNames(pub Vec<String>);
 /// Serves `conclave.v1.Stores`.
 pub struct StoresService {
     /// The store `default`, whose users administer the cluster.
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
     /// The consensus engine of the store `default`.
     engine: Engine,
     /// The directory for received snapshots.
     directory: PathBuf,
-    snapshots: Turns,
+    snapshots: Limiter,
 }
 
 impl StoresService {
     /// Creates the service. The users of the store `default` administer the stores.
-    pub fn new(config: &Config, serving: Arc<Serving>, stores: Arc<dyn Stores>) -> Self {
+    pub fn new(config: &Config, context: Arc<ServiceContext>, stores: Arc<dyn Stores>) -> Self {
         let (engine, directory) = (config.engine, config.data_dir.clone());
-        Self { serving, stores, engine, directory, snapshots: Turns::new(SNAPSHOTS_MAX) }
+        Self { context, stores, engine, directory, snapshots: Limiter::new(SNAPSHOTS_MAX) }
     }
 
     /// Changes a store. The change continues even if the client disconnects, because it has several
@@ -55,12 +55,12 @@ impl StoresService {
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        Finishing::new(change(Arc::clone(&self.stores))).await
+        Uncancellable::new(change(Arc::clone(&self.stores))).await
     }
 
     /// Describes the store `default`, which has no entry in the catalog.
     fn default(&self) -> pb::Store {
-        let members = self.serving.backend.members();
+        let members = self.context.backend.members();
         let replica =
             |Member { id: node_id, name: node_name, .. }| pb::Replica { node_id, node_name };
         pb::Store {
@@ -68,7 +68,7 @@ impl StoresService {
             id: DEFAULT.0,
             engine: self.engine.name().to_owned(),
             state: state(State::Active).to_owned(),
-            quota_bytes: self.serving.quota.shown_bytes(),
+            quota_bytes: self.context.quota.shown_bytes(),
             replica_count: members.len() as u32,
             replicas: members.into_iter().map(replica).collect(),
             purge_at: 0,
@@ -77,7 +77,7 @@ impl StoresService {
     }
 
     fn shown(&self, store: Store) -> pb::Store {
-        self.shown_among(&self.serving.backend.members(), store)
+        self.shown_among(&self.context.backend.members(), store)
     }
 
     /// Like [`shown`](Self::shown), but gets the list of the cluster's members from the caller. So
@@ -85,7 +85,7 @@ impl StoresService {
     fn shown_among(&self, members: &[Member], store: Store) -> pb::Store {
         let name_of = |id| members.iter().find(|member| member.id == id).map(|it| it.name.clone());
         let quota_bytes = match store.quota_bytes {
-            0 => self.serving.quota.shown_bytes(),
+            0 => self.context.quota.shown_bytes(),
             own => i64::try_from(own).unwrap_or(i64::MAX),
         };
         pb::Store {
@@ -122,7 +122,7 @@ impl StoresService {
         if domain.len() > DOMAIN_BYTES_MAX || !domain.split('.').all(is_label) {
             return Err(Status::invalid_argument(format!("{domain:?} is not a domain name")));
         }
-        let members = self.serving.backend.members();
+        let members = self.context.backend.members();
         let urls = members.iter().flat_map(|member| &member.client_ur_ls);
         for url in urls.filter_map(|url| Url::parse(url).ok()) {
             if store_below(domain, url.host()).is_some() {
@@ -232,7 +232,7 @@ impl stores_server::Stores for StoresService {
         _: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
         let others = self.stores.list().await?;
-        let members = self.serving.backend.members();
+        let members = self.context.backend.members();
         let others = others.into_iter().map(|store| self.shown_among(&members, store));
         Ok(Response::new(pb::ListResponse {
             stores: [self.default()].into_iter().chain(others).collect(),

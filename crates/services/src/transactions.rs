@@ -28,8 +28,8 @@ use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::Serving;
-use super::serving::refusal;
+use super::ServiceContext;
+use super::context::refusal;
 use super::transaction_metrics::TransactionMetrics;
 
 /// Key in the metadata of an error. Its value is the name of the store that caused the error.
@@ -68,7 +68,7 @@ impl fmt::Debug for PartStores {
 /// Serves `conclave.v1.Transactions`.
 pub struct TransactionsService {
     /// The state of the store `default`. This store holds the list of members.
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
     members: Arc<dyn PartsOfMembers>,
     across: Across,
@@ -79,25 +79,25 @@ impl TransactionsService {
     /// Creates the service. The service reaches replicas and other members through `node`.
     pub fn new(
         config: &Config,
-        serving: Arc<Serving>,
+        context: Arc<ServiceContext>,
         stores: Arc<dyn Stores>,
         node: Arc<impl Node + PartsOfMembers + 'static>,
     ) -> Self {
         let config = conclave_across::Config {
-            member: NodeId(serving.backend.identity().member_id),
+            member: NodeId(context.backend.identity().member_id),
             election_timeout: config.election_timeout,
             request_timeout: config.request_timeout(),
             idle_max: IDLE_MAX,
         };
         let across = Across::new(Arc::clone(&node) as _, config);
-        Self { serving, stores, members: node, across, metrics: TransactionMetrics::default() }
+        Self { context, stores, members: node, across, metrics: TransactionMetrics::default() }
     }
 
     /// Finishes abandoned transactions, for example after a crash of their coordinator. Runs until
     /// this member stops.
     pub async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         tokio::select! {
-            // An error means that `Front`, the client-facing server, was dropped. The recovery must
+            // An error means that `Server`, the client-facing server, was dropped. The recovery must
             // end in this case too.
             _ = stopping.wait_for(|stopping| *stopping) => {}
             () = self.across.recover() => {}
@@ -176,7 +176,7 @@ impl TransactionsService {
                 let why = "named twice: put all its compares and operations into one part";
                 return Err(in_store(&store, Status::invalid_argument(why)));
             }
-            let (txn, limits) = (TxnRequest { compare, success, failure }, &self.serving.limits);
+            let (txn, limits) = (TxnRequest { compare, success, failure }, &self.context.limits);
             let checked =
                 if is_alone { validate_txn(&txn, limits) } else { validate_part(&txn, limits) };
             checked.map_err(|why| in_store(&store, refusal(why)))?;
@@ -281,7 +281,7 @@ impl transactions_server::Transactions for TransactionsService {
         }
         let responses = outcome.map_err(|failure| status(failure, name))?;
         let succeeded = responses.iter().all(|response| response.succeeded);
-        let identity = self.serving.backend.identity();
+        let identity = self.context.backend.identity();
         let response = |(store, TxnResponse { header, responses, .. }): (String, _)| {
             let mut header = header.unwrap_or_default();
             header.cluster_id = identity.cluster_id;
@@ -296,9 +296,9 @@ impl transactions_server::Transactions for TransactionsService {
         &self,
         request: Request<pb::ListTransactionsRequest>,
     ) -> Result<Response<pb::ListTransactionsResponse>, Status> {
-        let own = self.serving.backend.identity().member_id;
+        let own = self.context.backend.identity().member_id;
         let mut all = self.own_parts();
-        let others = self.serving.backend.members().into_iter().filter(|member| member.id != own);
+        let others = self.context.backend.members().into_iter().filter(|member| member.id != own);
         let ask = |member: conclave_api::etcdserverpb::Member| async move {
             (self.members.parts_at(member.id).await, member)
         };
@@ -313,7 +313,7 @@ impl transactions_server::Transactions for TransactionsService {
         }
         // Hide the keys from everyone but `root`. The keys belong to other stores, so the
         // permission to read `default` is not enough.
-        if self.serving.permit(&Credentials::of(&request), Access::Root).is_err() {
+        if self.context.permit(&Credentials::of(&request), Access::Root).is_err() {
             all.parts.iter_mut().for_each(|part| part.first_key.clear());
         }
         keep_one_report(&mut all.parts);

@@ -4,11 +4,11 @@
 pub mod backups;
 pub mod boot;
 pub mod compaction;
-pub mod comparison;
-pub mod durable;
+pub mod hash_check;
+pub mod storage;
 mod leader_contact;
 pub mod lease;
-pub mod questions;
+pub mod peer_router;
 pub mod quota;
 pub mod replicated;
 pub mod shared_tokens;
@@ -56,7 +56,7 @@ pub struct Store {
 impl Store {
     /// Starts the tasks for the compaction and the back-ups of the store `default`. The other
     /// stores of this node need no tasks of their own: they share one task for each kind of work.
-    pub fn begin_upkeep(&mut self, config: &Config, member: NodeId) -> Vec<JoinHandle<()>> {
+    pub fn begin_maintenance(&mut self, config: &Config, member: NodeId) -> Vec<JoinHandle<()>> {
         let (group, mut tasks) = (&self.group, Vec::new());
         if let Some(retention) = config.auto_compaction {
             let compacting = compact_regularly(group.clone(), retention, config.request_timeout());

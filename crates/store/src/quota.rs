@@ -1,5 +1,5 @@
 //! Enforces the quota of a store (`--quota-backend-bytes`) while this member leads it. The
-//! [`QuotaKeeper`] decides what must be done, and the task [`Enforcement`] does it.
+//! [`QuotaKeeper`] decides what must be done, and the task [`QuotaEnforcer`] does it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::durable::DATA;
+use crate::storage::DATA;
 
 /// Interval at which the leader checks the size of the store. A full store accepts writes until the
 /// next check.
@@ -37,7 +37,7 @@ fn is_almost_full(size_bytes: u64, quota_bytes: u64) -> bool {
     size_bytes > quota_bytes / 100 * ALMOST_FULL_PERCENT
 }
 
-/// Tells the task [`Enforcement`] that the store has changed.
+/// Tells the task [`QuotaEnforcer`] that the store has changed.
 #[derive(Debug, Default)]
 struct Advances(Notify);
 
@@ -48,7 +48,7 @@ impl RevisionObserver for Advances {
 }
 
 /// The task that enforces the quota of a store.
-pub struct Enforcement {
+pub struct QuotaEnforcer {
     /// The id of this member.
     pub own: NodeId,
     /// The maximum size of the store.
@@ -59,7 +59,7 @@ pub struct Enforcement {
     pub features: Arc<Features>,
 }
 
-impl Enforcement {
+impl QuotaEnforcer {
     /// Enforces the quota whenever this member leads. Runs until the task is aborted.
     pub async fn run(self) {
         // Continue even without a quota, because the leader must still end alarms that were raised

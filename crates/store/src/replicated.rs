@@ -34,7 +34,7 @@ use tokio::sync::{RwLock, RwLockReadGuard, watch};
 
 use crate::{
     Store,
-    durable::{DATA, Durable},
+    storage::{DATA, NodeStorage},
     shared_tokens::SharedTokens,
 };
 
@@ -70,7 +70,7 @@ pub struct NodeParts {
     /// The features that all members support.
     pub features: Arc<Features>,
     /// The log and the state engine.
-    pub durable: Durable,
+    pub storage: NodeStorage,
     /// The connections to the other members.
     pub transport: Arc<TcpTransport>,
     /// Measures syncs and checkpoints.
@@ -80,7 +80,7 @@ pub struct NodeParts {
 }
 
 /// The backend of a store on this node.
-pub struct Replicated {
+pub struct ReplicatedBackend {
     node: Arc<NodeParts>,
     identity: Identity,
     /// The running store.
@@ -96,7 +96,7 @@ pub struct Replicated {
     proposing: RwLock<()>,
 }
 
-impl fmt::Debug for Replicated {
+impl fmt::Debug for ReplicatedBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replicated")
             .field("identity", &self.identity)
@@ -105,7 +105,7 @@ impl fmt::Debug for Replicated {
     }
 }
 
-impl Replicated {
+impl ReplicatedBackend {
     /// Creates the backend of a running store.
     pub fn new(node: Arc<NodeParts>, store: Store) -> Self {
         Self {
@@ -202,7 +202,7 @@ impl Replicated {
     }
 }
 
-impl Backend for Replicated {
+impl Backend for ReplicatedBackend {
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
         Box::pin(self.replicate(command))
     }
@@ -414,7 +414,7 @@ impl Backend for Replicated {
             proposals_failed: counters.proposals_failed,
             read_barriers_failed: self.barriers_failed.value(),
             wal_fsync: self.node.observer.log_sync.snapshot(),
-            wal_written_bytes: self.node.durable.wal.stats().bytes,
+            wal_written_bytes: self.node.storage.wal.stats().bytes,
             backend_commit: self.node.observer.checkpoint.snapshot(),
             peers: peers.collect(),
             snapshots: SnapshotMetrics {

@@ -45,7 +45,7 @@ const COMMENT_COLUMNS: usize = 100;
 /// Generated code, to which the rules for source code do not apply.
 const GENERATED: &str = "crates/api/src/generated/";
 /// The files of the console, the web page that each node serves.
-const CONSOLE: &str = "crates/node/console/";
+const CONSOLE: &str = "crates/console/page/";
 /// Strings that the console's files must not contain. Some of them name APIs that turn text into
 /// markup or code. The others are URL prefixes, because a URL could load a file from another
 /// server. Turning text into markup or code is dangerous, because the page shows keys and values,

@@ -41,7 +41,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-pub use self::wire::Question;
+pub use self::wire::PeerRequest;
 use conclave_backend::FeatureError;
 use conclave_datadir::{DefaultQuota, RequiredLevel};
 
@@ -136,7 +136,7 @@ impl Features {
             if node == self.own {
                 return (node, self.carry_out(request).await);
             }
-            let asked = self.group.handle.ask(node, Question { request }.encode());
+            let asked = self.group.handle.ask(node, PeerRequest { request }.encode());
             let answer = timeout(ANSWER_MAX, asked).await.ok().flatten();
             // An older version does not know this request, so its answer contains no status. Use
             // the default status, in which `supported_level` is 0.
@@ -185,12 +185,12 @@ impl Features {
     }
 
     /// Answers the request of another member.
-    pub async fn answer(self: Arc<Self>, question: Question, respond: Responder) {
-        let answer = if let Some(Request::RaiseLevel(level)) = question.request {
+    pub async fn answer(self: Arc<Self>, peer_request: PeerRequest, respond: Responder) {
+        let answer = if let Some(Request::RaiseLevel(level)) = peer_request.request {
             let outcome = Outcome::of(self.raise_as_leader(level).await);
             Answer { outcome: Some(outcome), status: None }
         } else {
-            let Some(status) = self.carry_out(question.request).await else { return };
+            let Some(status) = self.carry_out(peer_request.request).await else { return };
             Answer { outcome: None, status: Some(status) }
         };
         respond.send(answer.encode());

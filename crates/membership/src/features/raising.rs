@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Features, Statuses,
-    wire::{Answer, MemberStatus, Question, Request},
+    wire::{Answer, MemberStatus, PeerRequest, Request},
 };
 use crate::group::{CommandError, Group};
 
@@ -130,10 +130,10 @@ impl Features {
         if leader == self.own {
             return self.raise_as_leader(level).await;
         }
-        let question = Question { request: Some(Request::RaiseLevel(level)) };
+        let peer_request = PeerRequest { request: Some(Request::RaiseLevel(level)) };
         let answer = tokio::select! {
             biased;
-            answer = self.group.handle.ask(leader, question.encode()) => answer,
+            answer = self.group.handle.ask(leader, peer_request.encode()) => answer,
             // Stop waiting when the leadership changes. Even if the same member leads again, it may
             // have restarted and lost the request.
             _ = role.wait_for(|role| *role != asked) => {

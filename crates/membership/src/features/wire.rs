@@ -14,12 +14,12 @@ use prost::Message as _;
 #[derive(Clone, PartialEq, prost::Message)]
 struct Envelope {
     #[prost(message, optional, tag = "7")]
-    feature: Option<Question>,
+    feature: Option<PeerRequest>,
 }
 
 /// Asks another member for its status, and can also contain a `Request`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Question {
+pub struct PeerRequest {
     /// Without a request, the member only reports its status.
     #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(super) request: Option<Request>,
@@ -43,8 +43,8 @@ pub(super) enum Request {
     ApplyDefaultQuota(bool),
 }
 
-impl Question {
-    /// Decodes another member's request as a `Question`. Returns `None` if the request does not
+impl PeerRequest {
+    /// Decodes another member's request as a `PeerRequest`. Returns `None` if the request does not
     /// concern features.
     pub fn find(request: &Bytes) -> Option<Self> {
         Envelope::decode(request.clone()).ok()?.feature
@@ -55,7 +55,7 @@ impl Question {
     }
 }
 
-/// The answer to a [`Question`]. Only one of the two fields is set.
+/// The answer to a [`PeerRequest`]. Only one of the two fields is set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Answer {
     /// The member's status after it has carried out the request.

@@ -28,7 +28,7 @@ use conclave_consensus::{Membership, ReplicaId};
 use conclave_datadir::{DataDir, DataDirError, failed, has_etcd_data, log_dir, sync_directory};
 use conclave_kv::feature::Feature;
 use conclave_storage::StateMachine as _;
-use conclave_store::durable::Durable;
+use conclave_store::storage::NodeStorage;
 use serde::{Deserialize, Serialize};
 
 use super::{RestoreError, fill, founders, restored_bootstrap, source::Source};
@@ -149,8 +149,8 @@ fn named_store(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
 
 fn first_in_catalog(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
     let bootstrap = data_dir.open_stored()?;
-    let durable = Durable::open(&bootstrap, data_dir, None)?;
-    let data = durable.group(CATALOG)?;
+    let storage = NodeStorage::open(&bootstrap, data_dir, None)?;
+    let data = storage.group(CATALOG)?;
     if data.has_no_data() {
         return Ok(None);
     }

@@ -46,7 +46,7 @@ use conclave_datadir::{
     restorer::{Provenance, Restorer},
     snapshot_file::SnapshotFileError,
 };
-use conclave_store::durable::{DATA, Durable, OpenError};
+use conclave_store::storage::{DATA, NodeStorage, OpenError};
 
 use crate::error::NodeError;
 
@@ -217,8 +217,8 @@ fn fill(
     mut source: Source,
     revision_bump: u64,
 ) -> Result<Restored, RestoreError> {
-    let durable = Durable::open(bootstrap, built, None)?;
-    let group = durable.group(DATA)?;
+    let storage = NodeStorage::open(bootstrap, built, None)?;
+    let group = storage.group(DATA)?;
     let meta =
         SnapshotMeta { slot: Slot(1), ballot: Ballot::term(1), ..group.boot(bootstrap)?.state };
     let imported =
@@ -227,8 +227,8 @@ fn fill(
     let from_log = source.commands.len();
     let (revision, meta) = snapshot_file::apply(&group.state, source.commands)
         .map_err(|error| RestoreError::Log { path: source.path, source: error })?;
-    durable.wal.append(&[(DATA, vec![LogOp::Reset(Box::new(meta))])])?;
-    durable.wal.sync()?;
+    storage.wal.append(&[(DATA, vec![LogOp::Reset(Box::new(meta))])])?;
+    storage.wal.sync()?;
     if imported.feature_level > feature::LEVEL_FIRST
         && let Some(required) = built.required_level()
     {

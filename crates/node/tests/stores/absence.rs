@@ -25,7 +25,7 @@ async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
     }
     // Write until the other members have dropped log entries that the member lacks.
     let kept = cluster.open(0, "kept").await;
-    let log = |at: usize| cluster.stores(at).node.durable.wal.state(GroupId(kept.store_id()));
+    let log = |at: usize| cluster.stores(at).node.storage.wal.state(GroupId(kept.store_id()));
     let lacked = log(0).last.max(log(1).last).next();
     let dropped = async {
         while log(0).first <= lacked || log(1).first <= lacked {

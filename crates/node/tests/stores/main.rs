@@ -18,7 +18,7 @@ mod planned_work;
 mod purging;
 mod readiness;
 mod sealing;
-mod upkeep;
+mod maintenance;
 mod users;
 
 use std::{
@@ -201,7 +201,7 @@ impl Cluster {
     async fn wait_until_destroyed(&self, group: GroupId) {
         let is_gone = |at: usize| {
             let state = self.configs[at].data_dir.join(format!("state/group-{}", group.0));
-            !state.exists() && !self.stores(at).node.durable.wal.groups().contains(&group)
+            !state.exists() && !self.stores(at).node.storage.wal.groups().contains(&group)
         };
         let gone = async {
             while !(0..self.nodes.len()).all(is_gone) {
@@ -414,7 +414,7 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     let store = cluster.stores(0).delete("a").await.unwrap();
     let (group, version) = (store.group, store.version);
     let is_in_log =
-        |at: usize| cluster.stores(at).node.durable.wal.groups().contains(&GroupId(group));
+        |at: usize| cluster.stores(at).node.storage.wal.groups().contains(&GroupId(group));
     let logged = async {
         while !(0..3).all(is_in_log) {
             sleep(PAUSE).await;

@@ -17,7 +17,7 @@
 //! history these watches need.
 //!
 //! A stream ends with `Stopped` when the member stops, and with an internal error if the store
-//! cannot be read. The `front` module ends a stream if the client requires a leader and the leader
+//! cannot be read. The `server` module ends a stream if the client requires a leader and the leader
 //! is lost. In each case, the client can connect to another member and continue from the last
 //! revision that it saw. The same is true after a restart of the member. Streams stay open when a
 //! member installs a snapshot. The thread then reads the missed changes from the snapshot. If a
@@ -45,14 +45,14 @@ use tonic::{Response, Status, Streaming};
 
 use self::codec::{Reply, WatchCodec};
 use self::responses::Responses;
-use super::Serving;
+use super::ServiceContext;
 
 pub use self::pump::Watches;
 
 /// Serves `etcdserverpb.Watch` for one store.
 #[derive(Clone)]
 pub struct WatchService {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     message_bytes_max: usize,
 }
 
@@ -60,8 +60,8 @@ type Answer = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallibl
 
 impl WatchService {
     /// Creates the service, with a limit for the size of a message.
-    pub fn new(serving: Arc<Serving>, message_bytes_max: usize) -> Self {
-        Self { serving, message_bytes_max }
+    pub fn new(context: Arc<ServiceContext>, message_bytes_max: usize) -> Self {
+        Self { context, message_bytes_max }
     }
 
     /// Opens a stream for a request. The function does not use the generated gRPC server, because
@@ -85,11 +85,11 @@ impl StreamingService<WatchRequest> for WatchService {
     type Future = std::future::Ready<Result<Response<Responses>, Status>>;
 
     fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
-        let opened = self.serving.admit(request.metadata(), false).and_then(|()| {
+        let opened = self.context.admit(request.metadata(), false).and_then(|()| {
             let connected = request.extensions().get::<Arc<Connected>>().cloned();
-            let stream = self.serving.watches.open(connected).ok_or(EtcdError::Stopped)?;
+            let stream = self.context.watches.open(connected).ok_or(EtcdError::Stopped)?;
             Ok(Response::new(Responses::new(
-                Arc::clone(&self.serving),
+                Arc::clone(&self.context),
                 stream,
                 Credentials::of(&request),
                 request.into_inner(),

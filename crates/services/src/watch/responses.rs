@@ -17,7 +17,7 @@ use tonic::{Status, Streaming};
 
 use super::codec::Reply;
 use super::pump::{Next, OpenStream};
-use crate::Serving;
+use crate::ServiceContext;
 
 /// Maximum number of requests that the stream reads before it sends responses.
 const REQUESTS_MAX: usize = 64;
@@ -36,7 +36,7 @@ fn read_access(WatchCreateRequest { key, range_end, .. }: &WatchCreateRequest) -
 
 /// The responses of a stream. Polling this stream also reads requests.
 pub struct Responses {
-    serving: Arc<Serving>,
+    context: Arc<ServiceContext>,
     stream: OpenStream,
     credentials: Credentials,
     /// The requests of the client. `None` after the client has closed its side of the stream. The
@@ -56,16 +56,16 @@ pub struct Responses {
 
 impl Responses {
     pub(super) fn new(
-        serving: Arc<Serving>,
+        context: Arc<ServiceContext>,
         stream: OpenStream,
         credentials: Credentials,
         requests: Streaming<WatchRequest>,
     ) -> Self {
-        let oldest_at_start = Some(serving.backend.reader().now().oldest);
-        let of = Arc::clone(&serving);
+        let oldest_at_start = Some(context.backend.reader().now().oldest);
+        let of = Arc::clone(&context);
         let stops = async move { of.stopped().await };
         Self {
-            serving,
+            context,
             stream,
             credentials,
             requests: Some(requests),
@@ -125,12 +125,12 @@ impl Responses {
             // byte.
             create.key = Bytes::from_static(&[0]);
         }
-        if self.serving.permit(&self.credentials, read_access(&create)).is_ok() {
+        if self.context.permit(&self.credentials, read_access(&create)).is_ok() {
             return self.stream.create(&create);
         }
-        let (serving, credentials) = (Arc::clone(&self.serving), self.credentials.clone());
+        let (context, credentials) = (Arc::clone(&self.context), self.credentials.clone());
         self.second_check = Some(Box::pin(async move {
-            let verdict = serving.permit_after_barrier(&credentials, read_access(&create)).await;
+            let verdict = context.permit_after_barrier(&credentials, read_access(&create)).await;
             (create, verdict)
         }));
     }
@@ -167,7 +167,7 @@ impl Responses {
     /// revision. A move, or the restart of a member that the client does not even use, would then
     /// end the watch. Neither affects the store `default`. Returns true at most once.
     fn sends_last_progress(&mut self) -> bool {
-        let backend = &self.serving.backend;
+        let backend = &self.context.backend;
         let oldest = self.oldest_at_start.take();
         backend.store_id() != conclave_catalog::DEFAULT.0
             && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
@@ -177,7 +177,7 @@ impl Responses {
         match self.stream.next(cx) {
             Next::Frame(frame) => {
                 let mut header = ResponseHeader::default();
-                self.serving.fill(&mut header);
+                self.context.fill(&mut header);
                 Poll::Ready(Ok(Reply { header, frame }))
             }
             Next::Failed => Poll::Ready(Err(Status::internal("the store cannot be read"))),

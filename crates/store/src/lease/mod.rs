@@ -44,7 +44,7 @@ use conclave_metrics::{Counter, LeaseMetrics, TtlHistogram};
 
 use self::{
     renewals::PendingRenewal,
-    wire::{GONE, LATER, LeaseAnswer, LeaseQuestion},
+    wire::{GONE, LATER, LeaseAnswer, LeaseRequest},
 };
 
 /// Maximum number of leases in one request to the leader.
@@ -131,7 +131,7 @@ impl Leases {
     }
 
     /// Answers a request about leases if this member is the leader. Otherwise, the answer is empty.
-    async fn answer_as_leader(&self, question: &LeaseQuestion) -> LeaseAnswer {
+    async fn answer_as_leader(&self, peer_request: &LeaseRequest) -> LeaseAnswer {
         let asked = boot_time();
         let mut answer = LeaseAnswer::default();
         if !self.confirm().await {
@@ -145,7 +145,7 @@ impl Leases {
             return answer;
         };
         let mut renewed = 0;
-        for id in &question.renew {
+        for id in &peer_request.renew {
             answer.renewed.push(match lessor.renew(now, *id) {
                 Renewal::Renewed { ttl_seconds } => {
                     renewed += 1;
@@ -157,7 +157,7 @@ impl Leases {
         }
         answer
             .left
-            .extend(question.left.iter().map(|id| lessor.left_seconds(now, *id).unwrap_or(GONE)));
+            .extend(peer_request.left.iter().map(|id| lessor.left_seconds(now, *id).unwrap_or(GONE)));
         drop(leadership);
         self.deadlines.counts.renewed.add(renewed);
         if answer.renewed.contains(&LATER) {
@@ -168,11 +168,11 @@ impl Leases {
         answer
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, question: LeaseQuestion, respond: Responder) {
-        if question.renew.len() + question.left.len() > QUESTION_LEASES_MAX {
+    pub(crate) async fn answer(self: Arc<Self>, peer_request: LeaseRequest, respond: Responder) {
+        if peer_request.renew.len() + peer_request.left.len() > QUESTION_LEASES_MAX {
             return respond.send(Bytes::new());
         }
-        respond.send(self.answer_as_leader(&question).await.encode_to_vec().into());
+        respond.send(self.answer_as_leader(&peer_request).await.encode_to_vec().into());
     }
 
     /// Waits for a read barrier, and returns whether it succeeded. Success means:

@@ -12,9 +12,9 @@ use tokio::{
 
 use super::{
     Leases, QUESTION_LEASES_MAX,
-    wire::{Envelope, GONE, LATER, LeaseAnswer, LeaseQuestion},
+    wire::{Envelope, GONE, LATER, LeaseAnswer, LeaseRequest},
 };
-use crate::durable::DATA;
+use crate::storage::DATA;
 
 /// Maximum number of concurrent requests to the leader. At this limit, new renewals wait until one
 /// of the requests ends.
@@ -60,8 +60,8 @@ impl Leases {
     pub(crate) async fn all_left(&self, ids: &[i64]) -> Vec<Option<i64>> {
         let mut left = Vec::with_capacity(ids.len());
         for ids in ids.chunks(QUESTION_LEASES_MAX) {
-            let question = LeaseQuestion { left: ids.to_vec(), ..LeaseQuestion::default() };
-            let answer = self.ask(question).await;
+            let peer_request = LeaseRequest { left: ids.to_vec(), ..LeaseRequest::default() };
+            let answer = self.ask(peer_request).await;
             left.extend(answer.left.iter().map(|seconds| Some(*seconds).filter(|of| *of >= 0)));
             if answer.left.is_empty() {
                 break;
@@ -97,8 +97,8 @@ impl Leases {
                 answered.await.map_err(|_| EtcdError::Stopped)
             }
             LeaseRequest::Left(id) => {
-                let question = LeaseQuestion { left: vec![id], ..LeaseQuestion::default() };
-                Ok(self.ask(question).await.left.first().copied())
+                let peer_request = LeaseRequest { left: vec![id], ..LeaseRequest::default() };
+                Ok(self.ask(peer_request).await.left.first().copied())
             }
         }
     }
@@ -114,20 +114,20 @@ impl Leases {
 
     /// Sends a request to the leader. If this member is the leader, it answers the request itself.
     /// If there is no reply, the answer is empty.
-    async fn ask(&self, question: LeaseQuestion) -> LeaseAnswer {
+    async fn ask(&self, peer_request: LeaseRequest) -> LeaseAnswer {
         let leader = self.group.role().leader;
         match leader {
             None => LeaseAnswer::default(),
-            Some(leader) if leader == self.member => self.answer_as_leader(&question).await,
+            Some(leader) if leader == self.member => self.answer_as_leader(&peer_request).await,
             Some(leader) => {
-                let asked = (question.renew.len(), question.left.len());
+                let asked = (peer_request.renew.len(), peer_request.left.len());
                 // For the store `default`, send 0, which means "no group". Older versions know only
                 // the store `default`, and do not expect a group.
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
-                let lease = Some(LeaseQuestion { group, ..question });
-                let question = Envelope { lease }.encode_to_vec();
-                let answer = self.group.handle.ask(leader, question.into());
+                let lease = Some(LeaseRequest { group, ..peer_request });
+                let peer_request = Envelope { lease }.encode_to_vec();
+                let answer = self.group.handle.ask(leader, peer_request.into());
                 let mut role = self.group.role.clone();
                 let answer = tokio::select! {
                     // Stop waiting after one election timeout without an answer, because another
@@ -170,8 +170,8 @@ impl Leases {
             tokio::spawn(async move {
                 let _permit = permit;
                 let renew = batch.iter().map(|(id, _)| *id).collect();
-                let question = LeaseQuestion { renew, ..LeaseQuestion::default() };
-                let answer = leases.ask(question).await;
+                let peer_request = LeaseRequest { renew, ..LeaseRequest::default() };
+                let answer = leases.ask(peer_request).await;
                 let said = answer.renewed.into_iter().map(Some).chain(std::iter::repeat(None));
                 for ((_, answer), seconds) in batch.into_iter().zip(said) {
                     // Ignore errors, because the requester may have stopped waiting.

@@ -10,12 +10,12 @@
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Envelope {
     #[prost(message, optional, tag = "5")]
-    pub(crate) lease: Option<LeaseQuestion>,
+    pub(crate) lease: Option<LeaseRequest>,
 }
 
 /// One request to the leader about many leases.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct LeaseQuestion {
+pub(crate) struct LeaseRequest {
     /// Leases to renew.
     #[prost(sfixed64, repeated, tag = "1")]
     pub(crate) renew: Vec<i64>,

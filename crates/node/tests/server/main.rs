@@ -1,0 +1,39 @@
+//! Tests the client-facing server, `conclave_node::server`. The tests use a real listener, a real
+//! HTTP/2 client and the real store. The backend has no consensus and fails on demand.
+
+#![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]
+
+mod alarms;
+mod auth;
+mod backend;
+mod bodies;
+mod calls;
+mod compacted;
+mod hash_check;
+mod connections;
+mod consistency;
+mod console;
+mod downgrades;
+mod elections;
+mod gateway;
+mod grpc;
+mod http;
+mod kept;
+mod leaderless;
+mod leases;
+mod locks;
+mod logs;
+mod members;
+mod process;
+mod readiness;
+mod released;
+mod retries;
+mod room;
+mod scans;
+mod snapshot;
+mod stores;
+mod tls;
+mod tolerance;
+mod unserved;
+mod watch;
+mod wire;

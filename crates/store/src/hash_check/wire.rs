@@ -1,0 +1,91 @@
+//! Defines the messages with which the leader asks the members for checksums. These messages use
+//! the same channel as other requests between members.
+//!
+//! A member with an older version does not understand these requests. Its answers have other field
+//! numbers, so this code decodes them as empty answers.
+
+use bytes::Bytes;
+use conclave_consensus::{GroupId, Slot};
+use prost::Message as _;
+
+/// A request from one member to another. All kinds of requests share one protobuf message, but this
+/// struct declares only the field for comparisons.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct Envelope {
+    #[prost(message, optional, tag = "11")]
+    hash_checker: Option<PeerRequest>,
+}
+
+/// Asks the receiver for the checksum of one part of its data at a *mark*. A mark is a log entry at
+/// which all members calculate their checksums.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PeerRequest {
+    /// The log position of the mark.
+    #[prost(uint64, tag = "1")]
+    pub(super) mark: u64,
+    /// The sender's [`CHECKSUM_FORMAT`](conclave_kv::CHECKSUM_FORMAT).
+    #[prost(uint32, tag = "2")]
+    pub(super) format: u32,
+    /// The part of the data begins after this key. The key is empty for the first part.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) after: Bytes,
+    /// The group of the store. Zero means the store `default`, so that members with an older
+    /// version still understand requests about that store.
+    #[prost(uint64, tag = "4")]
+    pub(super) group: u64,
+}
+
+impl PeerRequest {
+    /// Reads the request from another member's request. Returns `None` if the request does not
+    /// concern comparisons.
+    pub(crate) fn find(request: &Bytes) -> Option<Self> {
+        Envelope::decode(request.clone()).ok()?.hash_checker
+    }
+
+    /// The group of the store. `None` for the store `default`.
+    pub fn group(&self) -> Option<GroupId> {
+        (self.group > 0).then_some(GroupId(self.group))
+    }
+
+    /// The log position of the mark.
+    pub fn mark(&self) -> Slot {
+        Slot(self.mark)
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        Envelope { hash_checker: Some(self) }.encode_to_vec().into()
+    }
+}
+
+/// The answer to a [`PeerRequest`]. The answer is empty if the member cannot calculate the checksum at
+/// the log position that the request names.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Answer {
+    #[prost(oneof = "Progress", tags = "12, 13, 14")]
+    pub(super) progress: Option<Progress>,
+}
+
+/// The progress of a member's checksum calculation.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
+pub(super) enum Progress {
+    /// The member has not applied the log up to the mark yet.
+    #[prost(message, tag = "12")]
+    Behind(()),
+    /// The member is reading its data.
+    #[prost(message, tag = "13")]
+    Reading(()),
+    /// The checksum.
+    #[prost(fixed64, tag = "14")]
+    Done(u64),
+}
+
+impl Answer {
+    /// Decodes an answer. A malformed answer counts as empty, like the answer of an older version.
+    pub(super) fn decode_or_empty(bytes: Bytes) -> Self {
+        Self::decode(bytes).unwrap_or_default()
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+}
