@@ -200,15 +200,19 @@ async fn open(
     let began = Instant::now();
     let connecting = async {
         let stream = stores.tunnel(member).await?;
-        http.handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)
+        let (mut sender, connection) = http.handshake(TokioIo::new(stream)).await?;
+        // This task ends when the other member closes the connection, or when all senders are
+        // dropped and the last call has ended.
+        tokio::spawn(connection);
+        // A member that starts or stops accepts a tunnel, and then closes it. The outcome of a call
+        // on that tunnel would be unknown. So first wait for any answer to an empty request.
+        let mut probe = Request::new(CallBody::Gateway(Body::empty()));
+        *probe.uri_mut() = Uri::from_static("http://member/");
+        sender.send_request(probe).await?;
+        Ok::<_, Box<dyn Error + Send + Sync>>(sender)
     };
     match connecting.await {
-        Ok((sender, connection)) => {
-            // This task ends when the other member closes the connection, or when all senders are
-            // dropped and the last call has ended.
-            tokio::spawn(connection);
-            state.open = Some(sender);
-        }
+        Ok(sender) => state.open = Some(sender),
         Err(error) => {
             tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
             state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
@@ -308,23 +312,36 @@ mod tests {
     use conclave_backend::{Backend, BoxFuture, NewStore, StoreChange, StoreError};
     use conclave_catalog::Store;
     use conclave_transport::Stream;
-    use tokio::io::{DuplexStream, duplex};
+    use hyper::{server::conn::http2, service::service_fn};
+    use tokio::io::duplex;
     use tokio::time::{sleep, timeout};
 
     use super::*;
 
-    /// Needs two seconds to open a tunnel. Keeps the far ends of the tunnels.
+    /// A member that closes each tunnel without an answer.
+    const STARTING: u64 = 1;
+
+    /// Needs two seconds to open a tunnel. Records the member of each tunnel.
     #[derive(Debug, Default)]
-    struct SlowTunnels(Mutex<Vec<DuplexStream>>);
+    struct SlowTunnels(Mutex<Vec<u64>>);
 
     type Changed<'a> = BoxFuture<'a, Result<Store, StoreError>>;
 
     impl Stores for SlowTunnels {
-        fn tunnel(&self, _: u64) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
-            Box::pin(async {
+        fn tunnel(&self, member: u64) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
+            Box::pin(async move {
                 sleep(Duration::from_secs(2)).await;
                 let (near, far) = duplex(1 << 16);
-                self.0.lock().push(far);
+                self.0.lock().push(member);
+                tokio::spawn(async move {
+                    if member == STARTING {
+                        return sleep(Duration::from_millis(10)).await;
+                    }
+                    let answer =
+                        service_fn(|_| async { Ok::<_, Status>(Response::new(Body::empty())) });
+                    let server = http2::Builder::new(TokioExecutor::new());
+                    let _ = server.serve_connection(TokioIo::new(far), answer).await;
+                });
                 Ok(Box::new(near) as _)
             })
         }
@@ -375,6 +392,15 @@ mod tests {
         assert!(connect().await.is_err());
         assert!(matches!(connect().await, Ok(Some(_))));
         assert_eq!(tunnels.0.lock().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_passes_over_a_member_that_does_not_serve_tunnels_yet() {
+        let tunnels = Arc::<SlowTunnels>::default();
+        let forwarding = Forwarding::new(Arc::clone(&tunnels) as _, &Config::default());
+        let answer = forwarding.forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[])).await;
+        assert!(Status::from_header_map(answer.unwrap().headers()).is_none());
+        assert_eq!(*tunnels.0.lock(), [STARTING, 7]);
     }
 
     fn forwarded(uri: &str, headers: &[(&'static str, &'static str)]) -> Request<CallBody> {

@@ -92,6 +92,8 @@ pub struct ReplicatedBackend {
     stopped: watch::Sender<bool>,
     /// See [`Backend::has_left`].
     has_left: AtomicBool,
+    /// Whether [`catch_up`](Self::catch_up) has succeeded.
+    has_caught_up: AtomicBool,
     /// Each proposal holds this lock for reading until it has its reply.
     proposing: RwLock<()>,
 }
@@ -116,6 +118,7 @@ impl ReplicatedBackend {
             quota_bytes: AtomicU64::new(0),
             stopped: watch::Sender::new(false),
             has_left: AtomicBool::new(false),
+            has_caught_up: AtomicBool::new(false),
             proposing: RwLock::new(()),
         }
     }
@@ -151,9 +154,30 @@ impl ReplicatedBackend {
         drop(self.proposing.write().await);
     }
 
+    /// Waits until the replica has passed a read barrier since its start, or no longer serves.
+    /// Before that, the replica may need a snapshot, or the group may have removed it. In both
+    /// cases, the replica would not learn the outcome of a proposal.
+    async fn catch_up(&self) -> Result<(), ProposeError> {
+        let barrier = tokio::select! {
+            biased;
+            barrier = self.store.group.read_barrier_within(Duration::MAX) => barrier,
+            () = self.stopped() => return Err(ProposeError::Stopped),
+        };
+        barrier.map_err(|error| match error {
+            conclave_replica::BarrierError::Busy => ProposeError::Overloaded,
+            _ => ProposeError::Stopped,
+        })?;
+        self.has_caught_up.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     async fn replicate(&self, command: Bytes) -> Result<Bytes, ProposeError> {
         use conclave_replica::ProposeError as Failure;
         let group = &self.store.group;
+        if !self.has_caught_up.load(Ordering::Relaxed) {
+            // Few proposals wait here, so the futures of the others should not contain this one.
+            Box::pin(self.catch_up()).await?;
+        }
         let _proposal = self.begin_proposal().ok_or(ProposeError::Stopped)?;
         if !group.load().await {
             return Err(ProposeError::Stopped);

@@ -142,6 +142,45 @@ async fn the_first_member_after_a_restart_of_all_ends_no_watch() {
     assert_go_client_retries(cluster.plain_client(0, "default")).await;
 }
 
+/// Writes at a member that is starting. The member holds the call for two seconds. If the start
+/// takes longer, the member refuses the call, and the Go client repeats it.
+async fn first_put(client: &PlainClient) -> Result<i64, Status> {
+    let go = client.clone().with("client-api-version", "3.7");
+    within("the member starts", async {
+        loop {
+            let began = Instant::now();
+            match go.put("k").await {
+                Err(refused) if refused.message() == "there is no connection available" => {
+                    assert!(began.elapsed() >= Duration::from_secs(2), "{refused:?}");
+                }
+                answer => return answer,
+            }
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_needs_a_snapshot_fails_no_write() {
+    let short_logs = |config: &mut Config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (20, 2);
+    };
+    let mut cluster = Cluster::start_with(3, short_logs).await;
+    cluster.stop(2).await;
+    let store = cluster.open(0, "default").await;
+    let log = |at: usize| cluster.stores(at).node.storage.wal.state(GroupId(store.store_id()));
+    let lacked = log(0).last.max(log(1).last).next();
+    within("the logs are shortened", async {
+        while log(0).first <= lacked || log(1).first <= lacked {
+            put(&store, "k", "v").await;
+        }
+    })
+    .await;
+    cluster.nodes[2] = Some(Node::start(cluster.configs[2].clone()).await.unwrap());
+    first_put(&cluster.plain_client(2, "default")).await.unwrap();
+    assert!(cluster.open(2, "default").await.metrics().snapshots.begun > 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_voter_serves_its_first_calls() {
     let mut cluster = Cluster::start(1).await;
@@ -150,7 +189,7 @@ async fn a_new_voter_serves_its_first_calls() {
     cluster.nodes[1] = Some(Node::start(cluster.configs[1].clone()).await.unwrap());
     let first_calls = async |store| {
         let client = cluster.plain_client(1, store);
-        let (watch, put) = futures::join!(client.watch("k", 0), client.put("k"));
+        let (watch, put) = futures::join!(client.watch("k", 0), first_put(&client));
         put.unwrap();
         watch.map(drop).unwrap_or_else(|end| assert_watch_survives(&end));
     };
