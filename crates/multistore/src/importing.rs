@@ -22,7 +22,7 @@ use conclave_kv::{feature::Feature, snapshot_file::import_at_level};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::{NodeStores, requests::purge_time};
+use super::NodeStores;
 
 /// The name of the snapshot in error messages.
 const SNAPSHOT: &str = "the snapshot";
@@ -77,7 +77,7 @@ impl NodeStores {
             quota_bytes,
             client_names,
             replica_count,
-            snapshot_until: purge_time(),
+            snapshot_until: conclave_tasks::purge_time(self),
         };
         let store = self.begin_import(create).await?;
         let group = GroupId(store.group);

@@ -3,11 +3,11 @@
 //! # Parts
 //! - The [`catalog`] is a group that lists all stores and their replicas. Each node has a replica
 //!   of the catalog. The catalog's leader keeps the list up to date ([`members`]), and moves
-//!   replicas when the nodes change ([`moving`]).
+//!   replicas when the nodes change ([`conclave_tasks`]).
 //! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
 //!   them when the catalog changes ([`reconcile`]).
-//! - The leader of each store's group changes the membership of the group ([`leading`]). A replica
-//!   stops serving clients before it is removed ([`leaving`]).
+//! - The leader of each store's group changes the membership of the group. A replica
+//!   stops serving clients before it is removed.
 //! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
 //! - Transactions across stores find the replicas of a store by its id ([`across`]).
 //! - Each node saves, compares and compacts its stores regularly ([`maintenance`]).
@@ -25,29 +25,26 @@
 #![forbid(unsafe_code)]
 
 mod across;
+mod backups;
 mod catalog;
+mod catalog_backups;
 mod changes;
 mod compaction;
 mod hash_checks;
-mod deletions;
 mod importing;
-mod leading;
+mod leader_balance;
 mod leaving;
-mod catalog_backups;
+mod maintenance;
 mod members;
-mod moving;
 mod nodes;
-mod purging;
 mod readiness;
+mod reconcile;
 mod recovery;
 mod replicas;
 mod reports;
 mod requests;
-mod backups;
 mod sealing;
-mod leader_balance;
-mod reconcile;
-mod maintenance;
+mod tasks;
 mod usage;
 
 use std::{
@@ -72,25 +69,19 @@ use tokio::{
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
 pub use self::{across::DefaultObserver, recovery::continue_alone};
 #[doc(hidden)]
-pub use self::{
-    deletions::{Deletions, RETENTION},
-    members::DEPARTURE_MAX,
-    readiness::PATIENCE,
-    requests::purge_time,
-    backups::Saved,
-};
+pub use self::{backups::Saved, members::DEPARTURE_MAX, readiness::PATIENCE, tasks::RETENTION};
 use conclave_backend::StoreError;
 use conclave_datadir::identity::Bootstrap;
 use conclave_membership::leadership;
 use conclave_store::{
-    storage::OpenError,
     peer_router::PeerRouter,
     replicated::{NodeParts, ReplicatedBackend},
+    storage::OpenError,
 };
 
 use self::{
-    catalog::CatalogGroup, changes::Changes, importing::Imports, readiness::Readiness,
-    replicas::HostedReplica, maintenance::Maintenance,
+    catalog::CatalogGroup, changes::Changes, importing::Imports, maintenance::Maintenance,
+    readiness::Readiness, replicas::HostedReplica,
 };
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.

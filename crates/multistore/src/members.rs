@@ -3,7 +3,7 @@
 //! - The catalog's group has the same members as the group of the store `default`, with the same
 //!   voters and the same learners.
 //! - The catalog lists the nodes of the cluster.
-//! - The replicas of the stores move when the nodes change ([`moving`](super::moving)).
+//! - The replicas of the stores move when the nodes change ([`Moves`]).
 //! - The entry of a deleted store is removed after some time.
 
 use std::{
@@ -17,13 +17,10 @@ use conclave_backend::{BoxFuture, Change, StoreError};
 use conclave_catalog::{Command, Node, Refusal, Replica, State, Step, Store, member_step};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_membership::Departures;
-use conclave_runtime::utc;
+use conclave_tasks::{self as tasks, Deletions, Moves};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    NodeStores, catalog::CatalogGroup, deletions::Deletions, moving::Moves, purging::Transactions,
-    requests::purge_time,
-};
+use super::{NodeStores, catalog::CatalogGroup};
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
@@ -66,18 +63,6 @@ fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
 
-/// Whether every replica of a store was in a data directory that is now lost. This happens after
-/// `--force-new-cluster`, or after the removal of stopped members. A replica that is still arriving
-/// counts too, because `--force-new-cluster` can continue with it.
-pub(super) fn is_lost(store: &Store, nodes: &[Node]) -> bool {
-    store.replicas.iter().chain(&store.leaving).all(|replica| is_gone(replica, nodes))
-}
-
-/// Whether the data directory of a replica no longer belongs to any node.
-pub(super) fn is_gone(replica: &Replica, nodes: &[Node]) -> bool {
-    nodes.iter().all(|node| node.place() != replica.place())
-}
-
 impl NodeStores {
     /// Does the work of the catalog's leader, each time that this node becomes the leader of the
     /// catalog. Runs until the task is aborted.
@@ -97,13 +82,13 @@ impl NodeStores {
             if let Err(error) = self.keep_entries(catalog, &mut deletions).await {
                 tracing::debug!(%error, "the catalog is not up to date yet");
             }
-            if let Err(error) = self.move_replicas(catalog, &mut moves).await {
+            if let Err(error) = moves.begin_due(self, &catalog.reader).await {
                 tracing::debug!(%error, "not all due moves have begun");
             }
             self.end_departures(catalog, &mut departures, Instant::now()).await;
             let pause = timeout(TICK, changes.changed());
             let (_, reports) = futures::join!(pause, self.ask_nodes(ids()));
-            moves.update(reports, Instant::now());
+            moves.update(reports.iter().map(|(node, of)| (*node, of.receiving)), Instant::now());
         }
     }
 
@@ -125,7 +110,7 @@ impl NodeStores {
 
     async fn keep_members(&self, catalog: &CatalogGroup) {
         let Some(status) = catalog.status().await.filter(|status| status.serving) else { return };
-        if !self.knows_replicas(catalog) {
+        if !catalog.knows_replicas(self.node.config.election_timeout) {
             return;
         }
         // A node that leaves the cluster keeps its replica of the catalog as long as it has
@@ -160,7 +145,7 @@ impl NodeStores {
         &self,
         catalog: &CatalogGroup,
         deletions: &mut Deletions,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), tasks::Error> {
         let mut nodes = catalog.reader.nodes();
         let next_change = |nodes: &[Node]| {
             let directory = |member| self.node.members.incarnation(member);
@@ -169,42 +154,11 @@ impl NodeStores {
         while next_change(&nodes).is_some() {
             self.default_barrier().await?;
             if let Some(change) = next_change(&nodes) {
-                self.change(change).await?;
+                tasks::Node::change(self, change).await?;
             }
             nodes = catalog.reader.nodes();
         }
-        let stores = catalog.reader.stores();
-        deletions.update(&stores, Instant::now());
-        // A store that does not answer takes seconds. Leave the remaining stores to the next call,
-        // so that the leader's other work does not wait.
-        let until = Instant::now() + TICK;
-        for store in stores {
-            if Instant::now() < until && deletions.are_over(&store, utc::now(), Instant::now()) {
-                match self.transactions_of(&store).await {
-                    Transactions::Unfinished => deletions.postpone(&store, Instant::now()),
-                    Transactions::Unknown => {
-                        tracing::warn!(
-                            store = store.name,
-                            "the data of a deleted store stays, because the store does not answer: \
-                             start the members with its replicas"
-                        );
-                        deletions.postpone(&store, Instant::now());
-                    }
-                    // Also remove a lost store. Otherwise, its transactions would keep keys locked
-                    // forever.
-                    done @ (Transactions::Finished | Transactions::Lost) => {
-                        self.remove_data(&store, done).await?;
-                    }
-                }
-            } else if store.state() == State::Active && is_lost(&store, &nodes) {
-                tracing::error!(
-                    store = store.name,
-                    "all replicas of a store are lost: create the store again from a back-up"
-                );
-                self.change(Command::Delete { group: store.group, purge_at: purge_time() }).await?;
-            }
-        }
-        Ok(())
+        deletions.purge_due(self, &catalog.reader).await
     }
 }
 

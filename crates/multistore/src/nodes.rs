@@ -9,7 +9,7 @@ use conclave_catalog::{Command, Node, Reader, Refusal, Share, reduced_by_drains,
 use conclave_kv::feature::Feature;
 use tokio::time::timeout;
 
-use super::{NodeStores, moving::plan_moves};
+use super::{NodeStores, tasks::plan_moves};
 
 /// Maximum number of attempts to change a catalog entry that other clients are changing too. After
 /// that, the client gets an error, and must repeat the request.

@@ -13,9 +13,10 @@ use std::{
 
 use conclave_catalog::{Node, Replica, Store, catalog_replica};
 use conclave_consensus::{GroupId, ReplicaId};
+use conclave_tasks::is_lost;
 use tokio::time::Instant;
 
-use super::{NodeStores, members::is_lost, replicas::HostedReplica};
+use super::{NodeStores, replicas::HostedReplica};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
 /// that the number of *incomplete* stores falls. A store is incomplete if it lacks voting replicas.

@@ -19,18 +19,12 @@ use conclave_catalog::{
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::feature::Feature;
 use conclave_metrics::StoresMetrics;
-use conclave_runtime::utc;
 use conclave_store::replicated::ReplicatedBackend;
+use conclave_tasks::{purge_time, seal};
 use conclave_transport::Stream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{NodeStores, PAUSE, catalog::CatalogGroup, deletions::RETENTION};
-
-/// Returns the earliest time at which a store's data may be removed if the store is deleted now.
-#[doc(hidden)]
-pub fn purge_time() -> u64 {
-    (utc::now() + RETENTION).as_secs()
-}
+use super::{NodeStores, PAUSE, catalog::CatalogGroup};
 
 /// What an operator wants to do with a deleted store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,9 +215,9 @@ impl NodeStores {
 
     async fn delete_store(&self, name: &str) -> Result<Store, StoreError> {
         let group = self.entry_to_change(name).await?.group;
-        let delete = Command::Delete { group, purge_at: purge_time() };
+        let delete = Command::Delete { group, purge_at: purge_time(self) };
         let store = self.change_entry(name, delete).await?;
-        self.seal(&store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
+        seal(self, &store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
         Ok(store)
     }
 
@@ -291,7 +285,7 @@ impl NodeStores {
         store: Store,
         change: &'static str,
     ) -> Result<Store, StoreError> {
-        self.seal(&store).await.map_err(|_| unconfirmed(&store, change))?;
+        seal(self, &store).await.map_err(|_| unconfirmed(&store, change))?;
         self.wait_until_served(&store).await.map_err(|_| unconfirmed(&store, change))?;
         Ok(store)
     }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use conclave_config::flags::parse_duration;
+use conclave_tasks::Consistency;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Response, Status};
 
@@ -19,46 +20,30 @@ const FRESH_WITHIN: &str = "conclave-fresh-within";
 const LEVELS: &str = "unknown level: use linearizable, session=REVISION, bounded=DURATION (above \
                       zero, for example 500ms) or stale";
 
-/// Which writes the answer to a read must contain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Consistency {
-    /// The answer must contain every write that was acknowledged before the read began.
-    Linearizable,
-    /// The answer must contain every write up to this revision, which the client has already seen.
-    Session(i64),
-    /// The answer must contain every write that was acknowledged at least this long before the read
-    /// began.
-    Bounded(Duration),
-    /// The answer can show any committed state, even an old one.
-    Stale,
+/// Returns the level that the client has chosen, or `None` if the request has no such metadata.
+pub(super) fn chosen_level(metadata: &MetadataMap) -> Result<Option<Consistency>, Status> {
+    let refuse = |why| Status::invalid_argument(format!("{CONSISTENCY}: {why}"));
+    let mut given = metadata.get_all(CONSISTENCY).iter();
+    let Some(first) = given.next() else { return Ok(None) };
+    if given.next().is_some() {
+        return Err(refuse("given more than once"));
+    }
+    // If the metadata is not text, use an empty text, which is not a valid level.
+    let level = parse(first.to_str().unwrap_or_default());
+    level.map(Some).ok_or_else(|| refuse(LEVELS))
 }
 
-impl Consistency {
-    /// Returns the level that the client has chosen, or `None` if the request has no such metadata.
-    pub(super) fn chosen(metadata: &MetadataMap) -> Result<Option<Self>, Status> {
-        let refuse = |why| Status::invalid_argument(format!("{CONSISTENCY}: {why}"));
-        let mut given = metadata.get_all(CONSISTENCY).iter();
-        let Some(first) = given.next() else { return Ok(None) };
-        if given.next().is_some() {
-            return Err(refuse("given more than once"));
+fn parse(text: &str) -> Option<Consistency> {
+    match text.split_once('=') {
+        None if text == "linearizable" => Some(Consistency::Linearizable),
+        None if text == "stale" => Some(Consistency::Stale),
+        Some(("session", revision)) => {
+            revision.parse().ok().filter(|revision| *revision >= 0).map(Consistency::Session)
         }
-        // If the metadata is not text, use an empty text, which is not a valid level.
-        let level = Self::parse(first.to_str().unwrap_or_default());
-        level.map(Some).ok_or_else(|| refuse(LEVELS))
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        match text.split_once('=') {
-            None if text == "linearizable" => Some(Self::Linearizable),
-            None if text == "stale" => Some(Self::Stale),
-            Some(("session", revision)) => {
-                revision.parse().ok().filter(|revision| *revision >= 0).map(Self::Session)
-            }
-            Some(("bounded", age)) => {
-                parse_duration(age).filter(|age| !age.is_zero()).map(Self::Bounded)
-            }
-            _ => None,
+        Some(("bounded", age)) => {
+            parse_duration(age).filter(|age| !age.is_zero()).map(Consistency::Bounded)
         }
+        _ => None,
     }
 }
 
@@ -90,7 +75,7 @@ mod tests {
         for value in values {
             metadata.append(CONSISTENCY, AsciiMetadataValue::from_static(value));
         }
-        Consistency::chosen(&metadata).map_err(|status| status.message().to_owned())
+        chosen_level(&metadata).map_err(|status| status.message().to_owned())
     }
 
     #[test]

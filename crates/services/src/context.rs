@@ -1,7 +1,7 @@
 //! Provides the checks, timeouts and retries that all services share.
 
 use std::fmt::Display;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,15 +15,14 @@ use conclave_kv::auth::{Access, Caller, Permit};
 use conclave_kv::{KvError, Limits, Reader, Reply, RequestId, command};
 use conclave_load::{Busy, KnownLocks, LeaseClients, Timeline};
 use conclave_metrics::Metrics;
-use conclave_runtime::{thread::cores, limiter::Limiter};
-use parking_lot::Mutex;
+use conclave_runtime::{limiter::Limiter, thread::cores};
+use conclave_tasks::Reads;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::Watches;
-use crate::reading::Advances;
 use crate::snapshot::Snapshots;
 
 /// Pause before the retry of a request that certainly had no effect. This pause is a tenth of the
@@ -101,8 +100,8 @@ pub struct ServiceContext {
     pub auth: Authenticator,
     /// Limits the number of long reads that run at the same time.
     long_reads: Limiter,
-    /// Notifications for reads that wait for a revision. Empty while no read waits.
-    pub(super) advances: Mutex<Weak<Advances>>,
+    /// The reads that wait for a revision, or for the locks of a transaction.
+    pub(super) reads: Reads,
     pub(crate) snapshots: Snapshots,
     /// The busiest keys and clients. Empty without the console.
     pub busy: Busy,
@@ -137,7 +136,7 @@ impl ServiceContext {
                 .unwrap_or(i64::MAX),
             stopping,
             long_reads: Limiter::new(cores()).of_user(),
-            advances: Mutex::default(),
+            reads: Reads::default(),
             snapshots: Snapshots::new(config.data_dir.clone()),
             busy: Busy::default(),
             timeline: Timeline::default(),
@@ -170,7 +169,7 @@ impl ServiceContext {
             lease_ttl_min_seconds: self.lease_ttl_min_seconds,
             stopping,
             long_reads: self.long_reads.of_user(),
-            advances: Mutex::default(),
+            reads: Reads::default(),
             snapshots: self.snapshots.clone(),
             busy: Busy::default(),
             timeline: Timeline::default(),

@@ -5,7 +5,6 @@
 //! [`ServiceContext::choose_view`] is the only function that performs these two steps. Ranges, streams of
 //! ranges and transactions all use it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,17 +13,17 @@ use conclave_api::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
 };
 use conclave_auth::Credentials;
+use conclave_backend::BoxFuture;
 use conclave_kv::auth::{Access, Caller, Permit};
-use conclave_kv::command::{self, Revision};
 use conclave_kv::validate::ends_at_limit;
-use conclave_kv::{KvError, Reader, Reply, RevisionObserver, View};
+use conclave_kv::{KvError, Reader, Reply, View};
 use conclave_storage::scheduling::release_memory;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use conclave_tasks::{Consistency, ReadError, ReadSource, Reason};
+use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::ServiceContext;
-use super::consistency::{Consistency, unknown_revision};
+use super::consistency::{chosen_level, unknown_revision};
 use super::context::{Origin, refusal};
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
@@ -39,13 +38,6 @@ const SHORT_TXN_OPS: usize = 16;
 /// a larger store, the request can take long, because it also counts all matching keys beyond the
 /// `limit`.
 const COUNTED_KEYS: u64 = 200_000;
-/// How long a `session` read waits for the revision that the client has named. After this time, the
-/// member asks the leader whether the revision exists. A member that is connected to the leader
-/// usually lags much less than this.
-const LATE_AFTER: Duration = Duration::from_millis(100);
-/// Maximum number of reads that can be waiting for the store to change. At this limit, the member
-/// refuses further reads.
-const WAITING_MAX: usize = 16_384;
 
 const ANSWER_TOO_LARGE: &str =
     "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
@@ -154,7 +146,7 @@ impl ServiceContext {
         request: &Request<T>,
         serializable: bool,
     ) -> Result<Read, Status> {
-        let chosen = Consistency::chosen(request.metadata())?;
+        let chosen = chosen_level(request.metadata())?;
         let default = if serializable { Consistency::Stale } else { Consistency::Linearizable };
         let consistency = chosen.unwrap_or(default);
         self.admit(request.metadata(), consistency != Consistency::Linearizable)?;
@@ -207,21 +199,7 @@ impl ServiceContext {
         read: &Read,
         request: &impl ReadRequest,
     ) -> Result<(View, Option<Duration>), Status> {
-        let promised = match read.consistency {
-            Consistency::Linearizable => {
-                self.read_barrier().await?;
-                Some(Duration::ZERO)
-            }
-            Consistency::Bounded(age) => {
-                self.read_barrier_within(age).await?;
-                Some(age)
-            }
-            Consistency::Session(revision) => {
-                self.reach(revision).await?;
-                None
-            }
-            Consistency::Stale => None,
-        };
+        let promised = self.reads.until_recent(self, read.consistency).await.map_err(status)?;
         // Get the age first, then the revision. In the opposite order, a read barrier could
         // complete between the two steps, and the old revision would look fresher than it is.
         let fresh_within = read.arrived.and_then(|arrived| {
@@ -230,104 +208,35 @@ impl ServiceContext {
             promised.into_iter().chain(known).min()
         });
         let view = match read.consistency {
-            Consistency::Linearizable => self.unlocked_view(&request.ranges()).await?,
+            Consistency::Linearizable => {
+                let (ranges, patience) = (request.ranges(), self.request_timeout / 2);
+                self.reads.unlocked_view(self, &ranges, patience).await.map_err(status)?
+            }
             _ => self.backend.reader().view(),
         };
         Ok((view, fresh_within))
     }
+}
 
-    /// Chooses the newest revision, for a linearizable read of these ranges. If a transaction
-    /// across stores has locked the ranges for writing, the function first waits for this
-    /// transaction. The reason is that the transaction's changes may already be visible in another
-    /// store.
-    async fn unlocked_view(&self, ranges: &[(Bytes, Bytes)]) -> Result<View, Status> {
-        let reader = self.backend.reader();
-        if let Some(view) = reader.unlocked_view(ranges) {
-            return Ok(view);
-        }
-        let unlocked = self.until(|reader| reader.unlocked_view(ranges));
-        if let Ok(view) = timeout(self.request_timeout / 2, unlocked).await {
-            return Ok(view?);
-        }
-        // New transactions may lock the ranges again and again, so waiting could last forever.
-        // Instead, send the read through the log as a command. Commands in the log get their locks
-        // in the order of arrival. The reply to this command contains a revision at which the
-        // ranges have no write locks.
-        let count = |(key, range_end): &(Bytes, Bytes)| {
-            let (key, range_end) = (key.clone(), range_end.clone());
-            let range =
-                RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-            RequestOp { request: Some(request_op::Request::RequestRange(range)) }
-        };
-        let success = ranges.iter().map(count).collect();
-        let txn = TxnRequest { success, ..TxnRequest::default() };
-        match self.apply(&Origin::MEMBER, command::txn(Revision::Next, &txn)).await? {
-            Reply::Txn(TxnResponse { header: Some(header), .. }) => {
-                Ok(reader.view_at(header.revision))
-            }
-            _ => Err(refusal(KvError::Malformed)),
-        }
+impl ReadSource for ServiceContext {
+    fn reader(&self) -> &Reader {
+        self.backend.reader()
     }
 
-    /// Waits until this member has applied `revision`.
-    async fn reach(&self, revision: i64) -> Result<(), Status> {
-        let reader = self.backend.reader();
-        if reader.revision() >= revision {
-            return Ok(());
-        }
-        let reached = self.until(|reader| (reader.revision() >= revision).then_some(()));
-        // If the revision does not arrive soon, it may not exist. A barrier shows whether it
-        // exists: afterwards, this member has applied every revision that any client had seen
-        // before the barrier.
-        let barrier = async {
-            sleep(LATE_AFTER).await;
-            self.read_barrier().await
-        };
-        tokio::select! {
-            reached = reached => return Ok(reached?),
-            passed = barrier => passed?,
-        }
-        match reader.revision() {
-            newest if newest < revision => Err(unknown_revision(revision, newest)),
-            _ => Ok(()),
-        }
+    fn barrier(&self, age: Duration) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(self.read_barrier_within(age))
     }
 
-    /// Waits until `ready` returns a value. Calls `ready` again after each change of the store.
-    async fn until<T>(&self, ready: impl Fn(&Reader) -> Option<T>) -> Result<T, EtcdError> {
-        let advances = self.advances();
-        if advances.0.receiver_count() >= WAITING_MAX {
-            return Err(EtcdError::TooManyRequests);
-        }
-        let mut changes = advances.0.subscribe();
-        loop {
-            if let Some(found) = ready(self.backend.reader()) {
-                return Ok(found);
-            }
-            // `changed` cannot fail, because `advances` keeps the sender alive.
-            let _ = changes.changed().await;
-        }
-    }
-
-    /// Returns the notifier for changes of the store. The store sends notifications only while a
-    /// read holds the notifier. So writes cost nothing extra while no read waits.
-    fn advances(&self) -> Arc<Advances> {
-        let mut shared = self.advances.lock();
-        shared.upgrade().unwrap_or_else(|| {
-            let new = Arc::<Advances>::default();
-            self.backend.reader().observe(&(Arc::clone(&new) as Arc<dyn RevisionObserver>));
-            *shared = Arc::downgrade(&new);
-            new
-        })
+    fn apply(&self, command: Bytes) -> BoxFuture<'_, Result<Reply, Reason>> {
+        Box::pin(async { Ok(self.apply(&Origin::MEMBER, command).await?) })
     }
 }
 
-/// Tells waiting reads that this member has applied new revisions, or has released locks.
-#[derive(Debug, Default)]
-pub(super) struct Advances(watch::Sender<()>);
-
-impl RevisionObserver for Advances {
-    fn advanced(&self) {
-        self.0.send_replace(());
+fn status(error: ReadError) -> Status {
+    match error {
+        ReadError::Etcd(error) => error.into(),
+        ReadError::UnknownRevision { revision, newest } => unknown_revision(revision, newest),
+        ReadError::Command(status) => Status::from_error(status),
+        ReadError::Malformed => refusal(KvError::Malformed),
     }
 }

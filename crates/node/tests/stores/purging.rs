@@ -3,8 +3,9 @@
 use conclave_backend::StoreChange;
 use conclave_catalog::{Engine, Place, Store};
 use conclave_consensus::{Slot, SnapshotMeta};
-use conclave_multistore::{Deletions, RETENTION, purge_time};
+use conclave_multistore::RETENTION;
 use conclave_runtime::utc;
+use conclave_tasks::Deletions;
 use tokio::time::Instant;
 
 use super::*;
@@ -32,7 +33,10 @@ impl Cluster {
     /// Adds a store that waits for its snapshot at the member `at`.
     pub(super) async fn begin_import(&self, at: usize, name: &str) -> Store {
         let stores = self.stores(at);
-        stores.begin_import(new_entry(name, stores.place, purge_time())).await.unwrap()
+        stores
+            .begin_import(new_entry(name, stores.place, (utc::now() + RETENTION).as_secs()))
+            .await
+            .unwrap()
     }
 
     /// Waits until the catalog of the first member no longer lists a store that it has listed.
@@ -105,7 +109,9 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
 async fn a_member_removes_an_incomplete_store_that_appears_after_its_import_has_failed() {
     let cluster = Cluster::start(1).await;
     cluster.create(0, "active").await;
-    let late = cluster.add_entry("late", cluster.stores(0).place, purge_time()).await;
+    let late = cluster
+        .add_entry("late", cluster.stores(0).place, (utc::now() + RETENTION).as_secs())
+        .await;
     cluster.wait_until_removed(GroupId(late.group)).await;
     assert_eq!(cluster.names().await, ["active"]);
 }
@@ -157,7 +163,8 @@ async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_cata
     let mut deletions = Deletions::default();
     deletions.update(&catalog.reader.stores(), Instant::now() - RETENTION);
     let due = |deletions: &Deletions| {
-        let is_due = |store: &&Arc<Store>| deletions.are_over(store, utc::now(), Instant::now());
+        let is_due =
+            |store: &&Arc<Store>| deletions.are_over(store, RETENTION, utc::now(), Instant::now());
         catalog.reader.stores().iter().filter(is_due).count()
     };
 
