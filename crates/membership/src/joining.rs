@@ -269,7 +269,7 @@ pub(super) fn bootstrap(
 #[cfg(test)]
 mod tests {
     use conclave_consensus::NodeId;
-    use conclave_runtime::ports::free_port;
+    use conclave_ports::free_port;
     use conclave_transport::{ClusterId, Plain};
 
     use super::*;

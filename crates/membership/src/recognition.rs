@@ -298,7 +298,7 @@ pub(super) async fn ask_whether_dismissed(
 mod tests {
     use conclave_consensus::{LogOp, Membership};
     use conclave_datadir::identity::Peer;
-    use conclave_runtime::ports::free_port;
+    use conclave_ports::free_port;
     use conclave_storage::MemoryLog;
     use conclave_transport::{Plain, TcpTransport};
 

@@ -25,7 +25,7 @@ use conclave_kv::{
 };
 use conclave_membership::features::PAUSE;
 use conclave_peers::{network::Network, peering::Peering};
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 use conclave_store::replicated::ReplicatedBackend;
 use conclave_transport::{
     ClusterId, Inbound, Packet, TcpOptions, TcpTransport, Transport as _, VERSION_MAX, VERSION_MIN,

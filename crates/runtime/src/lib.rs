@@ -4,8 +4,6 @@
 pub mod body_limits;
 mod memory;
 pub mod open_files;
-#[cfg(feature = "testing")]
-pub mod ports;
 pub mod refusals;
 pub mod thread;
 pub mod limiter;

@@ -31,6 +31,7 @@ pub struct Launch {
     pub(super) ports: Vec<Ports>,
     program: Option<PathBuf>,
     dir: Option<PathBuf>,
+    working_dir: Option<PathBuf>,
     proxies: Vec<u16>,
     flags: Vec<String>,
     environment: Vec<(String, String)>,
@@ -58,6 +59,11 @@ impl Launch {
     /// if the variable `CONCLAVE_KEEP` is set.
     pub fn dir(self, dir: &Path) -> Self {
         Self { dir: Some(dir.to_owned()), ..self }
+    }
+
+    /// Sets the working directory of the processes.
+    pub fn working_dir(self, dir: &Path) -> Self {
+        Self { working_dir: Some(dir.to_owned()), ..self }
     }
 
     /// Makes each node advertise the port of its proxy instead of its own peer port.
@@ -160,6 +166,9 @@ impl Launch {
         let (name, ports) = (format!("n{}", node + 1), self.ports[node]);
         let (endpoint, data_dir) = (self.url(ports.client), dir.join(&name));
         let mut command = self.command()?;
+        if let Some(dir) = &self.working_dir {
+            command.current_dir(dir);
+        }
         command.args(["--name", &name, "--data-dir"]).arg(&data_dir);
         command.args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint]);
         command.args(["--listen-peer-urls", &self.url(ports.peer)]);

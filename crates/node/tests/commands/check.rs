@@ -30,7 +30,7 @@ async fn a_machine_is_measured_against_the_members_of_its_cluster() {
     }
     assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the command cleans up");
 
-    cluster.stop_member(1).await;
+    cluster.stop(1).await;
     let shown = conclave(&line).await;
     let measured = findings(&shown.output);
     assert_eq!(shown.code, 1, "{measured:?}");
@@ -38,7 +38,7 @@ async fn a_machine_is_measured_against_the_members_of_its_cluster() {
         let finding = of(&measured, check);
         assert!(finding["well"] == false && finding["remedy"] != "", "{finding:?}");
     }
-    cluster.stop().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test]

@@ -8,10 +8,9 @@ use conclave_node::{Config, Node};
 use futures::future::join_all;
 use tempfile::TempDir;
 
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
-/// Maximum time for each wait in these tests.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+pub(crate) use crate::harness::{Cluster, LIMIT};
 
 /// The outcome of a command.
 #[derive(Debug)]
@@ -39,66 +38,23 @@ pub(crate) async fn outcome_of(mut command: Command) -> Outcome {
     }
 }
 
-/// A cluster whose members listen on the loopback address. The members are named `n0`, `n1` and so
-/// on.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Option<Node>>,
-    client_ports: Vec<u16>,
-    _directory: TempDir,
-}
 
 impl Cluster {
     /// Applies `change` to the configuration of each member, starts the members, and waits until
     /// they are ready.
     pub(crate) async fn start(count: usize, change: impl Fn(&mut Config)) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let ports: Vec<u16> = (0..2 * count).map(|_| free_port()).collect();
-        let (client_ports, peer_ports) = ports.split_at(count);
-        let url = |port: u16| vec![Url::new("127.0.0.1", port)];
-        let founders: Members = peer_ports
-            .iter()
-            .enumerate()
-            .map(|(at, port)| (format!("n{at}"), url(*port)))
-            .collect();
-        let starting = (0..count).map(|at| {
-            let name = format!("n{at}");
-            let mut config = Config {
-                data_dir: directory.path().join(&name),
-                name,
-                listen_client_urls: url(client_ports[at]),
-                advertise_client_urls: url(client_ports[at]),
-                listen_peer_urls: url(peer_ports[at]),
-                initial_advertise_peer_urls: url(peer_ports[at]),
-                initial_cluster: founders.clone(),
-                heartbeat_interval: Duration::from_millis(50),
-                election_timeout: Duration::from_millis(500),
-                ..Config::default()
-            };
-            change(&mut config);
-            Node::start(config)
-        });
-        let nodes: Vec<_> = join_all(starting).await.into_iter().map(Result::unwrap).collect();
-        let ready = join_all(nodes.iter().map(Node::ready));
-        tokio::time::timeout(LIMIT, ready).await.expect("the members find each other");
-        Self {
-            nodes: nodes.into_iter().map(Some).collect(),
-            client_ports: client_ports.to_vec(),
-            _directory: directory,
-        }
+Self::running(count, |config| {
+    // The commands find the other members by their advertised addresses.
+    config.listen_client_urls = vec![Url::new("127.0.0.1", free_port())];
+    config.advertise_client_urls = config.listen_client_urls.clone();
+    change(config);
+}).await
     }
 
     /// The address of a member for `--endpoints`.
     pub(crate) fn endpoint(&self, member: usize) -> String {
-        format!("127.0.0.1:{}", self.client_ports[member])
+        self.configs[member].listen_client_urls[0].authority()
     }
 
-    pub(crate) async fn stop_member(&mut self, member: usize) {
-        self.nodes[member].take().unwrap().shutdown().await;
-    }
 
-    pub(crate) async fn stop(self) {
-        for node in self.nodes.into_iter().flatten() {
-            node.shutdown().await;
-        }
-    }
 }

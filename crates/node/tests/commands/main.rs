@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]
 
+#[path = "../shared/cluster.rs"]
+mod harness;
 mod check;
 mod cluster;
 mod damage;

@@ -42,5 +42,5 @@ async fn the_names_of_metrics_stay() {
     ] {
         assert!(text.lines().any(|line| line == series), "{series} in\n{text}");
     }
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

@@ -69,5 +69,5 @@ async fn nodes_are_listed_changed_and_drained() {
     };
     tokio::time::timeout(LIMIT, empty).await.expect("the node has no replicas");
     assert_eq!(shown(&run("node undrain n0 --json").await)["draining"], json!(false));
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

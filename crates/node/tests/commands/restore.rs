@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, LIMIT, Outcome, conclave};
 use crate::store::shown;
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
 fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {
@@ -101,7 +101,7 @@ async fn a_lost_cluster_gets_its_stores_back() {
     saved(&backup.join("stores/t2.17"), 2).await;
     saved(&backup, 2).await;
     drop(old);
-    lost.stop().await;
+    lost.shutdown().await;
 
     // Step 1: restore `default` on each new member, and start the members.
     let file = saved(&backup, 2).await;
@@ -156,7 +156,7 @@ async fn a_lost_cluster_gets_its_stores_back() {
     let late = conclave(&late).await;
     assert_eq!(late.code, 1, "{late:?}");
     assert!(late.errors.contains("is not empty"), "{late:?}");
-    new.stop().await;
+    new.shutdown().await;
 }
 
 /// Runs a command at the first member, and checks its exit code.
@@ -199,7 +199,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     expect(&lost, 0, "store create reused --client-cert-name=b").await;
     let file = saved(&stores.join("reused.18"), 0).await;
     expect(&lost, 0, "store set changed --client-cert-name=a").await;
-    lost.stop().await;
+    lost.shutdown().await;
     // Older versions leave files of stores that no list has.
     fs::create_dir(stores.join("late.19")).unwrap();
     fs::copy(file, stores.join("late.19/backup-0000000000000001-2999.db")).unwrap();
@@ -212,7 +212,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     expect(&new, 0, &advice(&refused).replace("NAMES", "c")).await;
     expect(&new, 0, &restore).await;
     assert_eq!(clients(&new, "late").await, json!(["c"]));
-    new.stop().await;
+    new.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,7 +243,7 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     tokio::time::timeout(LIMIT, moved).await.expect("the list records the move");
     t(&lost).put("k", "new").await.unwrap();
     saved(&stores(second).join("t.16"), 3).await;
-    lost.stop().await;
+    lost.shutdown().await;
 
     let restore = format!("store restore {}", root.path().display());
     let new = Cluster::start(1, |_| {}).await;
@@ -255,7 +255,7 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     expect(&new, 0, "store delete t").await;
     expect(&new, 0, &restore).await;
     assert_eq!(t(&new).get("k").await.unwrap().unwrap().value, "new");
-    new.stop().await;
+    new.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -273,7 +273,7 @@ async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
     let lost = Cluster::start(1, same).await;
     expect(&lost, 0, "store create old --client-cert-name=a").await;
     saved(&root.path().join("stores/old.16"), 0).await;
-    lost.stop().await;
+    lost.shutdown().await;
     let new = Cluster::start(1, same).await;
     expect(&new, 0, "store create new").await;
     saved(&root.path().join("stores/new.16"), 0).await;
@@ -285,5 +285,5 @@ async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
     expect(&new, 0, advice(&refused)).await;
     expect(&new, 0, &restore).await;
     assert_eq!(clients(&new, "old").await, json!(["a"]));
-    new.stop().await;
+    new.shutdown().await;
 }

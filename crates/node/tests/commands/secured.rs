@@ -132,5 +132,5 @@ async fn all_commands_and_their_advice_work_with_tls_users_and_a_store() {
         while run(&status).await.code != 0 {}
     };
     tokio::time::timeout(LIMIT, full).await.unwrap();
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

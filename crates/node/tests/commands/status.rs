@@ -21,23 +21,23 @@ async fn a_healthy_cluster_is_shown_from_any_member() {
         assert!(member["applied_index"].as_u64() > Some(0), "{report}");
         assert!(shown.output.contains(member["id"].as_str().unwrap()), "{report}");
     }
-    cluster.stop().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_member_and_a_lost_quorum_are_named() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let line = format!("status --endpoints {},{}", cluster.endpoint(0), cluster.endpoint(1));
-    cluster.stop_member(1).await;
+    cluster.stop(1).await;
     let shown = conclave(&line).await;
     assert_eq!(shown.code, 1, "{shown:?}");
     assert!(shown.output.contains("Member n1 does not answer"), "{shown:?}");
-    cluster.stop_member(2).await;
+    cluster.stop(2).await;
     // The only remaining member notices the loss of the quorum after an election timeout.
     let problem = "at least 1 of these members: n1, n2";
     let told = async { while !conclave(&line).await.output.contains(problem) {} };
     tokio::time::timeout(LIMIT, told).await.unwrap();
-    cluster.stop().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +55,7 @@ async fn endpoints_of_different_clusters_are_a_problem() {
     let shown = conclave(&format!("status --endpoints {}", endpoints.join(","))).await;
     assert!(shown.code == 1 && shown.output.contains("3 different clusters"), "{shown:?}");
     for cluster in clusters {
-        cluster.stop().await;
+        cluster.shutdown().await;
     }
 }
 

@@ -72,7 +72,7 @@ async fn a_store_is_created_used_deleted_and_restored() {
     let kv = tokio::time::timeout(crate::cluster::LIMIT, opened).await.unwrap();
     assert_eq!(kv.value, "t1");
     assert!(t3.put("k", "new").await.unwrap().0 > 1000);
-    cluster.stop().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,5 +137,5 @@ async fn mistakes_with_stores_are_named() {
         (&list["domain"], list["stores"].as_array().unwrap().len()),
         (&json!("stores.example"), 1)
     );
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

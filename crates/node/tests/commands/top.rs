@@ -23,10 +23,10 @@ async fn all_members_report_their_state_until_one_stops() {
     assert!(leaders.len() == 3 && leaders.iter().all(|of| *of == leaders[0]), "{report}");
     assert!(report["busy"].get("silent_members").is_none(), "{report}");
 
-    cluster.stop_member(2).await;
+    cluster.stop(2).await;
     let names_it = async {
         while !conclave(&line).await.output.contains("critical: Member n2 does not answer") {}
     };
     tokio::time::timeout(LIMIT, names_it).await.unwrap();
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

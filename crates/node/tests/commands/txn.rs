@@ -18,10 +18,10 @@ async fn the_list_names_the_members_that_do_not_answer() {
     assert!(table.output.starts_with("STORE  TRANSACTION  PREPARED FOR  "), "{table:?}");
     let list = shown(&run("txn list --json").await);
     assert_eq!(list, json!({"parts": [], "silent_members": []}));
-    cluster.stop_member(2).await;
+    cluster.stop(2).await;
     let list = shown(&run("txn list --json").await);
     assert_eq!(list, json!({"parts": [], "silent_members": ["n2"]}));
-    cluster.stop().await;
+    cluster.shutdown().await;
 }
 
 /// The store that decides the transaction has only one replica. The member with this replica stops,
@@ -42,7 +42,7 @@ async fn a_prepared_part_is_in_the_list_and_in_the_metrics() {
         stores.iter().fold(MultiTxn::new(), |txn, store| txn.part(store, part())).run()
     };
     write("first").await.unwrap();
-    cluster.stop_member(stopped).await;
+    cluster.stop(stopped).await;
     let waiting = tokio::spawn(write("locked\u{1b}"));
 
     let endpoint = cluster.endpoint(running[1]);
@@ -78,5 +78,5 @@ async fn a_prepared_part_is_in_the_list_and_in_the_metrics() {
     }
     assert!(values[0] == 1.0 && values[1] > 0.0, "{values:?}");
     waiting.abort();
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

@@ -15,6 +15,7 @@ use expect_test::expect;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
+use crate::requests::{get, put};
 use crate::backend::{Fault, Running, eventually, lines, start, told};
 use crate::gateway::Http;
 use crate::retries::{CLIENT, named};
@@ -36,13 +37,7 @@ fn with_level<T>(level: &str, message: T) -> Request<T> {
     request
 }
 
-fn put(value: &str) -> PutRequest {
-    PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() }
-}
 
-fn get() -> RangeRequest {
-    RangeRequest { key: "k".into(), ..RangeRequest::default() }
-}
 
 fn txn(request: request_op::Request) -> TxnRequest {
     let success = vec![RequestOp { request: Some(request) }];
@@ -53,8 +48,8 @@ fn txn(request: request_op::Request) -> TxnRequest {
 /// write.
 async fn lagging() -> Running {
     let running = start(|_| {});
-    running.kv().put(put("1")).await.unwrap();
-    running.fake.miss(command::put(Revision::Next, &put("2")));
+    running.kv().put(put("k", "1")).await.unwrap();
+    running.fake.miss(command::put(Revision::Next, &put("k", "2")));
     running
 }
 
@@ -63,18 +58,18 @@ async fn read(running: &Running, way: Way, level: &str) -> Result<(String, Metad
     let mut kv = running.kv();
     let (found, metadata) = match way {
         Way::Range => {
-            let answer = kv.range(with_level(level, get())).await?;
+            let answer = kv.range(with_level(level, get("k"))).await?;
             let metadata = answer.metadata().clone();
             (answer.into_inner(), metadata)
         }
         Way::RangeStream => {
-            let answer = kv.range_stream(with_level(level, get())).await?;
+            let answer = kv.range_stream(with_level(level, get("k"))).await?;
             let metadata = answer.metadata().clone();
             let part = answer.into_inner().message().await?.unwrap();
             (part.range_response.unwrap(), metadata)
         }
         Way::Txn => {
-            let request = txn(request_op::Request::RequestRange(get()));
+            let request = txn(request_op::Request::RequestRange(get("k")));
             let answer = kv.txn(with_level(level, request)).await?;
             let metadata = answer.metadata().clone();
             match answer.into_inner().responses.pop().unwrap().response.unwrap() {
@@ -139,10 +134,10 @@ async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     for way in WAYS {
         let running = start(|_| {});
         let fake = &running.fake;
-        running.kv().put(put("1")).await.unwrap();
+        running.kv().put(put("k", "1")).await.unwrap();
         fake.require(Feature::Transactions).await.unwrap();
         let id = TxnId { epoch: Epoch::of_log(9, 1), sequence: 1 };
-        let part = txn(request_op::Request::RequestPut(put("2")));
+        let part = txn(request_op::Request::RequestPut(put("k", "2")));
         fake.propose(across::prepare(id, &part, Patience::None)).await.unwrap();
         for level in ["bounded=1s", "session=2", "stale"] {
             assert_eq!(read(&running, way, level).await.unwrap().0, "1", "{way:?} {level}");
@@ -171,8 +166,8 @@ async fn invalid_levels_are_refused_and_writes_ignore_the_level() {
         replies.append(&mut refusals);
     }
     let mut kv = running.kv();
-    replies.push(told(kv.put(with_level("strong", put("3"))).await));
-    let write = txn(request_op::Request::RequestPut(put("4")));
+    replies.push(told(kv.put(with_level("strong", put("k", "3"))).await));
+    let write = txn(request_op::Request::RequestPut(put("k", "4")));
     replies.push(told(kv.txn(with_level("strong", write)).await));
     expect![[r#"
         InvalidArgument: conclave-consistency: unknown level: use linearizable, session=REVISION, bounded=DURATION (above zero, for example 500ms) or stale
@@ -202,7 +197,7 @@ async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
         // time, when the request arrived. So the reported age can be a little less.
         assert!((3_540_000..=3_600_000).contains(&age), "{way:?}: {age}");
     }
-    let plain = running.kv().range(get()).await.unwrap();
+    let plain = running.kv().range(get("k")).await.unwrap();
     assert_eq!(told(plain.metadata()), None);
     running.server.shutdown().await;
 }
@@ -241,10 +236,10 @@ async fn a_transaction_that_only_reads_is_not_replicated_and_ignores_its_id() {
     let running = start(|_| {});
     let mut kv = running.kv();
     let nested =
-        txn(request_op::Request::RequestTxn(txn(request_op::Request::RequestRange(get()))));
+        txn(request_op::Request::RequestTxn(txn(request_op::Request::RequestRange(get("k")))));
     let id = format!("{CLIENT}-1");
     for revision in [2, 3] {
-        kv.put(put("v")).await.unwrap();
+        kv.put(put("k", "v")).await.unwrap();
         let proposed = running.fake.proposed.lock().unwrap().len();
         let answer = kv.txn(named(&id, nested.clone())).await.unwrap().into_inner();
         assert_eq!(answer.header.unwrap().revision, revision);

@@ -13,31 +13,16 @@ use expect_test::expect;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
+use crate::requests::{get, op, put, then};
 use crate::backend::{Fault, Running, lines, start, told};
 
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    }
-}
 
-fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
 
-fn op(request: request_op::Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
 
 fn put_op(key: &str) -> RequestOp {
     op(request_op::Request::RequestPut(put(key, "v")))
 }
 
-fn then(success: Vec<RequestOp>) -> TxnRequest {
-    TxnRequest { success, ..TxnRequest::default() }
-}
 
 #[tokio::test]
 async fn responses_have_a_complete_header() {

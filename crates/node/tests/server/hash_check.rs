@@ -22,68 +22,29 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::harness::Cluster;
 use crate::backend::eventually;
 use crate::http::ask;
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
 /// Maximum time to wait for an event in these tests, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The group that contains all keys.
 const DATA: GroupId = GroupId(1);
 
-/// A cluster on the loopback address. Its members compare their data every second.
-struct Cluster {
-    directory: TempDir,
-    ports: Vec<u16>,
-    nodes: Vec<Option<Node>>,
+/// Starts members that compare their data every second.
+async fn start(members: usize) -> Cluster {
+    Cluster::running(members, |config| {
+        config.snapshot_count = 10;
+        config.corrupt_check_time = Some(Duration::from_secs(1));
+    }).await
 }
 
 impl Cluster {
-    async fn start(members: usize) -> Self {
-        let ports = (0..members).map(|_| free_port()).collect();
-        let directory = tempfile::tempdir().unwrap();
-        let mut cluster = Self { directory, ports, nodes: Vec::new() };
-        let starting = (0..members).map(|member| Node::start(cluster.config(member)));
-        let nodes = join_all(starting).await;
-        cluster.nodes = nodes.into_iter().map(|node| Some(node.unwrap())).collect();
-        cluster
-    }
 
-    fn config(&self, member: usize) -> Config {
-        let url = |member: usize| vec![Url::new("127.0.0.1", self.ports[member])];
-        let name = |member| format!("n{member}");
-        Config {
-            name: name(member),
-            data_dir: self.directory.path().join(name(member)),
-            listen_client_urls: vec![Url::new("127.0.0.1", 0)],
-            listen_peer_urls: url(member),
-            initial_advertise_peer_urls: url(member),
-            initial_cluster: (0..self.ports.len()).map(|at| (name(at), url(at))).collect(),
-            heartbeat_interval: Duration::from_millis(50),
-            election_timeout: Duration::from_millis(500),
-            snapshot_count: 10,
-            corrupt_check_time: Some(Duration::from_secs(1)),
-            ..Config::default()
-        }
-    }
 
-    fn node(&self, member: usize) -> &Node {
-        self.nodes[member].as_ref().unwrap()
-    }
 
-    fn channel(&self, member: usize) -> Channel {
-        let address = self.node(member).client_addr();
-        Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
-    }
 
-    /// Writes a key through a member, as soon as there is a leader.
-    async fn put(&self, member: usize, key: &str, value: &str) {
-        let mut kv = KvClient::new(self.channel(member));
-        let [key, value] = [key, value].map(|text| text.to_owned().into());
-        let put = PutRequest { key, value, ..PutRequest::default() };
-        let written = async { while kv.put(put.clone()).await.is_err() {} };
-        timeout(PATIENCE, written).await.expect("there is a quorum");
-    }
 
     /// Returns this member's value for the key `changed`.
     async fn value(&self, member: usize) -> Bytes {
@@ -109,7 +70,7 @@ impl Cluster {
     async fn change_disk(&mut self, member: usize) {
         self.put(0, "changed", "right").await;
         self.stop_and_change(member, ["right", "wrong"], 0).await;
-        self.nodes[member] = Some(Node::start(self.config(member)).await.unwrap());
+        self.start_member(member).await;
     }
 
     /// Runs a member until its disk contains the value `values[0]` and the given number of
@@ -120,8 +81,8 @@ impl Cluster {
             for _ in 0..20 {
                 self.put(0, "other", "").await;
             }
-            self.nodes[member].take().unwrap().shutdown().await;
-            let config = self.config(member);
+            self.stop(member).await;
+            let config = self.configs[member].clone();
             if change_value(&config, values, alarms) {
                 return;
             }
@@ -157,7 +118,7 @@ fn is_wrong_data(error: &NodeError) -> bool {
 /// A cluster whose third member has stopped, because its data is wrong. If `leads` is true, this
 /// member becomes the leader before it stops.
 async fn with_wrong_member(leads: bool) -> Cluster {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start(3).await;
     cluster.change_disk(2).await;
     let id = cluster.id(2).await;
     if leads {
@@ -169,21 +130,21 @@ async fn with_wrong_member(leads: bool) -> Cluster {
     }
     let stopped = timeout(PATIENCE, cluster.node(2).halted()).await.expect("the member stops");
     assert!(is_wrong_data(&stopped), "{stopped}");
-    cluster.nodes[2].take().unwrap().shutdown().await;
+    cluster.stop(2).await;
     cluster.put(0, "later", "").await;
     let alarm = AlarmMember { member_id: id, alarm: AlarmType::Corrupt.into() };
     assert_eq!(cluster.alarms(0).await, [alarm]);
     let health = ask(cluster.node(0).client_addr(), "GET", "/health").await;
     assert!(health.starts_with("200"), "{health}");
 
-    let refused = Node::start(cluster.config(2)).await.unwrap_err();
+    let refused = Node::start(cluster.configs[2].clone()).await.unwrap_err();
     assert!(is_wrong_data(&refused), "{refused}");
     cluster
 }
 
 async fn check_rebuilding(leads: bool) {
     let mut cluster = with_wrong_member(leads).await;
-    let mut config = cluster.config(2);
+    let mut config = cluster.configs[2].clone();
     config.rejoin = true;
     // After the first start, the flags do not have to list the members.
     config.initial_cluster.retain(|name, _| *name == config.name);
@@ -191,9 +152,7 @@ async fn check_rebuilding(leads: bool) {
     timeout(PATIENCE, cluster.node(2).ready()).await.expect("the member is ready");
     assert_eq!(cluster.value(2).await, "right");
     eventually(async || cluster.alarms(0).await.is_empty()).await;
-    for node in cluster.nodes.into_iter().flatten() {
-        node.shutdown().await;
-    }
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,13 +171,13 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
 /// earlier, the member must keep its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start(3).await;
     cluster.put(0, "changed", "right").await;
     cluster.stop_and_change(2, ["right", "wrong"], 0).await;
-    let config = Config { rejoin: true, ..cluster.config(2) };
+    let config = Config { rejoin: true, ..cluster.configs[2].clone() };
     cluster.nodes[2] = Some(Node::start(config.clone()).await.unwrap());
     let stopped = timeout(PATIENCE, cluster.node(2).halted()).await.expect("the member stops");
-    cluster.nodes[2].take().unwrap().shutdown().await;
+    cluster.stop(2).await;
     for rejoin in [true, false] {
         let refused = Node::start(Config { rejoin, ..config.clone() }).await.unwrap_err();
         assert_eq!(refused.to_string(), stopped.to_string());
@@ -230,32 +189,30 @@ async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     cluster.nodes[2] = Some(Node::start(config).await.unwrap());
     timeout(PATIENCE, cluster.node(2).ready()).await.expect("the member is ready");
     assert_eq!(cluster.value(2).await, "right");
-    for node in cluster.nodes.into_iter().flatten() {
-        node.shutdown().await;
-    }
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
     let mut cluster = with_wrong_member(false).await;
     for member in 0..2 {
-        cluster.nodes[member].take().unwrap().shutdown().await;
+        cluster.stop(member).await;
     }
     // After a start with `--force-new-cluster`, the member must work without the other members. It
     // must also work after the next start, which does not use this flag.
     for force_new_cluster in [true, false] {
-        let config = Config { force_new_cluster, ..cluster.config(2) };
+        let config = Config { force_new_cluster, ..cluster.configs[2].clone() };
         cluster.nodes[2] = Some(Node::start(config).await.unwrap());
         cluster.put(2, "later", "").await;
         assert_eq!(cluster.value(2).await, "wrong");
         eventually(async || cluster.alarms(2).await.is_empty()).await;
-        cluster.nodes[2].take().unwrap().shutdown().await;
+        cluster.stop(2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start(3).await;
     cluster.change_disk(2).await;
     // Let the member run until the alarm is on its disk, and then correct the wrong value there.
     // The real program would stop the member as soon as the alarm is raised.
@@ -264,7 +221,7 @@ async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
     cluster.stop_and_change(2, ["wrong", "right"], 1).await;
     // With this setting, the member writes no more checkpoints. So at the next start, its disk
     // still contains the alarm, although the alarm has ended.
-    let config = Config { snapshot_count: 1_000_000, ..cluster.config(2) };
+    let config = Config { snapshot_count: 1_000_000, ..cluster.configs[2].clone() };
     cluster.nodes[2] = Some(Node::start(config.clone()).await.unwrap());
     let ended = async { while !cluster.alarms(2).await.is_empty() {} };
     timeout(PATIENCE, ended).await.expect("the next comparison ends the alarm");
@@ -275,21 +232,19 @@ async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
     for is_complete in [false, true] {
         if is_complete {
             for member in 0..2 {
-                cluster.nodes[member] = Some(Node::start(cluster.config(member)).await.unwrap());
+                cluster.start_member(member).await;
             }
             cluster.put(2, "later", "").await;
         }
         let halted = timeout(Duration::from_millis(500), cluster.node(2).halted()).await;
         assert!(halted.is_err(), "{halted:?}");
     }
-    for node in cluster.nodes.into_iter().flatten() {
-        node.shutdown().await;
-    }
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_members_that_differ_raise_an_alarm_and_continue() {
-    let mut cluster = Cluster::start(2).await;
+    let mut cluster = start(2).await;
     cluster.change_disk(1).await;
     let found = async { while cluster.alarms(0).await.is_empty() {} };
     timeout(PATIENCE, found).await.expect("there is an alarm");
@@ -301,7 +256,5 @@ async fn two_members_that_differ_raise_an_alarm_and_continue() {
     }
     assert_eq!(cluster.value(0).await, "right");
     assert_eq!(cluster.value(1).await, "wrong");
-    for node in cluster.nodes.into_iter().flatten() {
-        node.shutdown().await;
-    }
+    cluster.shutdown().await;
 }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::{Fault, start, told};
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
 /// Sends a request. Returns the status code and the body of the response.
 pub(crate) async fn ask(address: SocketAddr, method: &str, path: &str) -> String {

@@ -15,6 +15,8 @@ use conclave_node::{Config, Node};
 use futures::{StreamExt, TryStreamExt};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::harness::channel;
+
 /// Maximum time by which a lease may end late on a busy machine.
 const SLACK: Duration = Duration::from_secs(3);
 
@@ -30,9 +32,6 @@ async fn start(data_dir: &Path) -> Node {
     Node::start(config).await.unwrap()
 }
 
-fn channel(node: &Node) -> Channel {
-    Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap().connect_lazy()
-}
 
 fn leased(key: String, lease: i64) -> PutRequest {
     PutRequest { key: key.into(), value: "v".into(), lease, ..PutRequest::default() }

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]
 
+#[path = "../shared/cluster.rs"]
+mod harness;
 mod alarms;
 mod auth;
 mod backend;
@@ -27,6 +29,7 @@ mod members;
 mod process;
 mod readiness;
 mod released;
+mod requests;
 mod retries;
 mod room;
 mod scans;

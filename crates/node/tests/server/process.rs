@@ -6,69 +6,50 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use xtask::server::{Cluster, Launch};
 
 use crate::http::ask;
 
-/// Maximum time to wait for the next line of the log.
+/// Maximum time to wait for a line of the log.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running program. The program ends when this value is dropped.
-pub(crate) struct Program {
-    child: Child,
-    log: Receiver<String>,
-}
+struct Program(Cluster);
 
 impl Program {
-    /// Starts a member in its own data directory, on free ports.
-    pub(crate) fn start(directory: &Path, name: &str, arguments: &[&str]) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_conclave"))
-            .current_dir(directory)
-            .args(["--name", name])
-            .args(["--listen-client-urls", "http://127.0.0.1:0"])
-            .args(["--advertise-client-urls", "http://127.0.0.1:0"])
-            .args(["--listen-peer-urls", "http://127.0.0.1:0"])
-            .args(arguments)
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        let (sender, log) = channel();
-        std::thread::spawn(move || {
-            lines.map_while(Result::ok).all(|line| sender.send(line).is_ok())
-        });
-        Self { child, log }
+    /// Starts a member in this working directory.
+    fn start(directory: &Path, arguments: &[&str]) -> Self {
+        let launch = Launch::nodes(1).working_dir(directory);
+        let launch = launch.program(Path::new(env!("CARGO_BIN_EXE_conclave")));
+        Self(launch.flags(arguments.iter().copied()).spawn().unwrap())
     }
 
-    /// Reads the log up to the next line with this message.
-    pub(crate) fn logged(&mut self, message: &str) -> Value {
-        let mut read = String::new();
-        while let Ok(line) = self.log.recv_timeout(PATIENCE) {
-            let parsed: Value = serde_json::from_str(&line).unwrap();
-            if parsed["msg"].as_str().unwrap().contains(message) {
-                return parsed;
+    /// Waits for a log line with this message.
+    fn logged(&self, message: &str) -> Value {
+        let began = Instant::now();
+        loop {
+            let log = self.0.servers()[0].log_text();
+            for line in log.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+                let parsed: Value = serde_json::from_str(line).expect(line);
+                if parsed["msg"].as_str().unwrap().contains(message) {
+                    return parsed;
+                }
             }
-            read += &line;
+            assert!(began.elapsed() < PATIENCE, "no line {message:?} in {log}");
+            std::thread::sleep(Duration::from_millis(10));
         }
-        panic!("no line {message:?} in {read}");
     }
 }
 
-impl Drop for Program {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
 
 #[test]
 fn the_first_log_line_shows_settings_with_the_names_of_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let arguments = ["--snapshot-catchup-entries", "1000", "--v2-deprecation", "gone"];
-    let line = Program::start(directory.path(), "a", &arguments).logged("starting conclave");
+    let line = Program::start(directory.path(), &arguments).logged("starting conclave");
     assert_eq!(line["snapshot-catchup-entries"], 1000);
     assert_eq!(line["v2-deprecation"], "write-only");
 }
@@ -80,7 +61,7 @@ fn a_full_log_file_is_rotated() {
     fs::write(&log, vec![b'\n'; 1 << 20]).unwrap();
     let limits = r#"--log-rotation-config-json={"maxsize": 1}"#;
     let arguments = ["--log-outputs=stderr,a.log", "--enable-log-rotation", limits];
-    Program::start(directory.path(), "a", &arguments).logged("ready to serve client requests");
+    Program::start(directory.path(), &arguments).logged("ready to serve client requests");
     assert!(fs::read_to_string(log).unwrap().starts_with('{'));
 }
 
@@ -101,8 +82,8 @@ fn the_first_line_of_the_version_fits_the_name_of_the_program() {
 #[test]
 fn a_slow_request_is_logged_without_its_contents() {
     let directory = tempfile::tempdir().unwrap();
-    let mut program =
-        Program::start(directory.path(), "a", &["--warning-unary-request-duration=1us"]);
+    let program =
+        Program::start(directory.path(), &["--warning-unary-request-duration=1us"]);
     let ready = program.logged("ready to serve client requests");
     let mut client = TcpStream::connect(ready["address"].as_str().unwrap()).unwrap();
     let body = r#"{"key":"a2V5","value":"c2VjcmV0"}"#;
@@ -128,7 +109,7 @@ async fn a_failed_backup_is_logged_and_counted_and_repeated() {
     let obstacle = directory.path().join("saved");
     fs::write(&obstacle, "").unwrap();
     let arguments = ["--backup-dir=saved", "--backup-interval=1s"];
-    let mut program = Program::start(directory.path(), "a", &arguments);
+    let program = Program::start(directory.path(), &arguments);
     let ready = program.logged("ready to serve client requests");
     let line = program.logged("cannot save a back-up");
     assert_eq!(line["level"], "error");
@@ -151,20 +132,19 @@ fn members_with_unix_sockets_form_a_cluster() {
     let url = |name: &str| format!("unix://{name}.sock:1");
     let members = ["a", "b", "c"];
     let all = members.map(|name| format!("{name}={}", url(name))).join(",");
-    let mut programs = members.map(|name| {
+    let programs = members.map(|name| {
         let url = url(name);
-        let arguments = [
-            "--listen-peer-urls",
+        let arguments = ["--name", name, "--listen-peer-urls",
             &url,
             "--initial-advertise-peer-urls",
             &url,
             "--initial-cluster",
             &all,
         ];
-        Program::start(directory.path(), name, &arguments)
+        Program::start(directory.path(), &arguments)
     });
     // A member is ready only if it is connected to a quorum.
-    for program in &mut programs {
+    for program in &programs {
         program.logged("ready to serve client requests");
     }
 }

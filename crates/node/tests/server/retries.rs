@@ -15,6 +15,7 @@ use conclave_node::backend::ProposeError;
 use expect_test::expect;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
+use crate::requests::{get};
 use crate::backend::{Fault, lines, start, told};
 
 pub(crate) const CLIENT: &str = "0123456789abcdef0123456789abcdef";
@@ -34,9 +35,6 @@ fn put(value: &str) -> PutRequest {
     }
 }
 
-fn get() -> RangeRequest {
-    RangeRequest { key: "k".into(), ..RangeRequest::default() }
-}
 
 fn deletion() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }
@@ -44,7 +42,7 @@ fn deletion() -> DeleteRangeRequest {
 
 fn txn(value: &str) -> TxnRequest {
     let ops =
-        [request_op::Request::RequestRange(get()), request_op::Request::RequestPut(put(value))];
+        [request_op::Request::RequestRange(get("k")), request_op::Request::RequestPut(put(value))];
     let success = ops.map(|request| RequestOp { request: Some(request) }).to_vec();
     TxnRequest { success, ..TxnRequest::default() }
 }
@@ -69,7 +67,7 @@ async fn a_repeated_request_gets_the_first_answer() {
     kv.put(put("6")).await.unwrap();
     assert_eq!(kv.compact(named(&id(4), compaction)).await.unwrap().into_inner(), first);
     let response =
-        kv.range(named("invalid, but reads ignore the id", get())).await.unwrap().into_inner();
+        kv.range(named("invalid, but reads ignore the id", get("k"))).await.unwrap().into_inner();
     assert_eq!((&response.kvs[0].value[..], response.header.unwrap().revision), (&b"6"[..], 6));
     running.server.shutdown().await;
 }
@@ -181,7 +179,7 @@ async fn invalid_ids_are_refused() {
     let mut twice = named(&format!("{CLIENT}-1"), deletion());
     twice.metadata_mut().append("conclave-request-id", AsciiMetadataValue::from_static("7"));
     replies.push(told(kv.delete_range(twice).await));
-    assert_eq!(kv.range(get()).await.unwrap().into_inner().header.unwrap().revision, 1);
+    assert_eq!(kv.range(get("k")).await.unwrap().into_inner().header.unwrap().revision, 1);
     for sequence in 100..165 {
         kv.put(named(&format!("{CLIENT}-{sequence}"), put("1"))).await.unwrap();
     }
@@ -200,6 +198,6 @@ async fn invalid_ids_are_refused() {
         InvalidArgument: 0123456789abcdef0123456789abcdef-101 is the id of a request of another kind
         AlreadyExists: etcdserver: request was applied at revision 68, but its answer was too large to keep
     "#]].assert_eq(&lines(replies));
-    assert_eq!(kv.range(get()).await.unwrap().into_inner().header.unwrap().revision, 68);
+    assert_eq!(kv.range(get("k")).await.unwrap().into_inner().header.unwrap().revision, 68);
     running.server.shutdown().await;
 }

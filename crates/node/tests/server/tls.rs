@@ -24,7 +24,7 @@ use tower::service_fn;
 use crate::backend::{eventually, start, told};
 use crate::http::loopback;
 use crate::{http, logs};
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
 /// A certificate authority, and a directory with the certificate files of a server and its clients.
 pub(crate) struct Office {

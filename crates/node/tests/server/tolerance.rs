@@ -5,6 +5,7 @@ use conclave_api::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 
+use crate::requests::{get};
 use crate::backend::start;
 use crate::wire::{Wire, request};
 
@@ -35,9 +36,6 @@ const AUTHORITIES: [&str; 20] = [
     "db.example",
 ];
 
-fn get() -> RangeRequest {
-    RangeRequest { key: "k".into(), ..RangeRequest::default() }
-}
 
 #[tokio::test]
 async fn requests_with_any_authority_are_served() {
@@ -48,7 +46,7 @@ async fn requests_with_any_authority_are_served() {
         // connection's HPACK table.
         for stream in [1, 3] {
             wire.headers(stream, &request(RANGE, authority.as_bytes()));
-            wire.message(stream, &get(), true);
+            wire.message(stream, &get("k"), true);
             let answer = wire.answer::<RangeResponse>(stream).await;
             assert_eq!(
                 answer.map(|answer| answer.header.unwrap().member_id),
@@ -79,7 +77,7 @@ async fn requests_of_one_connection_may_have_different_authorities() {
                 wire.answer::<PutResponse>(stream).await.unwrap().header.unwrap().revision;
             assert_eq!(revision, i64::from(round) / 3 + 2);
         } else {
-            wire.message(stream, &get(), true);
+            wire.message(stream, &get("k"), true);
             assert_eq!(
                 wire.answer::<RangeResponse>(stream).await.unwrap().count,
                 1,
@@ -110,7 +108,7 @@ async fn headers_may_be_long_unusual_and_not_ascii() {
         let mut wire = Wire::connect(&running).await;
         for stream in [1, 3] {
             wire.headers(stream, &fields);
-            wire.message(stream, &get(), true);
+            wire.message(stream, &get("k"), true);
             let answer = wire.answer::<RangeResponse>(stream).await;
             assert!(answer.is_ok(), "{tokens} tokens of 16 kB: {answer:?}");
         }
@@ -124,11 +122,11 @@ async fn a_client_may_cancel_thousands_of_requests_at_once() {
     let mut wire = Wire::connect(&running).await;
     for stream in (1..20_000).step_by(2) {
         wire.headers(stream, &request(RANGE, b"a"));
-        wire.message(stream, &get(), true);
+        wire.message(stream, &get("k"), true);
         wire.cancel(stream);
     }
     wire.headers(20_001, &request(RANGE, b"a"));
-    wire.message(20_001, &get(), true);
+    wire.message(20_001, &get("k"), true);
     let answer = wire.answer::<RangeResponse>(20_001).await;
     assert!(answer.is_ok(), "{answer:?}");
     running.server.shutdown().await;

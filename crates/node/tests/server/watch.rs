@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
+use crate::requests::{put};
 use crate::backend::{Running, lines, start, told};
 use crate::http::ask;
 
@@ -81,13 +82,6 @@ fn watch(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest 
     }
 }
 
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    }
-}
 
 fn line(response: &WatchResponse) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

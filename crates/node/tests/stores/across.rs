@@ -58,10 +58,6 @@ async fn run(
 }
 
 impl Cluster {
-    fn channel(&self, at: usize) -> Channel {
-        let address = self.nodes[at].as_ref().unwrap().client_addr();
-        Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
-    }
 
     fn transactions(&self, at: usize) -> TransactionsClient<Channel> {
         TransactionsClient::new(self.channel(at))
@@ -649,7 +645,7 @@ impl Office {
     }
 
     fn client(&self, cluster: &Cluster, at: usize, name: &str) -> Client {
-        let address = cluster.nodes[at].as_ref().unwrap().client_addr();
+        let address = cluster.node(at).client_addr();
         let tls = conclave_client::Tls {
             authorities: Some(self.files.path().join("ca")),
             certificate: Some(self.issue(name)),

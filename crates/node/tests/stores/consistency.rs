@@ -14,13 +14,11 @@ impl Cluster {
         store: &'static str,
         level: &str,
     ) -> Result<Response<RangeResponse>, Status> {
-        let address = self.nodes[at].as_ref().unwrap().client_addr();
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         let mut request = Request::new(RangeRequest { key: "k".into(), ..RangeRequest::default() });
         let metadata = request.metadata_mut();
         metadata.insert("conclave-store", AsciiMetadataValue::from_static(store));
         metadata.insert("conclave-consistency", AsciiMetadataValue::try_from(level).unwrap());
-        let answer = KvClient::new(endpoint.connect_lazy()).range(request).await;
+        let answer = KvClient::new(self.channel(at)).range(request).await;
         answer.inspect(|response| {
             let fresh_within = response.metadata().get("conclave-fresh-within");
             let text = fresh_within.expect("a member that has passed a barrier knows its age");

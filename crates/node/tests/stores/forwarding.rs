@@ -10,7 +10,7 @@ use super::*;
 
 impl Cluster {
     pub(super) fn client(&self, at: usize) -> Client {
-        let address = self.nodes[at].as_ref().unwrap().client_addr();
+        let address = self.node(at).client_addr();
         Client::connect([format!("http://{address}")]).unwrap()
     }
 

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "../shared/cluster.rs"]
+mod harness;
 mod absence;
 mod across;
 mod consistency;
@@ -42,40 +44,22 @@ use conclave_kv::{
 };
 use conclave_multistore::{NodeStores, PAUSE};
 use conclave_node::Node;
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 use conclave_storage::LogStore as _;
 use futures::future::join_all;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum time for each wait in these tests.
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::harness::{Cluster, LIMIT, member_config, members_of, within};
 
-/// A cluster whose members listen on the loopback address. The members are named `n0`, `n1` and so
-/// on.
-struct Cluster {
-    root: TempDir,
-    configs: Vec<Config>,
-    nodes: Vec<Option<Node>>,
-}
 
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(LIMIT, future).await.unwrap_or_else(|_| panic!("{what}"))
-}
 
-fn config(root: &Path, name: &str, port: u16) -> Config {
-    let url = |port| vec![Url::new("127.0.0.1", port)];
-    Config {
-        name: name.to_owned(),
-        data_dir: root.join(name),
-        listen_client_urls: url(0),
-        listen_peer_urls: url(port),
-        initial_advertise_peer_urls: url(port),
-        heartbeat_interval: Duration::from_millis(20),
-        election_timeout: Duration::from_millis(400),
-        bcrypt_cost: 4,
-        ..Config::default()
-    }
+
+/// Makes elections and logins fast.
+fn speed_up(config: &mut Config) {
+    config.heartbeat_interval = Duration::from_millis(20);
+    config.election_timeout = Duration::from_millis(400);
+    config.bcrypt_cost = 4;
 }
 
 impl Cluster {
@@ -84,42 +68,13 @@ impl Cluster {
     }
 
     async fn start_with(size: usize, adjust: impl Fn(&mut Config)) -> Self {
-        let root = tempfile::tempdir().unwrap();
-        let mut configs: Vec<Config> =
-            (0..size).map(|at| config(root.path(), &format!("n{at}"), free_port())).collect();
-        let founders: std::collections::BTreeMap<_, _> = configs
-            .iter()
-            .map(|config| (config.name.clone(), config.listen_peer_urls.clone()))
-            .collect();
-        for config in &mut configs {
-            config.initial_cluster = founders.clone();
-            adjust(config);
-        }
-        let mut cluster = Self { root, configs, nodes: (0..size).map(|_| None).collect() };
-        cluster.start_all().await;
-        cluster
+Self::running(size, |config| { speed_up(config); adjust(config); }).await
     }
 
-    /// Starts all members that are not running.
-    async fn start_all(&mut self) {
-        let absent = (0..self.nodes.len()).filter(|at| self.nodes[*at].is_none());
-        let starting = absent.map(|at| {
-            let config = self.configs[at].clone();
-            async move { (at, Node::start(config).await.unwrap()) }
-        });
-        for (at, node) in join_all(starting).await {
-            self.nodes[at] = Some(node);
-        }
-        let ready = join_all(self.nodes.iter().flatten().map(Node::ready));
-        within("the members find each other", ready).await;
-    }
 
-    async fn stop(&mut self, at: usize) {
-        self.nodes[at].take().unwrap().shutdown().await;
-    }
 
     fn stores(&self, at: usize) -> &Arc<NodeStores> {
-        self.nodes[at].as_ref().unwrap().stores()
+        self.node(at).stores()
     }
 
     /// The index of the member with this id. All members must be running.
@@ -169,15 +124,12 @@ impl Cluster {
 
     /// Adds a voting member, without starting it.
     async fn announce(&mut self) {
-        let (name, port) = (format!("n{}", self.nodes.len()), free_port());
-        let mut config = config(self.root.path(), &name, port);
-        let add = Add { peer_urls: vec![format!("http://127.0.0.1:{port}")], learner: false };
+        let mut config = member_config(self.root.path(), self.nodes.len());
+        speed_up(&mut config);
+        let add = Add { peer_urls: vec![config.listen_peer_urls[0].to_string()], learner: false };
         self.open(0, "default").await.change_members(Change::Add(add)).await.unwrap();
         let running = self.configs.iter().zip(&self.nodes).filter(|(_, node)| node.is_some());
-        config.initial_cluster = running
-            .map(|(config, _)| (config.name.clone(), config.listen_peer_urls.clone()))
-            .chain([(name, config.listen_peer_urls.clone())])
-            .collect();
+        config.initial_cluster = members_of(running.map(|(config, _)| config).chain([&config]));
         config.initial_cluster_state = ClusterState::Existing;
         self.configs.push(config);
         self.nodes.push(None);

@@ -45,7 +45,7 @@ async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
 
 /// Calls etcd's method `Alarm` in a store.
 async fn alarm(cluster: &Cluster, store: &str, request: AlarmRequest) -> Vec<AlarmMember> {
-    let address = cluster.nodes[0].as_ref().unwrap().client_addr();
+    let address = cluster.node(0).client_addr();
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await;
     let mut request = tonic::Request::new(request);
     request.metadata_mut().insert("conclave-store", store.parse().unwrap());

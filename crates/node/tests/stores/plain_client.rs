@@ -19,7 +19,7 @@ pub(super) struct PlainClient {
 
 impl Cluster {
     pub(super) fn plain_client(&self, at: usize, store: &str) -> PlainClient {
-        let address = self.nodes[at].as_ref().unwrap().client_addr();
+        let address = self.node(at).client_addr();
         let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
         let client = PlainClient { channel, metadata: Vec::new() };
         client.with("conclave-store", store).with("hasleader", "true")

@@ -138,7 +138,7 @@ async fn the_first_member_after_a_restart_of_all_ends_no_watch() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop(0).await;
     cluster.stop(1).await;
-    cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone()).await.unwrap());
+    cluster.start_member(0).await;
     assert_go_client_retries(cluster.plain_client(0, "default")).await;
 }
 
@@ -176,7 +176,7 @@ async fn a_member_that_needs_a_snapshot_fails_no_write() {
         }
     })
     .await;
-    cluster.nodes[2] = Some(Node::start(cluster.configs[2].clone()).await.unwrap());
+    cluster.start_member(2).await;
     first_put(&cluster.plain_client(2, "default")).await.unwrap();
     assert!(cluster.open(2, "default").await.metrics().snapshots.begun > 0);
 }
@@ -186,7 +186,7 @@ async fn a_new_voter_serves_its_first_calls() {
     let mut cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
     cluster.announce().await;
-    cluster.nodes[1] = Some(Node::start(cluster.configs[1].clone()).await.unwrap());
+    cluster.start_member(1).await;
     let first_calls = async |store| {
         let client = cluster.plain_client(1, store);
         let (watch, put) = futures::join!(client.watch("k", 0), first_put(&client));

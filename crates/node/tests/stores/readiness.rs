@@ -13,7 +13,7 @@ use super::*;
 impl Cluster {
     /// Waits until `/readyz` answers 200.
     pub(super) async fn wait_until_ready(&self, at: usize) {
-        let address = self.nodes[at].as_ref().unwrap().client_addr();
+        let address = self.node(at).client_addr();
         let ready = async {
             loop {
                 let mut http = TcpStream::connect(address).await.unwrap();

@@ -55,7 +55,7 @@ async fn a_member_that_has_missed_auth_enable_opens_no_watch() {
     cluster.plain_client(0, "default").require_users().await;
     cluster.stop(0).await;
     cluster.stop(1).await;
-    cluster.nodes[2] = Some(Node::start(cluster.configs[2].clone()).await.unwrap());
+    cluster.start_member(2).await;
     let anonymous = cluster.plain_client(2, "default").with("hasleader", "false");
     assert_eq!(anonymous.watch("k", 0).await.unwrap_err().code(), tonic::Code::Unavailable);
 }

@@ -37,6 +37,6 @@ async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
         assert_eq!((shown.code, &*shown.errors), (0, ""), "{command}: {shown:?}");
     }
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }

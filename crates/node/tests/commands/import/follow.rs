@@ -86,8 +86,8 @@ async fn a_target_follows_whole_transactions_until_the_clients_move() {
     assert!(after_renewal >= Duration::from_secs(3), "{status:?}");
     assert!(status.keys.contains(&b"short"[..]), "{status:?}");
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,8 +131,8 @@ async fn a_killed_import_continues() {
     let (code, errors) = Running::start(&from, &to, "--overwrite").end().await;
     assert_eq!((code, &*errors), (0, ""));
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,8 +155,8 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     let (code, errors) = Running::start(&from, &to, "--follow --until-idle 1s").end().await;
     assert_eq!((code, &*errors), (0, ""));
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,8 +175,8 @@ async fn of_two_imports_only_one_continues() {
     assert!(code == 1 && errors.contains("another `conclave import`"), "{errors}");
     is_done.store(true, Relaxed);
     working.await.unwrap();
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -208,7 +208,7 @@ async fn another_source_with_the_same_id_does_not_continue_an_import() {
     assert_eq!((code, &*errors), (0, ""));
     assert_equal(&source, &target).await;
     for cluster in [from, other, to] {
-        cluster.stop().await;
+        cluster.shutdown().await;
     }
 }
 
@@ -253,8 +253,8 @@ async fn compactions_of_the_source_lose_nothing() {
     let (code, errors) = Running::start(&from, &to, "--follow --until-idle 1s").end().await;
     assert!(code == 0 && errors.contains("compacted"), "{errors}");
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -267,12 +267,12 @@ async fn without_the_source_an_import_is_not_complete() {
     // seconds of `--until-idle`.
     let mut running = Running::start(&from, &to, "--follow --until-idle 3s");
     running.until(|line| line["state"] == "following").await;
-    from.stop_member(0).await;
+    from.stop(0).await;
     running.until(|line| line["source_revision"].is_null()).await;
     running.interrupt();
     let (code, errors) = running.end().await;
     assert_eq!((code, errors.lines().count()), (1, 1), "{errors}");
     assert!(errors.contains("run the same command again"), "{errors}");
     assert_eq!(keys(&target).await.len(), 2, "the leased key, and the position");
-    to.stop().await;
+    to.shutdown().await;
 }

@@ -51,8 +51,8 @@ async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
     assert_eq!((shown.code, &*shown.errors), (0, ""));
     assert!(shown.output.ends_with("of the source\n"), "{shown:?}");
     assert_equal(&source, &target).await;
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,8 +81,8 @@ async fn a_prefix_limits_the_copy() {
     let (code, errors) = Running::start(&from, &to, "--prefix own --overwrite").end().await;
     assert!(code == 1 && errors.contains("no keys with the prefix \"own\""), "{errors}");
     assert!(target.get("own").await.unwrap().is_some());
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,5 +108,5 @@ async fn wrong_addresses_are_named_by_their_flags() {
         assert_eq!((shown.code, shown.errors.lines().count()), (code, 1), "{line}: {shown:?}");
         assert!(shown.errors.contains(hint), "{line}: {shown:?}");
     }
-    cluster.stop().await;
+    cluster.shutdown().await;
 }

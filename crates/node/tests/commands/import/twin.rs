@@ -52,8 +52,8 @@ async fn a_restored_target_keeps_the_revisions_of_the_source() {
     let (code, errors) = Running::start(&from, &to, "--follow").end().await;
     assert_eq!((code, errors.lines().count()), (1, 1), "{errors}");
     assert!(errors.contains("at the key \"last\""), "{errors}");
-    from.stop().await;
-    to.stop().await;
+    from.shutdown().await;
+    to.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,7 +89,7 @@ async fn a_restored_target_gets_lower_revisions_only_with_consent() {
         assert_eq!(Running::start(&from, &again, "--overwrite").end().await, (0, String::new()));
         assert_eq!(keys(&client(&again)).await, keys(&source).await);
         for cluster in [from, to, again] {
-            cluster.stop().await;
+            cluster.shutdown().await;
         }
     }
 }

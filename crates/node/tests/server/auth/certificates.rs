@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 use tonic::Request;
 
 use super::{by, start_with};
+use crate::requests::{put};
 use crate::backend::{Running, told};
 use crate::http;
 use crate::tls::{Office, channel};
@@ -16,9 +17,6 @@ use crate::tls::{Office, channel};
 const NO_USER: &str = "InvalidArgument: etcdserver: user name is empty";
 const DENIED: &str = "PermissionDenied: etcdserver: permission denied";
 
-fn put(key: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), ..PutRequest::default() }
-}
 
 /// Starts a server that clients can use with and without TLS. The users are `root` and `alice`.
 /// Alice has the permission to write the key `k`, and has no password.
@@ -55,23 +53,23 @@ impl Office {
 async fn the_common_name_of_a_certificate_is_its_user() {
     let office = Office::open();
     let running = start_for(&office, true).await;
-    let outcome = async |name, key| office.put(&running, name, Request::new(put(key))).await;
+    let outcome = async |name, key| office.put(&running, name, Request::new(put(key, ""))).await;
     assert_eq!(outcome("alice", "k").await, "ok");
     assert_eq!(outcome("alice", "l").await, DENIED);
     assert_eq!(outcome("root", "l").await, "ok");
     assert_eq!(outcome("stranger", "k").await, DENIED);
     // A token has priority over the certificate, even if the token is invalid.
     let writer = running.token("writer").await;
-    assert_eq!(office.put(&running, "root", by(&writer, put("l"))).await, DENIED);
-    let invalid = office.put(&running, "root", by("x.1", put("l"))).await;
+    assert_eq!(office.put(&running, "root", by(&writer, put("l", ""))).await, DENIED);
+    let invalid = office.put(&running, "root", by("x.1", put("l", ""))).await;
     assert_eq!(invalid, "Unauthenticated: etcdserver: invalid auth token");
     // A new role takes effect at the next request, even on an open connection.
     let client = office.client(Some(office.issue("alice")));
     let mut kv = KvClient::new(channel(running.server.client_addr(), client));
-    assert_eq!(told(kv.put(put("l")).await), DENIED);
+    assert_eq!(told(kv.put(put("l", "")).await), DENIED);
     let root = running.token("root").await;
     running.grant_role_as(&root, "alice", "root").await;
-    assert_eq!(told(kv.put(put("l")).await), "ok");
+    assert_eq!(told(kv.put(put("l", "")).await), "ok");
     running.server.shutdown().await;
 }
 
@@ -81,8 +79,8 @@ async fn the_common_name_of_a_certificate_is_its_user() {
 async fn a_certificate_without_a_name_identifies_no_user() {
     let office = Office::open();
     let running = start_for(&office, true).await;
-    assert_eq!(office.put(&running, "", Request::new(put("k"))).await, NO_USER);
-    assert_eq!(told(running.kv().put(put("k")).await), NO_USER, "another connection");
+    assert_eq!(office.put(&running, "", Request::new(put("k", ""))).await, NO_USER);
+    assert_eq!(told(running.kv().put(put("k", "")).await), NO_USER, "another connection");
     running.server.shutdown().await;
 }
 
@@ -90,7 +88,7 @@ async fn a_certificate_without_a_name_identifies_no_user() {
 async fn certificates_identify_users_only_with_client_cert_auth() {
     let office = Office::open();
     let running = start_for(&office, false).await;
-    assert_eq!(office.put(&running, "root", Request::new(put("k"))).await, NO_USER);
+    assert_eq!(office.put(&running, "root", Request::new(put("k", ""))).await, NO_USER);
     running.server.shutdown().await;
 }
 
@@ -106,7 +104,7 @@ async fn a_call_through_a_gateway_has_no_identity_of_a_certificate() {
     let answer = http::ask_on(stream, "POST", "/v3/auth/user/list").await;
     assert!(answer.starts_with("400 ") && answer.contains("user name is empty"), "{answer}");
     // Then a gateway of etcd calls this member, on a connection with the certificate of root.
-    let mut call = Request::new(put("k"));
+    let mut call = Request::new(put("k", ""));
     call.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
     assert_eq!(office.put(&running, "root", call).await, NO_USER);
     running.server.shutdown().await;

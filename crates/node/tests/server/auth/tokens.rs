@@ -8,16 +8,11 @@ use conclave_api::etcdserverpb::{
 use expect_test::expect;
 
 use super::{by, start_guarded, start_with};
+use crate::requests::{get, put};
 use crate::backend::{lines, told};
 use crate::logs;
 
-fn put(key: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), ..PutRequest::default() }
-}
 
-fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
 
 #[tokio::test]
 async fn a_refused_login_gets_the_error_of_etcd() {
@@ -33,9 +28,9 @@ async fn a_refused_login_gets_the_error_of_etcd() {
     replies.push(told(running.login("root", "").await));
     replies.push(told(running.login("nobody", "").await));
     replies.push(told(running.login("certified", "").await));
-    replies.push(told(running.kv().put(put("k")).await));
+    replies.push(told(running.kv().put(put("k", "")).await));
     for token in ["", "x", "x.1", &"x".repeat(9_000)] {
-        replies.push(told(running.kv().put(by(token, put("k"))).await));
+        replies.push(told(running.kv().put(by(token, put("k", ""))).await));
     }
     expect![[r#"
         FailedPrecondition: etcdserver: authentication is not enabled
@@ -79,8 +74,8 @@ async fn without_authentication_a_token_is_ignored() {
     let running = start_guarded().await;
     let root = running.token("root").await;
     running.auth().auth_disable(by(&root, AuthDisableRequest {})).await.unwrap();
-    assert_eq!(told(running.kv().put(by("x", put("k"))).await), "ok");
-    assert_eq!(told(running.kv().put(put("k")).await), "ok");
+    assert_eq!(told(running.kv().put(by("x", put("k", ""))).await), "ok");
+    assert_eq!(told(running.kv().put(put("k", "")).await), "ok");
     let status = running.auth().auth_status(AuthStatusRequest {}).await.unwrap().into_inner();
     assert!(!status.enabled && status.auth_revision > 1);
     running.server.shutdown().await;
@@ -129,7 +124,7 @@ async fn writes_succeed_while_users_change() {
     let (root, both) = (running.token("root").await, running.token("both").await);
     let writes = async {
         for _ in 0..100 {
-            running.kv().put(by(&both, put("k"))).await.unwrap();
+            running.kv().put(by(&both, put("k", ""))).await.unwrap();
         }
     };
     let changes = async {

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::call_as;
 use crate::backend::{Running, start};
 use crate::gateway::{Head, Http};
-use conclave_runtime::ports::free_port;
+use conclave_ports::free_port;
 
 async fn get(running: &Running, method: &str, path: &str, headers: &str) -> (Head, String) {
     let mut http = Http::connect(running.server.client_addr()).await;

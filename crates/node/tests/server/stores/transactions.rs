@@ -21,6 +21,7 @@ use tonic::Request;
 use super::administration::ask;
 use super::permissions::{guard, token};
 use super::{Cluster, get, put, to_store};
+use crate::requests::{op};
 use crate::backend::{Fake, Fault, Running, lines, told};
 use crate::tls::Office;
 
@@ -115,9 +116,6 @@ fn start() -> (Running, Arc<Cluster>) {
     (running, cluster)
 }
 
-fn op(request: request_op::Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
 
 /// One store's part of a transaction. The part puts the key `k`.
 fn part(store: &str, token: &str) -> Part {
