@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_runtime::{thread::cores, limiter::Limiter};
+use conclave_runtime::{limiter::Limiter, thread::cores};
 use tokio::sync::Semaphore;
 use tonic::Status;
 

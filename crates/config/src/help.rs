@@ -1,5 +1,8 @@
 //! Creates the texts of `--help` and `--version`.
 
+#[cfg(test)]
+mod reference;
+
 use std::fmt::Write;
 
 use super::flags::{FLAGS, Flag, Group, Kind, Served};

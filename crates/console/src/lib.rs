@@ -16,16 +16,16 @@
 
 #![forbid(unsafe_code)]
 
-mod peer_requests;
 mod busy;
 mod certificates;
+mod health;
 mod keys;
 mod lease_clients;
 mod leases;
 mod locks;
-mod health;
 pub mod page;
 mod paging;
+mod peer_requests;
 mod placement;
 pub mod problems;
 mod series;
@@ -38,9 +38,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::peer_requests::{Peers, PeerRequest, Reply};
 use self::certificates::Certificates;
 use self::health::Cached;
+pub use self::peer_requests::{PeerRequest, Peers, Reply};
 use self::series::Series;
 pub use self::service::ConsoleService;
 use conclave_backend::Stores;

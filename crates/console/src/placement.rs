@@ -7,8 +7,8 @@ use conclave_api::etcdserverpb::Member;
 use conclave_catalog::{Replica, Store};
 use tonic::Status;
 
-use super::peer_requests::{StoreIds, Topic};
 use super::paging::{numbers, rows_max};
+use super::peer_requests::{StoreIds, Topic};
 use super::{Console, ConsoleService};
 
 impl Console {

@@ -7,8 +7,8 @@ use conclave_api::conclave::v1 as pb;
 use conclave_runtime::utc::{CLOCK_DIFFERENCE_MAX, timestamp};
 use conclave_services::DISK_FULL;
 
-use super::millis;
 use super::health::{OLDER, UNREPORTED};
+use super::millis;
 
 /// Maximum lag of a member, in log entries. A larger lag is reported as a problem. A small lag is
 /// normal, because the members answer at slightly different times.
@@ -113,7 +113,7 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
             format!(
                 "Start at least {missing} of these members: {}. If they already run, repair the \
                  network. Only if their data is lost, see \"Recover from a lost quorum\" in \
-                 docs/operations.md.",
+                 docs/operations/lost-quorum.md.",
                 names.join(", ")
             ),
         )
@@ -271,7 +271,7 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
             CRITICAL,
             format!("{name} has other data than the other members (alarm CORRUPT)."),
             "If it has stopped, start it with its usual flags and --rejoin. If it still runs, see \
-             \"Compare the data of members\" in docs/operations.md.",
+             \"Compare the data of members\" in docs/operations/hash-checks.md.",
         ),
         _ => findings.add(WARNING, format!("{name} has the alarm {alarm}."), "See its log."),
     }

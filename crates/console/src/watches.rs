@@ -5,8 +5,8 @@ use conclave_kv::auth::{Access, Caller};
 use conclave_load::Connected;
 use tonic::Status;
 
-use super::peer_requests::Topic;
 use super::paging::{numbers, rows_max};
+use super::peer_requests::Topic;
 use super::{Console, ConsoleService, count};
 
 impl Console {

@@ -1,6 +1,6 @@
 //! Runs the conversions between JSON and protobuf.
 
-use conclave_runtime::{thread::cores, limiter::Limiter};
+use conclave_runtime::{limiter::Limiter, thread::cores};
 use tonic::Status;
 
 /// Maximum size of a message that is converted on the thread of its connection. A larger message

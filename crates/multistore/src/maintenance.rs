@@ -8,7 +8,7 @@ use conclave_store::backups::BackupCounts;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::{NodeStores, hash_checks::HashChecks, catalog_backups::SavedList, usage::Usage};
+use super::{NodeStores, catalog_backups::SavedList, hash_checks::HashChecks, usage::Usage};
 
 /// The data that the tasks of this module keep between two passes.
 #[derive(Default)]

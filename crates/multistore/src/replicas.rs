@@ -28,7 +28,9 @@ use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
 use conclave_replica::{AddError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
-use conclave_store::{OpenStore, storage::OpenError, quota::QuotaEnforcer, replicated::ReplicatedBackend};
+use conclave_store::{
+    OpenStore, quota::QuotaEnforcer, replicated::ReplicatedBackend, storage::OpenError,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,

@@ -54,7 +54,8 @@ impl NodeStores {
         peer_request: &Bytes,
         respond: Responder,
     ) -> Option<Responder> {
-        let is_asked = Envelope::decode(peer_request.clone()).is_ok_and(|of| of.peer_request.is_some());
+        let is_asked =
+            Envelope::decode(peer_request.clone()).is_ok_and(|of| of.peer_request.is_some());
         if !is_asked {
             return Some(respond);
         }
@@ -68,7 +69,8 @@ impl NodeStores {
             if node == self.place.node {
                 return Some((node, self.report()));
             }
-            let peer_request = Envelope { peer_request: Some(PeerRequest {}) }.encode_to_vec().into();
+            let peer_request =
+                Envelope { peer_request: Some(PeerRequest {}) }.encode_to_vec().into();
             let answer = timeout(ANSWER_MAX, self.handle.ask(NodeId(node), peer_request)).await;
             Some((node, Report::decode(answer.ok()??).ok()?))
         };

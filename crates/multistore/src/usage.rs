@@ -135,7 +135,8 @@ impl NodeStores {
         }
         let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());
         metrics.wrong_replicas = self.maintenance.hash_checks.wrong_replicas.value();
-        metrics.backups = self.node.config.backup.as_ref().map(|_| self.maintenance.backups.metrics());
+        metrics.backups =
+            self.node.config.backup.as_ref().map(|_| self.maintenance.backups.metrics());
         metrics
     }
 

@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Adapts the lines of `--version` to the name and the features of this binary.
+/// Adapts the lines of `--version` to the name, the features and the commit of this binary.
 fn version(text: &str) -> String {
     let mut lines: Vec<_> = text.lines().collect();
     let program = std::env::args_os().next().unwrap_or_default();
@@ -56,6 +56,10 @@ fn version(text: &str) -> String {
         lines.push("Not for production: built with the features testing and mutants");
     } else if cfg!(feature = "testing") {
         lines.push("Not for production: built with the feature testing");
+    }
+    if !env!("CONCLAVE_COMMIT").is_empty() {
+        // etcd has the same label.
+        lines.push(concat!("Git SHA: ", env!("CONCLAVE_COMMIT")));
     }
     lines.join("\n") + "\n"
 }

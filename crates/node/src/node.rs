@@ -19,7 +19,7 @@ use conclave_peers::{
     network::{Network, TunnelServer},
     peering::Peering,
 };
-use conclave_server::{Forwarded, Server, Listeners};
+use conclave_server::{Forwarded, Listeners, Server};
 use conclave_store::hash_check;
 use conclave_transport::{Stream, TunnelFuture};
 use tokio::task::JoinHandle;

@@ -19,11 +19,11 @@ use conclave_storage::LogStore;
 use conclave_store::{
     OpenStore,
     hash_check::HashChecker,
-    storage::{DATA, NodeStorage, GroupStorage},
     peer_router::PeerRouter,
     quota::QuotaEnforcer,
     replicated::{NodeParts, Observer, ReplicatedBackend},
     shared_tokens::SharedTokens,
+    storage::{DATA, GroupStorage, NodeStorage},
 };
 use tokio::task::JoinHandle;
 

@@ -2,11 +2,11 @@
 #![forbid(unsafe_code)]
 
 pub mod body_limits;
+pub mod limiter;
 mod memory;
 pub mod open_files;
 pub mod refusals;
 pub mod thread;
-pub mod limiter;
 #[cfg(unix)]
 pub mod unix_socket;
 pub mod utc;

@@ -62,7 +62,11 @@ impl Check {
     }
 
     /// Runs the check, and returns the text of the error if it fails.
-    pub(super) async fn run(self, context: &ServiceContext, stores: &dyn Stores) -> Result<(), String> {
+    pub(super) async fn run(
+        self,
+        context: &ServiceContext,
+        stores: &dyn Stores,
+    ) -> Result<(), String> {
         let text = |error: KvError| error.to_string();
         match self {
             Self::DataCorruption => {

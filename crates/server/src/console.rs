@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use conclave_backend::BoxFuture;
-use conclave_console::{Console, Peers, PeerRequest, Reply};
+use conclave_console::{Console, PeerRequest, Peers, Reply};
 use conclave_services::ServiceContext;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;

@@ -39,12 +39,12 @@ use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::leaderless::ResponseFuture;
-use super::transactions::{self, TransactionRouter};
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
 use super::store_access::StoreAccess;
 use super::stores::{self, NamedByHost, OtherStores};
+use super::transactions::{self, TransactionRouter};
 
 /// Answers requests. Clones are cheap, because they share all servers.
 #[derive(Clone)]

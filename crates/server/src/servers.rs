@@ -24,8 +24,8 @@ use conclave_console::{Console, ConsoleService};
 use conclave_runtime::body_limits::LimitedBody;
 use conclave_services::{
     AuthService, ClusterService, ElectionService, HealthService, KvService, LeaseService,
-    LockService, MaintenanceService, NodesService, ServiceContext, StoresService, TransactionsService,
-    WatchService,
+    LockService, MaintenanceService, NodesService, ServiceContext, StoresService,
+    TransactionsService, WatchService,
     methods::{METHODS, Server},
 };
 use http::{HeaderMap, Request};

@@ -40,7 +40,11 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: Box<dyn Stream>, context: Arc<ServiceContext>, client: Arc<Client>) -> Self {
+    pub(super) fn new(
+        stream: Box<dyn Stream>,
+        context: Arc<ServiceContext>,
+        client: Arc<Client>,
+    ) -> Self {
         Self { stream, context, held: Vec::new(), client, read_bytes: 0 }
     }
 

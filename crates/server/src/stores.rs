@@ -35,8 +35,8 @@ use super::clients::Client;
 use super::forwarding::Forwarding;
 use super::leaderless::ResponseFuture;
 use super::retries::{NO_CATALOG, WAIT_MAX};
-use super::servers::{CallBody, NodeServers, Servers};
 use super::server_cache::ServerCache;
+use super::servers::{CallBody, NodeServers, Servers};
 use super::store_access::StoreAccess;
 
 /// The metadata that chooses a store.

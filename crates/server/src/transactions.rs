@@ -194,7 +194,8 @@ impl Node for TransactionRouter {
 
     fn running_at(&self, member: u64, of: Vec<TxnId>) -> BoxFuture<'_, Option<Running>> {
         Box::pin(async move {
-            let (all, request) = (self.stores().ok()?, Request::new(PeerRequest { txns: ids(&of) }));
+            let (all, request) =
+                (self.stores().ok()?, Request::new(PeerRequest { txns: ids(&of) }));
             let topic = RUNNING.to_owned();
             let Answer { undecided, decided } =
                 match member_calls::call(&all, topic, vec![member], RUNNING, request).await {

@@ -18,8 +18,8 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
-use super::queue::{Queue, with_fencing_token};
 use super::context::Origin;
+use super::queue::{Queue, with_fencing_token};
 
 /// The error text if the key of a waiting candidate was deleted. etcd has no such text, because it
 /// does not check for the deletion.

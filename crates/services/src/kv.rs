@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
 use super::consistency::with_freshness;
-use super::reading::access;
 use super::context::{Origin, mismatched, refusal};
+use super::reading::access;
 
 type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 

@@ -13,8 +13,8 @@ use conclave_load::LeaseUse;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
-use super::queue::{Queue, with_fencing_token, with_unknown_code};
 use super::context::{Origin, mismatched, refusal};
+use super::queue::{Queue, with_fencing_token, with_unknown_code};
 
 /// The error text of etcd for a key that was deleted while its owner waited.
 const LOST: &str = "mutex: session is expired";

@@ -38,8 +38,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::ServiceContext;
-use super::uncancellable::Uncancellable;
 use super::context::{Origin, mismatched, refusal};
+use super::uncancellable::Uncancellable;
 
 /// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
 /// caller that has none.

@@ -15,7 +15,7 @@ use conclave_backend::Backend;
 use conclave_datadir::snapshot_file;
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
-use conclave_runtime::limiter::{WorkPermit, Limiter};
+use conclave_runtime::limiter::{Limiter, WorkPermit};
 use futures::stream::{BoxStream, StreamExt as _, unfold};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::SendTimeoutError;

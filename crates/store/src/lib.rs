@@ -5,13 +5,13 @@ pub mod backups;
 pub mod boot;
 pub mod compaction;
 pub mod hash_check;
-pub mod storage;
 mod leader_contact;
 pub mod lease;
 pub mod peer_router;
 pub mod quota;
 pub mod replicated;
 pub mod shared_tokens;
+pub mod storage;
 
 use std::sync::Arc;
 

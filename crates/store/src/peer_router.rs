@@ -27,9 +27,9 @@ use tokio::runtime::Handle;
 
 use crate::{
     hash_check::{self, HashChecker},
-    storage::DATA,
     lease::{Envelope, Leases},
     shared_tokens::SharedTokens,
+    storage::DATA,
 };
 
 /// Answers requests that concern the stores of this node.

@@ -34,8 +34,8 @@ use tokio::sync::{RwLock, RwLockReadGuard, watch};
 
 use crate::{
     Store,
-    storage::{DATA, NodeStorage},
     shared_tokens::SharedTokens,
+    storage::{DATA, NodeStorage},
 };
 
 /// Minimum size that the node reports for its state. The real size can be zero before the first

@@ -4,6 +4,7 @@ mod chart;
 mod helm;
 mod metrics;
 mod service;
+mod version;
 mod yaml;
 
 use std::fs;

@@ -38,23 +38,21 @@ pub(crate) async fn outcome_of(mut command: Command) -> Outcome {
     }
 }
 
-
 impl Cluster {
     /// Applies `change` to the configuration of each member, starts the members, and waits until
     /// they are ready.
     pub(crate) async fn start(count: usize, change: impl Fn(&mut Config)) -> Self {
-Self::running(count, |config| {
-    // The commands find the other members by their advertised addresses.
-    config.listen_client_urls = vec![Url::new("127.0.0.1", free_port())];
-    config.advertise_client_urls = config.listen_client_urls.clone();
-    change(config);
-}).await
+        Self::running(count, |config| {
+            // The commands find the other members by their advertised addresses.
+            config.listen_client_urls = vec![Url::new("127.0.0.1", free_port())];
+            config.advertise_client_urls = config.listen_client_urls.clone();
+            change(config);
+        })
+        .await
     }
 
     /// The address of a member for `--endpoints`.
     pub(crate) fn endpoint(&self, member: usize) -> String {
         self.configs[member].listen_client_urls[0].authority()
     }
-
-
 }

@@ -2,11 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]
 
-#[path = "../shared/cluster.rs"]
-mod harness;
 mod check;
 mod cluster;
 mod damage;
+#[path = "../shared/cluster.rs"]
+mod harness;
 mod import;
 mod metrics;
 mod node;

@@ -1,5 +1,5 @@
 //! Tests the restore of a cluster that has lost all its members. The steps are those of the section
-//! "Restore a whole cluster" in `docs/operations.md`.
+//! "Restore a whole cluster" in `docs/operations/restore-cluster.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -26,9 +26,9 @@ use conclave_node::backend::{
     Room, StorageStatus, Stores,
 };
 use conclave_node::config::url::Url;
-use conclave_node::server::{Server, Listeners};
 use conclave_node::identity::Identity;
 use conclave_node::metrics::{BackendMetrics, SnapshotMetrics};
+use conclave_node::server::{Listeners, Server};
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
 use tokio::sync::watch;
 use tonic::Status;

@@ -15,9 +15,9 @@ use expect_test::expect;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
-use crate::requests::{get, put};
 use crate::backend::{Fault, Running, eventually, lines, start, told};
 use crate::gateway::Http;
+use crate::requests::{get, put};
 use crate::retries::{CLIENT, named};
 
 /// The kinds of requests that accept a consistency level.
@@ -36,8 +36,6 @@ fn with_level<T>(level: &str, message: T) -> Request<T> {
     request.metadata_mut().insert("conclave-consistency", level);
     request
 }
-
-
 
 fn txn(request: request_op::Request) -> TxnRequest {
     let success = vec![RequestOp { request: Some(request) }];

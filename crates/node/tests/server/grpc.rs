@@ -13,16 +13,12 @@ use expect_test::expect;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-use crate::requests::{get, op, put, then};
 use crate::backend::{Fault, Running, lines, start, told};
-
-
-
+use crate::requests::{get, op, put, then};
 
 fn put_op(key: &str) -> RequestOp {
     op(request_op::Request::RequestPut(put(key, "v")))
 }
-
 
 #[tokio::test]
 async fn responses_have_a_complete_header() {

@@ -22,8 +22,8 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::Cluster;
 use crate::backend::eventually;
+use crate::harness::Cluster;
 use crate::http::ask;
 use conclave_ports::free_port;
 
@@ -37,15 +37,11 @@ async fn start(members: usize) -> Cluster {
     Cluster::running(members, |config| {
         config.snapshot_count = 10;
         config.corrupt_check_time = Some(Duration::from_secs(1));
-    }).await
+    })
+    .await
 }
 
 impl Cluster {
-
-
-
-
-
     /// Returns this member's value for the key `changed`.
     async fn value(&self, member: usize) -> Bytes {
         let key = "changed".into();

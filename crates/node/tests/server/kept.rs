@@ -32,7 +32,6 @@ async fn start(data_dir: &Path) -> Node {
     Node::start(config).await.unwrap()
 }
 
-
 fn leased(key: String, lease: i64) -> PutRequest {
     PutRequest { key: key.into(), value: "v".into(), lease, ..PutRequest::default() }
 }

@@ -3,15 +3,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may panic as its tests do")]
 
-#[path = "../shared/cluster.rs"]
-mod harness;
 mod alarms;
 mod auth;
 mod backend;
 mod bodies;
 mod calls;
 mod compacted;
-mod hash_check;
 mod connections;
 mod consistency;
 mod console;
@@ -19,6 +16,9 @@ mod downgrades;
 mod elections;
 mod gateway;
 mod grpc;
+#[path = "../shared/cluster.rs"]
+mod harness;
+mod hash_check;
 mod http;
 mod kept;
 mod leaderless;

@@ -14,12 +14,11 @@ use conclave_transport::{Enquiry, Plain, enquire};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::Cluster;
 use crate::backend::eventually;
+use crate::harness::Cluster;
 use crate::logs;
 use crate::tls::Office;
 use conclave_ports::free_port;
-
 
 #[derive(Clone, Copy, PartialEq)]
 enum Listens {
@@ -37,7 +36,11 @@ impl Listens {
         if self == Self::Tls {
             config.listen_peer_urls.clear();
             config.initial_advertise_peer_urls = secure.clone();
-            config.initial_cluster.values_mut().flatten().for_each(|url| *url = url.clone().secured());
+            config
+                .initial_cluster
+                .values_mut()
+                .flatten()
+                .for_each(|url| *url = url.clone().secured());
         }
         config.listen_peer_urls.extend(secure);
         config.peer_tls.cert_file = Some(office.path("server.pem"));

@@ -44,7 +44,6 @@ impl Program {
     }
 }
 
-
 #[test]
 fn the_first_log_line_shows_settings_with_the_names_of_etcd() {
     let directory = tempfile::tempdir().unwrap();
@@ -76,14 +75,15 @@ fn the_first_line_of_the_version_fits_the_name_of_the_program() {
         assert!(text.starts_with(first), "{text}");
         assert_eq!(text.contains("testing"), cfg!(feature = "testing"), "{text}");
         assert_eq!(text.contains("mutants"), cfg!(feature = "mutants"), "{text}");
+        let commit = text.lines().last().unwrap().strip_prefix("Git SHA: ");
+        assert_eq!(commit.unwrap_or_default(), env!("CONCLAVE_COMMIT"), "{text}");
     }
 }
 
 #[test]
 fn a_slow_request_is_logged_without_its_contents() {
     let directory = tempfile::tempdir().unwrap();
-    let program =
-        Program::start(directory.path(), &["--warning-unary-request-duration=1us"]);
+    let program = Program::start(directory.path(), &["--warning-unary-request-duration=1us"]);
     let ready = program.logged("ready to serve client requests");
     let mut client = TcpStream::connect(ready["address"].as_str().unwrap()).unwrap();
     let body = r#"{"key":"a2V5","value":"c2VjcmV0"}"#;
@@ -134,7 +134,10 @@ fn members_with_unix_sockets_form_a_cluster() {
     let all = members.map(|name| format!("{name}={}", url(name))).join(",");
     let programs = members.map(|name| {
         let url = url(name);
-        let arguments = ["--name", name, "--listen-peer-urls",
+        let arguments = [
+            "--name",
+            name,
+            "--listen-peer-urls",
             &url,
             "--initial-advertise-peer-urls",
             &url,

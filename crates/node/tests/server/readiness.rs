@@ -17,11 +17,12 @@ use crate::harness::{Cluster, channel, members_of};
 /// Maximum time until a member is ready, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-
 /// Three members with the default timeouts. They do not run yet.
 fn members_on(engine: Engine) -> Cluster {
     let Config { heartbeat_interval, election_timeout, .. } = Config::default();
-    Cluster::new(3, |of| *of = Config { engine, heartbeat_interval, election_timeout, ..of.clone() })
+    Cluster::new(3, |of| {
+        *of = Config { engine, heartbeat_interval, election_timeout, ..of.clone() }
+    })
 }
 
 /// Starts a member of a cluster that consists of the first `count` members.
@@ -35,7 +36,6 @@ async fn start(members: &Cluster, member: usize, count: usize, state: ClusterSta
 async fn until_ready(node: &Node) {
     timeout(PATIENCE, node.ready()).await.expect("the member is ready in time");
 }
-
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_succeed_as_soon_as_a_member_is_ready() {

@@ -15,8 +15,8 @@ use conclave_node::backend::ProposeError;
 use expect_test::expect;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
-use crate::requests::{get};
 use crate::backend::{Fault, lines, start, told};
+use crate::requests::get;
 
 pub(crate) const CLIENT: &str = "0123456789abcdef0123456789abcdef";
 
@@ -34,7 +34,6 @@ fn put(value: &str) -> PutRequest {
         ..PutRequest::default()
     }
 }
-
 
 fn deletion() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }

@@ -5,8 +5,8 @@ use conclave_api::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 
-use crate::requests::{get};
 use crate::backend::start;
+use crate::requests::get;
 use crate::wire::{Wire, request};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -35,7 +35,6 @@ const AUTHORITIES: [&str; 20] = [
     "b\u{fc}cher.example",
     "db.example",
 ];
-
 
 #[tokio::test]
 async fn requests_with_any_authority_are_served() {

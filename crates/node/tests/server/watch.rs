@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use crate::requests::{put};
 use crate::backend::{Running, lines, start, told};
 use crate::http::ask;
+use crate::requests::put;
 
 /// An open watch stream, which can have many watches.
 struct Stream {
@@ -81,7 +81,6 @@ fn watch(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest 
         ..WatchCreateRequest::default()
     }
 }
-
 
 fn line(response: &WatchResponse) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

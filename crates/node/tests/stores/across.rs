@@ -58,7 +58,6 @@ async fn run(
 }
 
 impl Cluster {
-
     fn transactions(&self, at: usize) -> TransactionsClient<Channel> {
         TransactionsClient::new(self.channel(at))
     }

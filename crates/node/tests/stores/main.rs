@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../shared/cluster.rs"]
-mod harness;
 mod absence;
 mod across;
 mod consistency;
@@ -12,15 +10,17 @@ mod departures;
 mod domain;
 mod drains;
 mod forwarding;
+#[path = "../shared/cluster.rs"]
+mod harness;
 mod idle;
 mod importing;
+mod maintenance;
 mod moves;
 mod plain_client;
 mod planned_work;
 mod purging;
 mod readiness;
 mod sealing;
-mod maintenance;
 mod users;
 
 use std::{
@@ -52,9 +52,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Cluster, LIMIT, member_config, members_of, within};
 
-
-
-
 /// Makes elections and logins fast.
 fn speed_up(config: &mut Config) {
     config.heartbeat_interval = Duration::from_millis(20);
@@ -68,10 +65,12 @@ impl Cluster {
     }
 
     async fn start_with(size: usize, adjust: impl Fn(&mut Config)) -> Self {
-Self::running(size, |config| { speed_up(config); adjust(config); }).await
+        Self::running(size, |config| {
+            speed_up(config);
+            adjust(config);
+        })
+        .await
     }
-
-
 
     fn stores(&self, at: usize) -> &Arc<NodeStores> {
         self.node(at).stores()

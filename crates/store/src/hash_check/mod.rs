@@ -247,7 +247,8 @@ impl HashChecker {
     async fn checksum_of(&self, node: NodeId, mark: Slot, after: &Bytes) -> Option<u64> {
         let group = if self.group.id() == DATA { 0 } else { self.group.id().0 };
         let (mark_slot, format) = (mark.0, CHECKSUM_FORMAT);
-        let peer_request = PeerRequest { mark: mark_slot, format, after: after.clone(), group }.encode();
+        let peer_request =
+            PeerRequest { mark: mark_slot, format, after: after.clone(), group }.encode();
         let began = Instant::now();
         let mut heard = began;
         while heard.elapsed() < SILENCE_MAX && began.elapsed() < CHECKSUM_MAX {

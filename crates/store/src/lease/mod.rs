@@ -155,9 +155,9 @@ impl Leases {
                 Renewal::Later => LATER,
             });
         }
-        answer
-            .left
-            .extend(peer_request.left.iter().map(|id| lessor.left_seconds(now, *id).unwrap_or(GONE)));
+        answer.left.extend(
+            peer_request.left.iter().map(|id| lessor.left_seconds(now, *id).unwrap_or(GONE)),
+        );
         drop(leadership);
         self.deadlines.counts.renewed.add(renewed);
         if answer.renewed.contains(&LATER) {

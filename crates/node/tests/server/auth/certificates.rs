@@ -9,14 +9,13 @@ use tokio::net::TcpStream;
 use tonic::Request;
 
 use super::{by, start_with};
-use crate::requests::{put};
 use crate::backend::{Running, told};
 use crate::http;
+use crate::requests::put;
 use crate::tls::{Office, channel};
 
 const NO_USER: &str = "InvalidArgument: etcdserver: user name is empty";
 const DENIED: &str = "PermissionDenied: etcdserver: permission denied";
-
 
 /// Starts a server that clients can use with and without TLS. The users are `root` and `alice`.
 /// Alice has the permission to write the key `k`, and has no password.

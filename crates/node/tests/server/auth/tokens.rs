@@ -8,11 +8,9 @@ use conclave_api::etcdserverpb::{
 use expect_test::expect;
 
 use super::{by, start_guarded, start_with};
-use crate::requests::{get, put};
 use crate::backend::{lines, told};
 use crate::logs;
-
-
+use crate::requests::{get, put};
 
 #[tokio::test]
 async fn a_refused_login_gets_the_error_of_etcd() {

@@ -21,8 +21,8 @@ use tonic::Request;
 use super::administration::ask;
 use super::permissions::{guard, token};
 use super::{Cluster, get, put, to_store};
-use crate::requests::{op};
 use crate::backend::{Fake, Fault, Running, lines, told};
+use crate::requests::op;
 use crate::tls::Office;
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -115,7 +115,6 @@ fn start() -> (Running, Arc<Cluster>) {
     cluster.running.lock().unwrap().insert("default".to_owned(), default);
     (running, cluster)
 }
-
 
 /// One store's part of a transaction. The part puts the key `k`.
 fn part(store: &str, token: &str) -> Part {
