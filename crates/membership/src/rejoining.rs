@@ -29,7 +29,7 @@ use super::{
     joining::{
         ClusterAnswer, JoinError, PAUSE, bootstrap, find_own_member, others, request_cluster_info,
     },
-    wire::{ChangeResult, MemberInfo, Question},
+    wire::{ChangeResult, MemberInfo, PeerRequest},
 };
 
 /// Maximum time for all attempts, in election timeouts. The other members may need several
@@ -121,7 +121,7 @@ async fn ask_to_replace(
         node: NodeId(by),
         cluster: latest.about.cluster,
         incarnation,
-        question: Question::of(change).encode_to_vec().into(),
+        question: PeerRequest::of(change).encode_to_vec().into(),
     };
     let patience = ATTEMPT_TIMEOUT_ELECTIONS * config.election_timeout;
     let answer = match enquire(connector, &latest.address, &enquiry, patience).await {
@@ -145,7 +145,7 @@ impl PeerAdmission {
     /// Answers a node that is not a member, or no longer a member. Such a node can only ask the
     /// cluster to replace its old replica.
     pub(super) async fn answer_rejoin_request(&self, question: Bytes) -> Bytes {
-        let outcome = match Question::decode(question).map(|question| question.change) {
+        let outcome = match PeerRequest::decode(question).map(|question| question.change) {
             Ok(Some(change @ Change::Replace(_))) => match self.members() {
                 Some(members) => members.change(change).await,
                 None => Err(EtcdError::Stopped),
