@@ -104,7 +104,6 @@ pub(super) struct Arguments {
     /// The flags that the command line sets. The other values come from variables.
     typed: Vec<&'static str>,
     operands: Vec<String>,
-    pub(super) restorer: Option<&'static dyn conclave_datadir::restorer::Restorer>,
 }
 
 impl Arguments {

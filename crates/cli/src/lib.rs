@@ -72,7 +72,14 @@ struct Command {
     connects: bool,
     /// The flags that only this command has.
     flags: &'static [Flag],
-    run: fn(&Arguments) -> Result<ExitCode, Failure>,
+    run: Run,
+}
+
+/// The function that runs a command.
+enum Run {
+    Plain(fn(&Arguments) -> Result<ExitCode, Failure>),
+    /// The command creates a data directory, so it needs the node's [`Restorer`].
+    WithRestorer(fn(&Arguments, &dyn Restorer) -> Result<ExitCode, Failure>),
 }
 
 /// Why a command failed. For a [`UsageError`], the exit code is 2.
@@ -82,7 +89,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 pub fn run(
     arguments: &[OsString],
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-    restorer: &'static dyn Restorer,
+    restorer: &dyn Restorer,
 ) -> Option<ExitCode> {
     let words: Vec<&str> = arguments.iter().map_while(|argument| argument.to_str()).collect();
     let command = match find(&words)? {
@@ -90,15 +97,18 @@ pub fn run(
         Err(error) => return Some(fail(&error, &Arguments::default())),
     };
     let rest = &arguments[command.name.split(' ').count()..];
-    let mut parsed = match Arguments::parse(command, rest, environment) {
+    let parsed = match Arguments::parse(command, rest, environment) {
         Ok(Some(parsed)) => parsed,
         Ok(None) => {
             return Some(print(&command.help()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
         }
         Err(error) => return Some(fail(&error, &Arguments::default())),
     };
-    parsed.restorer = Some(restorer);
-    Some((command.run)(&parsed).unwrap_or_else(|error| fail(&*error, &parsed)))
+    let outcome = match command.run {
+        Run::Plain(run) => run(&parsed),
+        Run::WithRestorer(run) => run(&parsed, restorer),
+    };
+    Some(outcome.unwrap_or_else(|error| fail(&*error, &parsed)))
 }
 
 /// Finds the command whose name is at the start of `words`. Returns `None` if no command matches.

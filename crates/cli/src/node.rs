@@ -12,7 +12,7 @@ use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::block_on;
 use super::output::{Format, notice, table};
 use super::store::client;
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
@@ -26,7 +26,7 @@ pub(super) const LIST: Command = Command {
     summary: "List the nodes of a cluster, with their replicas of stores and the moves to do.",
     connects: true,
     flags: &[],
-    run: list,
+    run: Run::Plain(list),
 };
 
 pub(super) const DRAIN: Command = Command {
@@ -36,7 +36,7 @@ pub(super) const DRAIN: Command = Command {
               member.",
     connects: true,
     flags: &[PREVIEW],
-    run: drain,
+    run: Run::Plain(drain),
 };
 
 pub(super) const UNDRAIN: Command = Command {
@@ -45,7 +45,7 @@ pub(super) const UNDRAIN: Command = Command {
     summary: "Let a node have replicas of stores again.",
     connects: true,
     flags: &[PREVIEW],
-    run: undrain,
+    run: Run::Plain(undrain),
 };
 
 pub(super) const SET_WEIGHT: Command = Command {
@@ -54,7 +54,7 @@ pub(super) const SET_WEIGHT: Command = Command {
     summary: "Set a node's share of the replicas of stores. The usual weight is 1000.",
     connects: true,
     flags: &[PREVIEW],
-    run: set_weight,
+    run: Run::Plain(set_weight),
 };
 
 pub(super) const SET: Command = Command {
@@ -67,7 +67,7 @@ pub(super) const SET: Command = Command {
         Flag::new(ZONE, "NAME", "The node's zone. Stores have their replicas in different zones."),
         PREVIEW,
     ],
-    run: set,
+    run: Run::Plain(set),
 };
 
 pub(super) const STOP: Command = Command {
@@ -76,7 +76,7 @@ pub(super) const STOP: Command = Command {
     summary: "Stop all moves of replicas between nodes.",
     connects: true,
     flags: &[],
-    run: |arguments| set_moves(arguments, true),
+    run: Run::Plain(|arguments| set_moves(arguments, true)),
 };
 
 pub(super) const RESUME: Command = Command {
@@ -85,7 +85,7 @@ pub(super) const RESUME: Command = Command {
     summary: "Resume the moves of replicas between nodes.",
     connects: true,
     flags: &[],
-    run: |arguments| set_moves(arguments, false),
+    run: Run::Plain(|arguments| set_moves(arguments, false)),
 };
 
 /// A node, as the JSON output shows it.

@@ -14,7 +14,7 @@ use super::arguments::Arguments;
 use super::connection::{Connection, block_on};
 use super::members::{self, Member};
 use super::output::{Format, bytes, table};
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "status",
@@ -23,7 +23,7 @@ pub(super) const COMMAND: Command = Command {
               is 0 if all is well.",
     connects: true,
     flags: &[],
-    run,
+    run: Run::Plain(run),
 };
 
 #[derive(Serialize)]

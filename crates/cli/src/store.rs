@@ -19,7 +19,7 @@ use self::upload::Upload;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
 use super::output::{Format, bytes, table};
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
 /// longest, because it needs an answer from every member.
@@ -68,7 +68,7 @@ pub(super) const CREATE: Command = Command {
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
         BUMP_FLAG,
     ],
-    run: create,
+    run: Run::Plain(create),
 };
 
 pub(super) const LIST: Command = Command {
@@ -77,7 +77,7 @@ pub(super) const LIST: Command = Command {
     summary: "List the stores of a cluster, including deleted stores that can be restored.",
     connects: true,
     flags: &[],
-    run: list,
+    run: Run::Plain(list),
 };
 
 pub(super) const SHOW: Command = Command {
@@ -86,7 +86,7 @@ pub(super) const SHOW: Command = Command {
     summary: "Show one store. For a deleted store, NAME can be its id.",
     connects: true,
     flags: &[],
-    run: show,
+    run: Run::Plain(show),
 };
 
 pub(super) const SET: Command = Command {
@@ -95,7 +95,7 @@ pub(super) const SET: Command = Command {
     summary: "Change the settings of a store.",
     connects: true,
     flags: &[QUOTA_FLAG, CLIENTS_FLAG, REPLICAS_FLAG],
-    run: set,
+    run: Run::Plain(set),
 };
 
 pub(super) const DELETE: Command = Command {
@@ -104,7 +104,7 @@ pub(super) const DELETE: Command = Command {
     summary: "Delete a store. It can be restored until its data is removed.",
     connects: true,
     flags: &[],
-    run: delete,
+    run: Run::Plain(delete),
 };
 
 pub(super) const UNDELETE: Command = Command {
@@ -113,7 +113,7 @@ pub(super) const UNDELETE: Command = Command {
     summary: "Restore a deleted store. NAME can be its id.",
     connects: true,
     flags: &[Flag::new("new-name", "NAME", "The name after the restoration.")],
-    run: undelete,
+    run: Run::Plain(undelete),
 };
 
 pub(super) const PURGE: Command = Command {
@@ -123,7 +123,7 @@ pub(super) const PURGE: Command = Command {
               certificates of the store's clients. For an incomplete store, give its id.",
     connects: true,
     flags: &[Flag::switch("force", "Also remove a store that has lost its quorum forever.")],
-    run: purge,
+    run: Run::Plain(purge),
 };
 
 pub(super) const DOMAIN: Command = Command {
@@ -132,7 +132,7 @@ pub(super) const DOMAIN: Command = Command {
     summary: "Let clients choose a store by its host name, NAME.DOMAIN. An empty DOMAIN ends this.",
     connects: true,
     flags: &[],
-    run: domain,
+    run: Run::Plain(domain),
 };
 
 /// A store, as the JSON output shows it.

@@ -11,7 +11,7 @@ use super::arguments::Arguments;
 use super::connection::block_on;
 use super::output::{Format, table};
 use super::store::client;
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 pub(super) const LIST: Command = Command {
     name: "txn list",
@@ -20,7 +20,7 @@ pub(super) const LIST: Command = Command {
               until the outcome is known.",
     connects: true,
     flags: &[],
-    run: list,
+    run: Run::Plain(list),
 };
 
 /// A prepared part of a transaction, as the JSON output shows it.

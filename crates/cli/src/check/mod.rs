@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::arguments::Arguments;
 use super::connection::{Connection, block_on};
 use super::output::{Format, table};
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "check",
@@ -22,7 +22,7 @@ pub(super) const COMMAND: Command = Command {
               --endpoints names members of its cluster. The exit code is 0 if all is well.",
     connects: true,
     flags: &[],
-    run,
+    run: Run::Plain(run),
 };
 
 /// The result of one check.

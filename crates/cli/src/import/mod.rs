@@ -56,7 +56,7 @@ use self::target::Target;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
 use super::output::Format;
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 /// The flags for the connection to the source. Environment variables can also set these flags, so
 /// that a password does not have to be on the command line.
@@ -101,7 +101,7 @@ pub(super) const COMMAND: Command = Command {
              lower revisions. Not for Kubernetes.",
         ),
     ],
-    run,
+    run: Run::Plain(run),
 };
 
 /// The timeout of a request. The timeout is long enough even if the cluster must elect a new leader

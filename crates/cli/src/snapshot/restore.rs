@@ -7,14 +7,14 @@ use std::process::ExitCode;
 
 use conclave_config::{Config, Invocation};
 use conclave_datadir::{
-    restorer::{Options, Provenance, Restored},
+    restorer::{Options, Provenance, Restored, Restorer},
     snapshot_file::HashCheck,
 };
 use serde::Serialize;
 
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::output::{Format, notice};
-use crate::{Command, Failure};
+use crate::{Command, Failure, Run};
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
 const OWN_FLAGS: usize = 4;
@@ -65,7 +65,7 @@ pub(crate) const COMMAND: Command = Command {
               directory of a stopped etcd.",
     connects: false,
     flags: FLAGS,
-    run,
+    run: Run::WithRestorer(run),
 };
 
 #[derive(Serialize)]
@@ -76,7 +76,7 @@ struct Report<'a> {
     cluster_id: String,
 }
 
-fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+fn run(arguments: &Arguments, restorer: &dyn Restorer) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let revision_bump = arguments.value("bump-revision")?.unwrap_or_default();
     if (revision_bump > 0) != arguments.is_on("mark-compacted") {
@@ -92,7 +92,6 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let options = Options { hash_check, revision_bump };
     let config = configuration(arguments)?;
     let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
-    let restorer = arguments.restorer.ok_or("this program cannot restore")?;
     let (Restored { revision, from_log }, Provenance { cluster_id, log_end, etcd_voters }) =
         restorer.restore(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
     if etcd_voters > 1 && arguments.text("initial-cluster").is_none() {

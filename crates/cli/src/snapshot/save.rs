@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::arguments::Arguments;
 use crate::connection::{Connection, block_on};
 use crate::output::{Format, bytes};
-use crate::{Command, Failure};
+use crate::{Command, Failure, Run};
 
 pub(crate) const COMMAND: Command = Command {
     name: "snapshot save",
@@ -21,7 +21,7 @@ pub(crate) const COMMAND: Command = Command {
               before it gets its name.",
     connects: true,
     flags: &[],
-    run,
+    run: Run::Plain(run),
 };
 
 #[derive(Serialize)]

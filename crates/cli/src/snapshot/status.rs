@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::arguments::Arguments;
 use crate::output::{Format, bytes, table};
-use crate::{Command, Failure};
+use crate::{Command, Failure, Run};
 
 pub(crate) const COMMAND: Command = Command {
     name: "snapshot status",
@@ -17,7 +17,7 @@ pub(crate) const COMMAND: Command = Command {
     summary: "Check a snapshot completely, and show what it contains.",
     connects: false,
     flags: &[],
-    run,
+    run: Run::Plain(run),
 };
 
 /// The fields of the JSON output. The names are the same as in `etcdutl`.

@@ -21,7 +21,7 @@ use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag};
 use crate::connection::{Connection, block_on};
 use crate::output::{Format, notice, print};
-use crate::{Command, Failure};
+use crate::{Command, Failure, Run};
 
 /// Maximum number of stores that the command creates at the same time.
 const UPLOADS_MAX: usize = 4;
@@ -40,7 +40,7 @@ pub(crate) const COMMAND: Command = Command {
         ),
         Flag::new("list", "FILE", "Take the stores and their settings from this catalog-*.json."),
     ],
-    run,
+    run: Run::Plain(run),
 };
 
 /// The result of the command for one store.

@@ -23,7 +23,7 @@ use super::arguments::Arguments;
 use super::connection::block_on;
 use super::output::{Format, first_cause, print};
 use super::store::client;
-use super::{Command, Failure};
+use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "top",
@@ -32,7 +32,7 @@ pub(super) const COMMAND: Command = Command {
               refreshes until you press q.",
     connects: true,
     flags: &[],
-    run,
+    run: Run::Plain(run),
 };
 
 /// Pause between two refreshes.
